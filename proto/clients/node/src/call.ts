@@ -3,10 +3,9 @@ import type {Attempt, Connection} from "./connection";
 import type {Endpoints} from "./endpoints";
 import {ConnectionError, isTransient, TlsError, UnavailableError} from "./errors";
 import type {Method, Request, Response} from "./protocol";
-import {sleep} from "./timing";
+import {MAX_BACKOFF_MS, sleep} from "./timing";
 
 const MIN_BACKOFF_MS = 20;
-const MAX_BACKOFF_MS = 1000;
 const PROBE_TIMEOUT_MS = 1000;
 
 export interface CallSettings {
@@ -70,11 +69,16 @@ export class Call implements Attempt {
       this.#retriedAt = performance.now();
     }
     this.#throwIfCanceled();
+    throw this.timeoutError("timed out before the request was sent");
+  }
+
+  /** Returns an error that reports the last failure, or has `message` if there was none. */
+  timeoutError(message: string): UnavailableError {
     const cause = this.#lastFailure;
-    throw cause
+    return cause
       ? new UnavailableError(cause.code, `timed out; last failure: ${cause.message}${this.#hint}`,
                              {cause})
-      : new UnavailableError("DEADLINE_EXCEEDED", "timed out before the request was sent");
+      : new UnavailableError("DEADLINE_EXCEEDED", message);
   }
 
   /** Returns the connection for the next attempt. */

@@ -23,6 +23,8 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.service_config_disable_resolution": 1,
   "grpc.enable_retries": 0,
   "grpc.enable_channelz": 0,
+  // The largest response has 4 MiB, which is the default limit, and a shared stream wraps it.
+  "grpc.max_receive_message_length": 8 << 20,
   // With the default of 64 KiB, the largest value would need 16 round trips.
   "grpc-node.flow_control_window": 1 << 20,
 };

@@ -1,9 +1,10 @@
 import {runBatch} from "./batch";
-import {ConflictError, UnavailableError} from "./errors";
+import {BatchError} from "./errors";
 import {KeepAlive} from "./keep-alive";
-import {Lock} from "./lock";
+import {Lock, type LockQueues} from "./lock";
 import {checkOptions} from "./options";
 import * as protocol from "./protocol";
+import {touch} from "./touch";
 import {Transport} from "./transport";
 import type {
   BatchOp, CallOptions, ClientOptions, Commit, Condition, Counter, Data, Entry, KeepAliveOptions,
@@ -16,12 +17,13 @@ import {Watch} from "./watch";
 /**
  * A client for one cluster. Create one client for each process, and share it.
  *
- * The client uses the first endpoint until it is unavailable or silent, and then the next. It
+ * The client uses a random endpoint until it is unavailable or silent, and then the next. It
  * retries transient failures until a call's timeout, and then rejects with UnavailableError. Every
  * write has an idempotency key, so retries do not apply it twice.
  */
 export class Client {
   readonly #transport: Transport;
+  readonly #lockQueues: LockQueues = new Map();
 
   /** Validates the options. The first call opens the connection. */
   constructor(options: ClientOptions = {}) {
@@ -36,7 +38,7 @@ export class Client {
   async get(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
     checkOptions("get", options);
     const request = protocol.encodeGet(key, options);
-    return protocol.decodeGet(request.key, await this.#transport.read("Get", request, options));
+    return protocol.decodeGet(request.key, await this.#transport.send("Get", request, options));
   }
 
   /**
@@ -69,26 +71,13 @@ export class Client {
 
   /**
    * Gives an existing key a new TTL, or removes its TTL if `ttlMs` is null. Resolves to whether the
-   * key existed. It never creates a key or overwrites a concurrent write.
+   * key existed. The key keeps its value and its version, and watches receive no event, except
+   * before cluster version 0.11. See `put` for `ifMatch`.
    */
-  async touch(key: Data, ttlMs: number | null, options: CallOptions = {}): Promise<boolean> {
+  async touch(key: Data, ttlMs: number | null,
+              options: Condition & CallOptions = {}): Promise<boolean> {
     checkOptions("touch", options);
-    const lifetime = {ttlMs: ttlMs === null ? undefined : protocol.encodeTtl(ttlMs ?? NaN)};
-    const get = protocol.encodeGet(key, {});
-    const call = this.#transport.newCall(options);
-    const shared = {signal: options.signal, deadline: call.deadline};
-    return call.retry(async () => {
-      const entry = protocol.decodeGet(get.key, await this.#transport.read("Get", get, shared));
-      if (entry) {
-        const put = protocol.encodePut(get.key, entry.value, {...lifetime, ifMatch: entry.version});
-        await this.#transport.write("Put", put, shared).catch(error => {
-          // Like a transient failure, a conflict causes another attempt.
-          throw error instanceof ConflictError
-            ? new UnavailableError("ABORTED", "the key was changed concurrently") : error;
-        });
-      }
-      return entry !== undefined;
-    });
+    return touch(this.#transport, key, ttlMs, options);
   }
 
   /**
@@ -109,7 +98,7 @@ export class Client {
     checkOptions("snapshot", options);
     const {consistency} = options;
     const ops = keys.map(key => protocol.encodeOp({type: "get", key, consistency}));
-    const response = await this.#transport.read("Txn", protocol.encodeTxn(ops), options);
+    const response = await this.#transport.send("Txn", protocol.encodeTxn(ops), options);
     return protocol.decodeTxn(ops, response) as (Entry | undefined)[];
   }
 
@@ -126,21 +115,49 @@ export class Client {
   }
 
   /**
-   * Yields the keys of a range in bytewise order. Pages are fetched on demand, so a scan is not a
-   * snapshot, and the timeout applies to each page.
+   * Yields the keys of a range in bytewise order. Pages are fetched on demand, and the timeout
+   * applies to each page.
+   *
+   * A range within one hash tag is read from one snapshot, and the scan throws SnapshotLostError if
+   * that snapshot is lost. The pages of any other range are read at different times.
    */
   async *scan(range: KeyRange = {}, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
     checkOptions("scan", options);
-    const {reverse, keysOnly, consistency, pageSize: limit, segment, totalSegments} = options;
-    const request: protocol.Request<"Scan"> = {
-      range: protocol.encodeRange(range), reverse, keysOnly, consistency, limit, segment,
-      totalSegments,
-    };
-    do {
-      const page = await this.#transport.read("Scan", request, options);
-      yield* page.items.map(protocol.decodeEntry);
-      request.pageToken = page.nextPageToken;
-    } while (request.pageToken.length);
+    for await (const items of this.#readPages(range, options)) {
+      yield* items.map(protocol.decodeEntry);
+    }
+  }
+
+  /** Counts the keys of a range by scanning them, with the guarantees and errors of `scan`. */
+  async count(range: KeyRange = {}, options: ReadOptions = {}): Promise<number> {
+    checkOptions("count", options);
+    let count = 0;
+    for await (const items of this.#readPages(range, {...options, keysOnly: true})) {
+      count += items.length;
+    }
+    return count;
+  }
+
+  /**
+   * Deletes the keys that start with a prefix, and resolves to their number. It is not atomic, so
+   * keys that are written meanwhile may remain. The timeout applies to each request.
+   */
+  async deletePrefix(prefix: Data, options: CallOptions = {}): Promise<number> {
+    checkOptions("deletePrefix", options);
+    if (protocol.encodeData(prefix).length === 0) {
+      throw new TypeError("prefix must not be empty, because every key would be deleted");
+    }
+    const scanOptions = {...options, keysOnly: true, snapshot: false};
+    let count = 0;
+    for await (const items of this.#readPages({prefix}, scanOptions)) {
+      const ops = items.map(({key}) => ({type: "delete", key} as const));
+      // The positions in a BatchError would mean nothing to the caller.
+      const existed = await this.batch(ops, options).catch(error => {
+        throw error instanceof BatchError ? error.cause : error;
+      });
+      count += existed.filter(Boolean).length;
+    }
+    return count;
   }
 
   /**
@@ -158,12 +175,12 @@ export class Client {
    */
   async lock(key: Data, options: LockOptions = {}): Promise<Lock> {
     checkOptions("lock", options);
-    return Lock.acquire(this.#transport, key, options);
+    return Lock.acquire(this.#transport, this.#lockQueues, key, options);
   }
 
   /**
-   * Writes a key with a TTL, and rewrites it until the helper is closed. The helper re-creates a
-   * key that has expired during an outage. The timeout and the signal apply to the first write.
+   * Writes a key with a TTL, and renews it until the helper is closed or another client writes it.
+   * The helper re-creates a missing key. The timeout and the signal apply to the first write.
    */
   async keepAlive(key: Data, value: Data, options: KeepAliveOptions): Promise<KeepAlive> {
     checkOptions("keepAlive", options);
@@ -180,5 +197,18 @@ export class Client {
 
   [Symbol.dispose](): void {
     this.close();
+  }
+
+  async *#readPages(range: KeyRange, options: ScanOptions) {
+    const {reverse, keysOnly, consistency, pageSize: limit, segment, totalSegments} = options;
+    const request: protocol.Request<"Scan"> = {
+      range: protocol.encodeRange(range), reverse, keysOnly, consistency, limit, segment,
+      totalSegments, preferSnapshot: options.snapshot ?? true,
+    };
+    do {
+      const page = await this.#transport.send("Scan", request, options);
+      yield page.items;
+      request.pageToken = page.nextPageToken;
+    } while (request.pageToken.length);
   }
 }

@@ -4,11 +4,15 @@ import {connectionError, openChannel} from "./channel";
 import {
   ConnectionError, isTransient, isTransientCode, statusError, type NoriKVError,
 } from "./errors";
-import {decodeCode, methods, type Method, type Request, type Response} from "./protocol";
-import {at, onAbort} from "./timing";
+import {MultiWatch} from "./multi-watch";
+import {Pipeline, type Caller} from "./pipeline";
+import {
+  decodeCode, methods, type DuplexStream, type Method, type Request, type Response, type Status,
+} from "./protocol";
+import {Subscription, WatchSubscription, type LockSubscription} from "./subscription";
+import {HEARTBEAT_INTERVAL_MS, MAX_BACKOFF_MS, onAbort} from "./timing";
 import type {TlsOptions} from "./types";
 
-export const HEARTBEAT_INTERVAL_MS = 500;
 const SILENCE_LIMIT_MS = 2000;
 const IDLE_LIMIT_MS = 10_000;
 const TICK_MS = 100;
@@ -24,24 +28,17 @@ export interface Attempt {
   readonly urgent: boolean;
 }
 
-export interface Stream<M extends Method> {
-  /** Returns the next response. Throws if the stream has ended or is silent. */
-  receive(): Promise<Response<M>>;
-  close(): void;
-}
-
-/** A call or a stream in progress. */
-interface Exchange {
+/** A call, a watch or a lock wait in progress. */
+export interface Exchange {
   readonly attempt: Attempt;
-  /** Since when the application has been waiting for the stream's next response. */
-  waitingSince?: number;
   fail(error: unknown): void;
 }
 
 /** A channel to one gateway, which detects when the gateway is silent. */
 export class Connection {
   readonly #channel: grpc.Client;
-  readonly #exchanges = new Set<Exchange>();
+  // Each exchange has a function that unsubscribes from its signal.
+  readonly #exchanges = new Map<Exchange, () => void>();
   #state: "current" | "replaced" | "closed" = "current";
 
   // The connection's clock counts timer ticks, so it stops while the event loop is blocked.
@@ -56,6 +53,18 @@ export class Connection {
   #heartbeat: grpc.ClientReadableStream<unknown> | undefined;
   #heartbeatDueAt = 0;
 
+  // The pipeline is open only while the ticker runs, because a stream keeps the process alive.
+  #pipeline: Pipeline | undefined;
+  // A gateway that accepts a Pipeline stream also has Touch and multiplexed lock waits.
+  #features: "unknown" | "present" | "absent" = "unknown";
+  // The value of performance.now() before which a rejected pipeline is not opened again.
+  #pipelineDueAt = 0;
+  #multiWatch: MultiWatch | undefined;
+  // The lock waits that start when the features are known, and the times of their arrival.
+  readonly #deferredWaits = new Map<LockSubscription, {key: Buffer; since: number}>();
+  // The lock waits that have their own streams, and the times of their latest messages.
+  readonly #separateWaits = new Map<LockSubscription, number>();
+
   constructor(private readonly endpoint: string, tls: TlsOptions | undefined,
               private readonly metadata: grpc.Metadata, private readonly onClose: () => void) {
     this.#channel = openChannel(endpoint, tls);
@@ -66,81 +75,78 @@ export class Connection {
     return this.#state === "current";
   }
 
-  /** Sends a request once. */
+  /** Whether the gateway is known to have the Touch operation. */
+  get hasTouch(): boolean {
+    return this.#features === "present";
+  }
+
+  /** Sends a request once, on the pipeline if possible. */
   call<M extends Method>(method: M, request: Request<M>, timeoutMs: number,
                          attempt: Attempt): Promise<Response<M>> {
-    const {path, requestSerialize, responseDeserialize} = methods[method];
-    this.#expectHeartbeats();
-    const [startedAt, messageCount] = [this.#now, this.#messageCount];
+    this.#prepareStreams();
+    if (method === "Touch" && this.#features === "absent") {
+      return Promise.reject(statusError("UNIMPLEMENTED", "Touch requires cluster version 0.11"));
+    }
+    const startedAt = this.#now;
+    const messageCount = this.#messageCount;
     return new Promise((resolve, reject) => {
-      const call = this.#channel.makeUnaryRequest(
-        path, requestSerialize, responseDeserialize, request, this.metadata,
-        {deadline: Date.now() + Math.ceil(timeoutMs)}, (status, response) => {
-          if (status) {
-            reject(this.#recordStatus(status, exchange));
-            if (attempt.urgent && this.#messageCount === messageCount
-                && this.#now - startedAt >= timeoutMs / 2 && this.#exchanges.has(exchange)) {
-              this.#failOver();
-            }
-          } else {
+      const exchange: Exchange & Caller<M> = {
+        attempt,
+        complete: (status, response) => {
+          if (!status) {
             this.#recordMessage();
             resolve(response!);
+          } else if (this.#exchanges.has(exchange)) {
+            // The cancellation of a call by this client is not a failure of the gateway.
+            reject(this.#recordStatus(status));
+            if (attempt.urgent && this.#messageCount === messageCount
+                && this.#now - startedAt >= timeoutMs / 2) {
+              this.#failOver();
+            }
           }
-          unregister();
-        });
-      const exchange: Exchange = {
-        attempt,
-        fail(error) {
+          this.#unregister(exchange);
+        },
+        interrupt: status => {
+          // The status of the stream says nothing about the outcome of this call.
+          const {code, message} = this.#recordSharedStatus(status);
+          exchange.fail(new ConnectionError(this.endpoint, "broken",
+                                            `the pipeline ended with ${code}: ${message}`));
+        },
+        fail: error => {
           reject(error);
-          call.cancel();
-          unregister();
+          cancel();
+          this.#unregister(exchange);
         },
       };
-      const unregister = this.#register(exchange);
+      const cancel = this.#pipeline?.send(method, request, timeoutMs, exchange)
+        ?? this.#sendUnary(method, request, timeoutMs, exchange);
+      this.#register(exchange);
     });
   }
 
-  /** Opens a stream. Flow control pauses it while its responses are not being received. */
-  stream<M extends Method>(method: M, request: Request<M>, attempt: Attempt): Stream<M> {
-    this.#expectHeartbeats();
-    const call = this.#openStream(method, request);
-    let failure: {error: unknown} | undefined;
-    let wake = () => {};
-    const exchange: Exchange = {
-      attempt,
-      fail(error) {
-        failure ??= {error};
-        call.cancel();
-        unregister();
-        wake();
-      },
-    };
-    const unregister = this.#register(exchange);
-    call.on("readable", () => wake());
-    call.on("status", status => exchange.fail(this.#recordStatus(status, exchange)));
+  watch(request: Request<"Watch">, attempt: Attempt): WatchSubscription {
+    this.#prepareStreams();
+    const watch: WatchSubscription =
+      new WatchSubscription(this.endpoint, attempt, () => this.#unregister(watch));
+    this.#register(watch);
+    this.#sharedStream().addWatch(watch, request);
+    return watch;
+  }
 
-    const receive = async (): Promise<Response<M>> => {
-      for (let waited = false; performance.now() < attempt.deadline; waited = true) {
-        const response = call.read();
-        if (response) {
-          // A buffered response may have arrived long ago, before the gateway became silent.
-          if (waited) {
-            this.#recordMessage();
-          }
-          return response;
-        }
-        if (failure) {
-          throw failure.error;
-        }
-        exchange.waitingSince = this.#now;
-        const cancelTimer = at(attempt.deadline, () => wake());
-        await new Promise<void>(resolve => wake = resolve);
-        cancelTimer();
-        exchange.waitingSince = undefined;
-      }
-      throw new ConnectionError(this.endpoint, "timeout", "no response before the deadline");
-    };
-    return {receive, close: () => exchange.fail(undefined)};
+  /** Joins the gateway's queue for a lock. */
+  waitForLock(key: Buffer, attempt: Attempt): LockSubscription {
+    this.#prepareStreams();
+    const wait: LockSubscription =
+      new Subscription(this.endpoint, attempt, () => this.#unregister(wait));
+    this.#register(wait);
+    if (this.#features === "unknown" && this.#pipeline) {
+      // After a failover, separate streams for many locks would use all streams of the connection.
+      this.#deferredWaits.set(wait, {key, since: this.#now});
+      wait.detach = () => this.#deferredWaits.delete(wait);
+    } else {
+      this.#startLockWait(wait, key);
+    }
+    return wait;
   }
 
   /**
@@ -157,8 +163,9 @@ export class Connection {
   close(error?: unknown): void {
     if (this.#state !== "closed") {
       this.#state = "closed";
-      this.#exchanges.forEach(exchange => exchange.fail(error));
-      this.#stopHeartbeats();
+      this.#multiWatch?.close(error);
+      this.#exchanges.forEach((_, exchange) => exchange.fail(error));
+      this.#closeIdleStreams();
       this.#channel.close();
       this.onClose();
     }
@@ -177,17 +184,28 @@ export class Connection {
     }
   }
 
-  /** Tracks an exchange until the returned function is called. */
-  #register(exchange: Exchange): () => void {
-    const unsubscribe = onAbort(exchange.attempt.signal, exchange.fail);
-    this.#exchanges.add(exchange);
-    return () => {
-      if (this.#exchanges.delete(exchange)) {
-        unsubscribe();
-        this.#lastUsedAt = this.#now;
-        this.#closeIfDrained();
-      }
-    };
+  #register(exchange: Exchange): void {
+    this.#exchanges.set(exchange, onAbort(exchange.attempt.signal, error => exchange.fail(error)));
+  }
+
+  #unregister(exchange: Exchange): void {
+    const unsubscribe = this.#exchanges.get(exchange);
+    if (unsubscribe) {
+      unsubscribe();
+      this.#exchanges.delete(exchange);
+      this.#lastUsedAt = this.#now;
+      this.#closeIfDrained();
+    }
+  }
+
+  /** Returns a function that cancels the call. */
+  #sendUnary<M extends Method>(method: M, request: Request<M>, timeoutMs: number,
+                               caller: Caller<M>): () => void {
+    const {path, requestSerialize, responseDeserialize} = methods[method];
+    const call = this.#channel.makeUnaryRequest(
+      path, requestSerialize, responseDeserialize, request, this.metadata,
+      {deadline: Date.now() + Math.ceil(timeoutMs)}, caller.complete);
+    return () => call.cancel();
   }
 
   #openStream<M extends Method>(method: M, request: Request<M>) {
@@ -198,26 +216,107 @@ export class Connection {
       .on("error", () => {});
   }
 
+  #openDuplexStream<M extends Method>(method: M): DuplexStream<M> {
+    const {path, requestSerialize, responseDeserialize} = methods[method];
+    return this.#channel
+      .makeBidiStreamRequest(path, requestSerialize, responseDeserialize, this.metadata)
+      .on("error", () => {});
+  }
+
+  #openPipeline(): Pipeline {
+    let confirmed = false;
+    return new Pipeline(this.#openDuplexStream("Pipeline"), SILENCE_LIMIT_MS, {
+      onMessage: () => {
+        this.#recordMessage();
+        if (!confirmed) {
+          confirmed = true;
+          this.#features = "present";
+          this.#startDeferredWaits();
+        }
+      },
+      // The next call opens another pipeline, so a client also notices an upgrade of the cluster.
+      onEnd: code => {
+        this.#pipeline = undefined;
+        this.#pipelineDueAt = confirmed ? 0 : performance.now() + MAX_BACKOFF_MS;
+        if (code === grpc.status.UNIMPLEMENTED) {
+          this.#features = "absent";
+        }
+        this.#startDeferredWaits();
+      },
+    });
+  }
+
+  #sharedStream(): MultiWatch {
+    if (!this.#multiWatch || this.#multiWatch.closed) {
+      this.#multiWatch = new MultiWatch(this.#openDuplexStream("MultiWatch"), {
+        now: () => this.#now,
+        onMessage: () => this.#recordMessage(),
+        onMemberEnd: status => this.#recordStatus(status),
+        onStreamEnd: status => this.#recordSharedStatus(status),
+      });
+    }
+    return this.#multiWatch;
+  }
+
+  /** Starts the deferred lock waits that arrived no later than `until`. */
+  #startDeferredWaits(until = Infinity): void {
+    for (const [wait, {key, since}] of this.#deferredWaits) {
+      if (since <= until) {
+        this.#deferredWaits.delete(wait);
+        this.#startLockWait(wait, key);
+      }
+    }
+  }
+
+  #startLockWait(wait: LockSubscription, key: Buffer): void {
+    if (this.#features === "present") {
+      this.#sharedStream().addLockWait(wait, key);
+      return;
+    }
+    const request = {key, heartbeatIntervalMs: HEARTBEAT_INTERVAL_MS};
+    const stream = this.#openStream("WaitForLock", request);
+    this.#separateWaits.set(wait, this.#now);
+    wait.detach = () => {
+      this.#separateWaits.delete(wait);
+      stream.cancel();
+    };
+    stream.on("data", response => {
+      if (this.#separateWaits.has(wait)) {
+        this.#separateWaits.set(wait, this.#now);
+        this.#recordMessage();
+        wait.push(response);
+      }
+    });
+    stream.on("status", status => {
+      if (this.#separateWaits.has(wait)) {
+        wait.fail(this.#recordStatus(status));
+      }
+    });
+  }
+
   #recordMessage(): void {
     this.#lastMessageAt = this.#now;
     this.#messageCount++;
     this.#graceMs = 0;
   }
 
-  /** Returns the error for the status of an exchange, and fails over if necessary. */
-  #recordStatus(status: grpc.StatusObject, exchange?: Exchange): NoriKVError {
+  /** Returns the error for a status, and fails over if necessary. */
+  #recordStatus(status: Status): NoriKVError {
     const error = this.#toError(status);
-    // The cancellation of an exchange by this client is not a failure of the gateway.
-    if (!exchange || this.#exchanges.has(exchange)) {
-      if (!(error instanceof ConnectionError)) {
-        this.#recordMessage();
-      }
-      this.report(error);
+    if (!(error instanceof ConnectionError)) {
+      this.#recordMessage();
     }
+    this.report(error);
     return error;
   }
 
-  #toError({code, details}: grpc.StatusObject): NoriKVError {
+  /** A proxy may close or reset a long-lived stream, which is no reason for a failover. */
+  #recordSharedStatus(status: Status): NoriKVError {
+    return status.code === grpc.status.UNAVAILABLE ? this.#recordStatus(status)
+                                                   : this.#toError(status);
+  }
+
+  #toError({code, details}: Status): NoriKVError {
     if (code === 0) {
       return statusError("UNAVAILABLE", `${this.endpoint} ended the stream`);
     }
@@ -230,11 +329,15 @@ export class Connection {
                                         : connectionError(this.endpoint, details);
   }
 
-  #expectHeartbeats(): void {
+  /** Opens the streams that a connection has while it is in use. */
+  #prepareStreams(): void {
     if (!this.#ticker) {
       this.#ticker = setInterval(() => this.#tick(), TICK_MS).unref();
       this.#lastMessageAt = this.#now;
       this.#openHeartbeat();
+    }
+    if (!this.#pipeline && performance.now() >= this.#pipelineDueAt) {
+      this.#pipeline = this.#openPipeline();
     }
   }
 
@@ -251,23 +354,27 @@ export class Connection {
     });
   }
 
-  #stopHeartbeats(): void {
+  #closeIdleStreams(): void {
     const heartbeat = this.#heartbeat;
     clearInterval(this.#ticker);
-    this.#ticker = this.#heartbeat = undefined;
+    this.#pipeline?.close();
+    this.#ticker = this.#heartbeat = this.#pipeline = undefined;
     heartbeat?.cancel();
   }
 
   #tick(): void {
     this.#now += TICK_MS;
     if (this.#exchanges.size === 0 && this.#now - this.#lastUsedAt >= IDLE_LIMIT_MS) {
-      this.#stopHeartbeats();
+      this.#closeIdleStreams();
       return;
     }
     if (!this.#heartbeat && this.#now >= this.#heartbeatDueAt) {
       this.#openHeartbeat();
     }
     this.#checkSilence();
+    this.#checkStreamSilence();
+    // A gateway or a proxy that never responds to the pipeline must not block the lock waits.
+    this.#startDeferredWaits(this.#now - SILENCE_LIMIT_MS);
   }
 
   #checkSilence(): void {
@@ -276,7 +383,7 @@ export class Connection {
     if (this.#messageCount === 0 && state === grpc.connectivityState.READY) {
       this.#recordMessage();
     }
-    for (const {attempt} of this.#exchanges) {
+    for (const {attempt} of this.#exchanges.keys()) {
       if (attempt.patient) {
         this.#graceMs = Math.max(this.#graceMs, attempt.attemptTimeoutMs);
       }
@@ -284,11 +391,21 @@ export class Connection {
     if (this.#now - this.#lastMessageAt > SILENCE_LIMIT_MS + this.#graceMs) {
       this.close(new ConnectionError(this.endpoint, "silent", "the gateway is silent"));
     }
-    for (const {attempt, waitingSince = this.#now, fail} of this.#exchanges) {
-      const limitMs = attempt.patient ? attempt.attemptTimeoutMs : SILENCE_LIMIT_MS;
-      if (this.#now - waitingSince > limitMs) {
-        fail(new ConnectionError(this.endpoint, "silent", "the stream is silent"));
+  }
+
+  #checkStreamSilence(): void {
+    const error = () => new ConnectionError(this.endpoint, "silent", "the stream is silent");
+    if (this.#multiWatch?.closed === false && this.#multiWatch.isSilent(streamSilenceLimitMs)) {
+      this.#multiWatch.close(error());
+    }
+    for (const [wait, lastMessageAt] of this.#separateWaits) {
+      if (this.#now - lastMessageAt > streamSilenceLimitMs(wait.attempt)) {
+        wait.fail(error());
       }
     }
   }
+}
+
+function streamSilenceLimitMs({patient, attemptTimeoutMs}: Attempt): number {
+  return patient ? attemptTimeoutMs : SILENCE_LIMIT_MS;
 }

@@ -14,7 +14,7 @@ export class Endpoints {
   // A connection that has been replaced remains open while calls still use it.
   readonly #open = new Set<Connection>();
   #current: Connection | undefined;
-  #next = 0;
+  #next: number;
 
   /** The number of distinct endpoints. */
   readonly count: number;
@@ -29,6 +29,8 @@ export class Endpoints {
       throw new TypeError("endpoints must be one or more addresses of the form host:port");
     }
     this.#addresses.forEach(splitEndpoint);
+    // Clients that have the same list spread over its gateways.
+    this.#next = Math.floor(Math.random() * this.#addresses.length);
     if (tls !== undefined) {
       loadTls(tls);
       this.#tls = {...tls};
@@ -44,6 +46,11 @@ export class Endpoints {
 
   get usesTls(): boolean {
     return this.#tls !== undefined;
+  }
+
+  /** Whether a gateway has confirmed that the cluster has the Touch operation. */
+  get hasTouch(): boolean {
+    return this.#current?.hasTouch ?? false;
   }
 
   /** Returns the current connection, or connects to the next endpoint if it has failed. */

@@ -43,6 +43,9 @@ export class BatchError extends NoriKVError {
   }
 }
 
+/** The snapshot of a scan was lost, so its remaining pages cannot be read. Start it again. */
+export class SnapshotLostError extends NoriKVError {}
+
 /** Another client held the lock when the wait ended. */
 export class LockHeldError extends NoriKVError {}
 
@@ -63,10 +66,13 @@ export function statusError(code: StatusCode, message: string): NoriKVError {
   if (message.startsWith("AWAITING_RESTORE")) {
     return new AwaitingRestoreError(code, message);
   }
+  if (message.startsWith("SNAPSHOT_LOST")) {
+    return new SnapshotLostError(code, message);
+  }
   if (isTransientCode(code) || /^(OVERLOADED|DISK_FULL|RETRY_WINDOW)/.test(message)) {
     return new UnavailableError(code, message);
   }
-  if (code === "ALREADY_EXISTS" || message.startsWith("version mismatch")) {
+  if (code === "ALREADY_EXISTS" || /^(version mismatch|the key does not exist)/.test(message)) {
     return new ConflictError(code, message);
   }
   return new NoriKVError(code, message);

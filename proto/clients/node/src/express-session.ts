@@ -1,11 +1,11 @@
-import {Store, type SessionData} from "express-session";
+import {Store, type Cookie, type SessionData} from "express-session";
+import {isDeepStrictEqual} from "node:util";
 
 import type {Client} from "./client";
-import {deletePrefix} from "./delete-prefix";
 import {ConflictError} from "./errors";
 import {checkOptions} from "./options";
 import {checkDuration} from "./protocol";
-import type {Condition} from "./types";
+import type {Condition, Entry} from "./types";
 
 export interface SessionStoreOptions {
   /** The prefix of the store's keys. The default is `sessions/`. */
@@ -37,7 +37,7 @@ export class SessionStore extends Store {
   override get(id: string, callback: Callback<SessionData | null>): void {
     run(callback, async () => {
       const entry = await this.#client.get(this.#prefix + id);
-      return entry ? parse(entry.value) : null;
+      return entry ? parse(entry) : null;
     });
   }
 
@@ -50,15 +50,21 @@ export class SessionStore extends Store {
   }
 
   /**
-   * Stores the session's cookie and extends its lifetime, but leaves its data unchanged. A
-   * concurrent set, touch or destroy takes precedence.
+   * Extends the session's lifetime, but leaves its data unchanged. The value is rewritten only if
+   * the cookie's settings have changed. A concurrent set or destroy takes precedence.
    */
   override touch(id: string, {cookie}: SessionData, callback?: Callback): void {
     run(callback, async () => {
       const entry = await this.#client.get(this.#prefix + id);
+      if (!entry) {
+        return;
+      }
+      const [stored, ttlMs, ifMatch] = [parse(entry), this.#lifetimeMs(cookie), entry.version];
       try {
-        if (entry) {
-          await this.#save(id, {...parse(entry.value), cookie}, {ifMatch: entry.version});
+        if (ttlMs > 0 && isDeepStrictEqual(settingsOf(stored.cookie), settingsOf(cookie))) {
+          await this.#client.touch(entry.key, ttlMs, {ifMatch});
+        } else {
+          await this.#save(id, {...stored, cookie}, {ifMatch});
         }
       } catch (error) {
         if (!(error instanceof ConflictError)) {
@@ -72,30 +78,27 @@ export class SessionStore extends Store {
   override all(callback: Callback<Record<string, SessionData>>): void {
     run(callback, async () => {
       const sessions: [string, SessionData][] = [];
-      for await (const {key, value} of this.#client.scan({prefix: this.#prefix})) {
-        sessions.push([key.toString().slice(this.#prefix.length), parse(value)]);
+      for await (const entry of this.#client.scan({prefix: this.#prefix})) {
+        sessions.push([entry.key.toString().slice(this.#prefix.length), parse(entry)]);
       }
       return Object.fromEntries(sessions);
     });
   }
 
   override length(callback: Callback<number>): void {
-    run(callback, async () => {
-      let count = 0;
-      for await (const _ of this.#client.scan({prefix: this.#prefix}, {keysOnly: true})) {
-        count++;
-      }
-      return count;
-    });
+    run(callback, () => this.#client.count({prefix: this.#prefix}));
   }
 
   override clear(callback?: Callback): void {
-    run(callback, () => deletePrefix(this.#client, this.#prefix));
+    run(callback, async () => void await this.#client.deletePrefix(this.#prefix));
+  }
+
+  #lifetimeMs({expires}: Cookie): number {
+    return expires ? new Date(expires).getTime() - Date.now() : this.#ttlMs;
   }
 
   async #save(id: string, session: SessionData, condition?: Condition): Promise<void> {
-    const {expires} = session.cookie;
-    const ttlMs = expires ? new Date(expires).getTime() - Date.now() : this.#ttlMs;
+    const ttlMs = this.#lifetimeMs(session.cookie);
     if (ttlMs <= 0) {
       await this.#client.delete(this.#prefix + id, condition);
     } else {
@@ -104,8 +107,18 @@ export class SessionStore extends Store {
   }
 }
 
-function parse(value: Buffer): SessionData {
-  return JSON.parse(value.toString());
+/** A touch does not update the stored expiration time, so it is derived from the key's TTL. */
+function parse({value, ttlMs}: Entry): SessionData {
+  const session = JSON.parse(value.toString());
+  if (session.cookie?.expires && ttlMs) {
+    session.cookie.expires = new Date(Date.now() + ttlMs).toISOString();
+  }
+  return session;
+}
+
+/** Returns the stored form of a cookie, with only the presence of its expiration time. */
+function settingsOf(cookie: Cookie): object {
+  return {...JSON.parse(JSON.stringify(cookie)), expires: Boolean(cookie.expires)};
 }
 
 /** Calls the callback outside of the promise, so that its exceptions do not become rejections. */

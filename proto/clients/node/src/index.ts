@@ -3,7 +3,7 @@
 export {Client} from "./client";
 export {
   AwaitingRestoreError, BatchError, ConflictError, LockHeldError, LockLostError, NoriKVError,
-  TlsError, TxnConflictError, UnavailableError, type StatusCode,
+  SnapshotLostError, TlsError, TxnConflictError, UnavailableError, type StatusCode,
 } from "./errors";
 export type {KeepAlive} from "./keep-alive";
 export type {Lock} from "./lock";

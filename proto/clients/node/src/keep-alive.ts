@@ -1,22 +1,29 @@
 import {ConflictError, UnavailableError} from "./errors";
-import {checkDuration, decodeVersion, encodeCondition, encodePut} from "./protocol";
+import {
+  checkDuration, decodeGet, decodeVersion, encodeCondition, encodeData, encodePut,
+} from "./protocol";
 import {at, sleep} from "./timing";
+import {tryRenew} from "./touch";
 import type {Options, Transport} from "./transport";
 import type {Data, KeepAliveOptions} from "./types";
-import {ABSENT} from "./version";
+import {ABSENT, type Version} from "./version";
 
-/** The longest delay after a write that has failed with an error that is not transient. */
+/** The longest delay after a renewal that has failed with an error that is not transient. */
 const MAX_RETRY_DELAY_MS = 1000;
 
-/** Rewrites a key before it expires. Create the helper with `Client.keepAlive`. */
+/** Renews a key before it expires. Create the helper with `Client.keepAlive`. */
 export class KeepAlive {
   readonly #transport: Transport;
-  readonly #request: ReturnType<typeof encodePut>;
+  readonly #key: Buffer;
+  readonly #value: Buffer;
   readonly #ttlMs: number;
   readonly #stopping = new AbortController();
   // Aborted when closing times out.
   readonly #abandoned = new AbortController();
+  readonly #replaced = new AbortController();
   #version = ABSENT;
+  // Whether a write with an unknown outcome may have given the key a newer version.
+  #mayBeNewer = false;
   #dueAt = 0;
   #loop: Promise<void> | undefined;
   #close: Promise<void> | undefined;
@@ -25,16 +32,22 @@ export class KeepAlive {
   static async start(transport: Transport, key: Data, value: Data,
                      options: KeepAliveOptions): Promise<KeepAlive> {
     const helper = new KeepAlive(transport, key, value, checkDuration("ttlMs", options.ttlMs, 1));
-    await helper.#write(options);
-    helper.#loop = helper.#repeatWrites(options.onError);
+    await helper.#extend(() => helper.#write(undefined, options));
+    helper.#loop = helper.#repeatRenewals(options.onError);
     return helper;
   }
 
   /** @internal */
   private constructor(transport: Transport, key: Data, value: Data, ttlMs: number) {
     this.#transport = transport;
-    this.#request = encodePut(key, value, {ttlMs});
+    this.#key = encodeData(key);
+    this.#value = encodeData(value);
     this.#ttlMs = ttlMs;
+  }
+
+  /** Aborted with a ConflictError when the helper stops because another client wrote the key. */
+  get signal(): AbortSignal {
+    return this.#replaced.signal;
   }
 
   /**
@@ -49,24 +62,64 @@ export class KeepAlive {
     return this.close();
   }
 
-  async #write(options: Options): Promise<void> {
+  /** Runs an action that restarts the TTL, and schedules the next renewal if it succeeds. */
+  async #extend(action: () => Promise<void>): Promise<void> {
     // Any attempt may start the TTL, so the interval is measured from before the first attempt.
     const dueAt = performance.now() + this.#ttlMs / 3;
-    const response = await this.#transport.write("Put", {...this.#request}, options);
-    this.#version = decodeVersion(response.version);
+    await action();
     this.#dueAt = dueAt;
   }
 
-  async #repeatWrites(onError: KeepAliveOptions["onError"]): Promise<void> {
+  async #write(ifMatch: Version | undefined, options: Options): Promise<void> {
+    const request = encodePut(this.#key, this.#value, {ttlMs: this.#ttlMs, ifMatch});
+    try {
+      this.#version = decodeVersion((await this.#transport.write("Put", request, options)).version);
+      this.#mayBeNewer = false;
+    } catch (error) {
+      this.#mayBeNewer ||= !(error instanceof ConflictError);
+      throw error;
+    }
+  }
+
+  /** Throws ConflictError if the key exists, and this helper has not written it. */
+  async #renew(): Promise<void> {
+    const options = this.#writeOptions();
+    if (this.#mayBeNewer) {
+      // Only the value can show whether the key is the result of the helper's own write.
+      const key = this.#key;
+      const entry = decodeGet(key, await this.#transport.send("Get", {key}, options));
+      this.#version = entry?.value.equals(this.#value) ? entry.version : this.#version;
+    }
+    try {
+      if (await tryRenew(this.#transport, this.#key, this.#ttlMs, this.#version, options)) {
+        this.#mayBeNewer = false;
+      } else {
+        await this.#write(this.#version, options);
+      }
+    } catch (error) {
+      if (!(error instanceof ConflictError)) {
+        throw error;
+      }
+      if (!this.#stopping.signal.aborted) {
+        await this.#write(ABSENT, options);
+      }
+    }
+  }
+
+  async #repeatRenewals(onError: KeepAliveOptions["onError"]): Promise<void> {
     const signals = [this.#stopping.signal, this.#transport.endpoints.closed];
     const stopped = () => signals.some(signal => signal.aborted);
-    while (true) {
+    while (!this.signal.aborted) {
       await sleep(this.#dueAt - performance.now(), ...signals);
       if (stopped()) {
         return;
       }
-      await this.#write(this.#writeOptions()).catch(error => {
+      await this.#extend(() => this.#renew()).catch(error => {
         this.#dueAt = performance.now() + Math.min(this.#ttlMs / 3, MAX_RETRY_DELAY_MS);
+        if (error instanceof ConflictError) {
+          this.#replaced.abort(error = new ConflictError(
+            error.code, `another client has written the key "${this.#key}"`, {cause: error}));
+        }
         if (onError && !stopped()) {
           // An exception in the callback must not end the loop.
           queueMicrotask(() => onError(error));
@@ -83,8 +136,10 @@ export class KeepAlive {
     try {
       // A write that is in progress changes the version.
       await this.#loop;
-      const request = encodeCondition(this.#request.key, {ifMatch: this.#version});
-      await this.#transport.write("Delete", request, this.#writeOptions());
+      if (!this.signal.aborted) {
+        const request = encodeCondition(this.#key, {ifMatch: this.#version});
+        await this.#transport.write("Delete", request, this.#writeOptions());
+      }
     } catch (error) {
       if (!(error instanceof ConflictError || error instanceof UnavailableError)) {
         throw error;

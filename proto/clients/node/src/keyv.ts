@@ -1,7 +1,6 @@
 import {EventEmitter} from "node:events";
 
 import type {Client} from "./client";
-import {deletePrefix} from "./delete-prefix";
 import {checkOptions} from "./options";
 import type {PutOp} from "./types";
 
@@ -70,7 +69,7 @@ export class KeyvStore extends EventEmitter {
 
   /** Deletes the keys of the namespace. */
   async clear(): Promise<void> {
-    await deletePrefix(this.#client, this.#key(""));
+    await this.#client.deletePrefix(this.#key(""));
   }
 
   async *iterator<Value = string>(): AsyncGenerator<[string, Awaited<Value>], void> {

@@ -1,20 +1,21 @@
 // A distributed lock that is compatible with `norikvctl lock`. The lock is a key with a TTL. The
-// holder creates the key if it is absent, renews it with conditional writes, and deletes it.
+// holder creates the key if it is absent, renews it with conditional touches, and deletes it.
 
 import {hostname} from "node:os";
 
-import {HEARTBEAT_INTERVAL_MS} from "./connection";
 import {
-  ConflictError, isTransient, LockHeldError, LockLostError, TxnConflictError, UnavailableError,
+  ConflictError, LockHeldError, LockLostError, TxnConflictError, UnavailableError,
 } from "./errors";
 import {Lease} from "./lease";
+import {LockQueue} from "./lock-queue";
 import {
   checkDuration, decodeTxn, decodeVersion, encodeCondition, encodeData, encodeOp, encodePut,
   encodeTxn,
 } from "./protocol";
 import {at, onAbort} from "./timing";
+import {tryRenew} from "./touch";
 import type {Options, Transport} from "./transport";
-import type {Commit, Data, LockOptions, Result, Results, TxnOp} from "./types";
+import type {Commit, Data, LockOptions, Results, TxnOp} from "./types";
 import {ABSENT, toFencingToken, type Version} from "./version";
 
 /** Timers stop during a suspend, so the holder reads its clock at least this often. */
@@ -22,11 +23,10 @@ const MAX_CHECK_INTERVAL_MS = 1000;
 
 const KEY_CHANGED = "its key has expired or another client has changed it";
 
-/** A successful write of a lock's key. */
+/** A successful write or renewal of a lock's key. */
 interface Grant {
   version: Version;
   lease: Lease;
-  results: Result[];
 }
 
 interface Acquisition {
@@ -35,35 +35,49 @@ interface Acquisition {
   grant: Grant;
 }
 
+/** The queues of a client's locks that have waiters, by their keys in Latin-1. */
+export type LockQueues = Map<string, LockQueue<Acquisition>>;
+
 /** The requests that create, renew and wait for the key of a lock. */
 class LockKey {
-  constructor(readonly transport: Transport, readonly key: Buffer, readonly ttlMs: number) {}
+  constructor(readonly transport: Transport, readonly key: Buffer, readonly value: Buffer,
+              readonly ttlMs: number) {}
 
-  /** Writes the key, in one transaction with `ops` if there are any. */
-  async write(ifMatch: Version, ops: readonly TxnOp[], options: Options): Promise<Grant> {
-    const {key, ttlMs} = this;
-    const request = encodePut(key, `${hostname()}:${process.pid}`, {ttlMs, ifMatch});
+  /** Creates the key if `ifMatch` is ABSENT, and otherwise renews it. */
+  async write(ifMatch: Version, options: Options): Promise<Grant> {
+    const {transport, key, value, ttlMs} = this;
     const lease = new Lease(ttlMs);
-    if (ops.length === 0) {
-      const {version} = await this.transport.write("Put", request, options);
-      return {version: decodeVersion(version), lease, results: []};
+    if (ifMatch !== ABSENT && await tryRenew(transport, key, ttlMs, ifMatch, options)) {
+      return {version: ifMatch, lease};
     }
-    const encoded = [...ops.map(encodeOp), {type: "put", request} as const];
-    const response = await this.transport.write("Txn", encodeTxn(encoded), options);
+    const response = await transport.write("Put", encodePut(key, value, {ttlMs, ifMatch}), options);
+    return {version: decodeVersion(response.version), lease};
+  }
+
+  /** Renews the key in one transaction with `ops`. */
+  async commit(ifMatch: Version, ops: readonly TxnOp[], options: Options) {
+    const {transport, key, value, ttlMs} = this;
+    const touches = transport.endpoints.hasTouch;
+    const renewal: TxnOp = touches ? {type: "touch", key, ttlMs, ifMatch}
+                                   : {type: "put", key, value, ttlMs, ifMatch};
+    const encoded = [...ops, renewal].map(encodeOp);
+    const lease = new Lease(ttlMs);
+    const response = await transport.write("Txn", encodeTxn(encoded), options);
     const results = decodeTxn(encoded, response).slice(0, -1);
-    return {version: decodeVersion(response.version), lease, results};
+    const version = decodeVersion(response.version);
+    return {grant: {version: touches ? ifMatch : version, lease}, version, results};
   }
 
   /** Creates the key. Returns undefined if it exists. */
   async tryAcquire(deadline: number, signal?: AbortSignal): Promise<Acquisition | undefined> {
     const options = {deadline, signal, completesAttempt: true};
     while (true) {
-      const created = await this.write(ABSENT, [], options).catch(ignoreConflict);
+      const created = await this.write(ABSENT, options).catch(ignoreConflict);
       if (!created || created.lease.remainingMs >= this.ttlMs / 2) {
         return created && {created: created.version, grant: created};
       }
       // Retries have used up much of the lease, and the key may even have expired.
-      const renewed = await this.write(created.version, [], {
+      const renewed = await this.write(created.version, {
         ...options,
         deadline: Math.max(deadline, performance.now() + this.transport.attemptTimeoutMs),
       }).catch(ignoreConflict);
@@ -76,47 +90,22 @@ class LockKey {
     }
   }
 
-  async acquire(waitMs: number, signal?: AbortSignal): Promise<Acquisition> {
+  async acquire(queues: LockQueues, waitMs: number, signal?: AbortSignal): Promise<Acquisition> {
     const {transport, key} = this;
-    const call = transport.newCall({timeoutMs: waitMs, signal});
+    signal?.throwIfAborted();
+    const now = performance.now();
     // A short wait must not fail on a free lock only because the first endpoint is silent.
-    const writeDeadline = Math.max(call.deadline, performance.now() + transport.attemptTimeoutMs);
-    // Whether the latest event was evidence that another client holds the lock.
+    const writeDeadline = now + Math.max(waitMs, transport.attemptTimeoutMs);
     let held = false;
-
-    const waitInQueue = async () => {
-      const request = {key, heartbeatIntervalMs: HEARTBEAT_INTERVAL_MS};
-      const stream = call.connection().stream("WaitForLock", request, call);
-      try {
-        while (true) {
-          const {state} = await stream.receive();
-          held = state === "QUEUED";
-          if (state !== "UNKNOWN") {
-            call.recordProgress();
-          }
-          if (state === "TURN") {
-            const deadline = Math.min(writeDeadline, transport.deadline({}));
-            const acquisition = await this.tryAcquire(deadline, signal);
-            if (acquisition) {
-              return acquisition;
-            }
-            held = true;
-          }
-        }
-      } catch (error) {
-        // The end of the wait is not a failure of the stream.
-        held &&= call.remainingMs <= 0;
-        throw error;
-      } finally {
-        stream.close();
+    if (waitMs > 0) {
+      const result = await this.#queue(queues).wait(now + waitMs, signal, () =>
+        this.tryAcquire(Math.min(writeDeadline, transport.deadline({})), signal));
+      if ("grant" in result) {
+        return result;
       }
-    };
-
-    try {
-      return await call.retry(waitInQueue);
-    } catch (error) {
-      if (!isTransient(error) || (!held && performance.now() >= writeDeadline)) {
-        throw error;
+      held = result.held;
+      if (!held && performance.now() >= writeDeadline) {
+        throw result.error;
       }
     }
     const acquisition = held ? undefined : await this.tryAcquire(writeDeadline, signal);
@@ -124,6 +113,14 @@ class LockKey {
       throw new LockHeldError("FAILED_PRECONDITION", `another client holds the lock "${key}"`);
     }
     return acquisition;
+  }
+
+  #queue(queues: LockQueues): LockQueue<Acquisition> {
+    const name = this.key.toString("latin1");
+    if (!queues.has(name)) {
+      queues.set(name, new LockQueue(this.transport, this.key, () => queues.delete(name)));
+    }
+    return queues.get(name)!;
   }
 }
 
@@ -144,17 +141,20 @@ export class Lock {
   readonly #abandoned = new AbortController();
   readonly #unsubscribe: () => void;
   #grant: Grant;
-  // The writes of the key are serialized, because each one needs the previous version.
+  // The renewals are serialized, because without Touch each one changes the version.
   #lastWrite: Promise<unknown> = Promise.resolve();
   #renewing = false;
   #timer: NodeJS.Timeout | undefined;
   #release: Promise<void> | undefined;
 
   /** @internal */
-  static async acquire(transport: Transport, key: Data, options: LockOptions): Promise<Lock> {
-    const {ttlMs = 20_000, waitMs = Infinity, signal} = options;
-    const lockKey = new LockKey(transport, encodeData(key), checkDuration("ttlMs", ttlMs, 1000));
-    const acquisition = await lockKey.acquire(checkDuration("waitMs", waitMs), signal);
+  static async acquire(transport: Transport, queues: LockQueues, key: Data,
+                       options: LockOptions): Promise<Lock> {
+    const {value = `${hostname()}:${process.pid}`, ttlMs = 20_000, waitMs = Infinity} = options;
+    const lockKey = new LockKey(transport, encodeData(key), encodeData(value),
+                                checkDuration("ttlMs", ttlMs, 1000));
+    const acquisition =
+      await lockKey.acquire(queues, checkDuration("waitMs", waitMs), options.signal);
     transport.endpoints.closed.throwIfAborted();
     return new Lock(lockKey, acquisition);
   }
@@ -229,11 +229,13 @@ export class Lock {
       throw this.#lost.signal.reason ?? this.#lostError("it has been released");
     }
     try {
-      const grant = await this.#key.write(this.#grant.version, ops, this.#writeOptions());
+      const [ifMatch, options] = [this.#grant.version, this.#writeOptions()];
+      const commit = ops.length ? await this.#key.commit(ifMatch, ops, options) : undefined;
+      const grant = commit?.grant ?? await this.#key.write(ifMatch, options);
       // A lock whose lease has ended during the write stays lost.
       void this.held;
       this.#grant = grant;
-      return {version: grant.version, results: grant.results as Results<Ops>};
+      return {version: (commit ?? grant).version, results: (commit?.results ?? []) as Results<Ops>};
     } catch (error) {
       // The write of the lock's key follows the caller's operations.
       if (error instanceof TxnConflictError ? error.conflicts.has(ops.length)

@@ -1,6 +1,6 @@
 // The messages of the gRPC API, and their conversion from and to the public types.
 
-import {status, type MethodDefinition} from "@grpc/grpc-js";
+import {status, type ClientDuplexStream, type MethodDefinition} from "@grpc/grpc-js";
 import {fromJSON} from "@grpc/proto-loader";
 
 import {NoriKVError, statusError, TxnConflictError, type StatusCode} from "./errors";
@@ -18,6 +18,13 @@ import {ABSENT, type Version} from "./version";
 export type Method = keyof KvDefinition;
 export type Request<M extends Method> = Parameters<KvDefinition[M]["requestSerialize"]>[0];
 export type Response<M extends Method> = ReturnType<KvDefinition[M]["responseDeserialize"]>;
+export type DuplexStream<M extends Method> = ClientDuplexStream<Request<M>, Response<M>>;
+
+/** The gRPC status of a call or a stream, or of one call or watch on a shared stream. */
+export interface Status {
+  code: number;
+  details: string;
+}
 
 // 64-bit integers are strings, because a number cannot represent all of them.
 const definitions = fromJSON(descriptor as object, {longs: String, enums: String, defaults: true});
@@ -104,6 +111,18 @@ export function encodeIncrement(key: api.Data, delta: bigint | number, {ttlMs}: 
   return {key: encodeData(key), delta: encodeDelta(delta), ttlMs: encodeTtl(ttlMs)};
 }
 
+/** A TTL of null removes the expiration time. A missing TTL is rejected. */
+export function encodeTouch(key: api.Data, ttlMs: number | null, {ifMatch}: api.Condition) {
+  if (ifMatch === ABSENT) {
+    throw new TypeError("ifMatch must not be ABSENT, because a touch cannot create a key");
+  }
+  return {
+    key: encodeData(key),
+    ttlMs: ttlMs === null ? undefined : encodeTtl(ttlMs ?? NaN),
+    ifMatch: encodeVersion(ifMatch),
+  };
+}
+
 /** An operation with the request that an `Op` message has in the field `type`. */
 export interface EncodedOp {
   type: api.Op["type"];
@@ -126,6 +145,9 @@ export function encodeOp(op: api.Op): EncodedOp {
     case "increment":
       checkOptions("an increment operation", op);
       return {type, request: encodeIncrement(op.key, op.delta ?? 1, op)};
+    case "touch":
+      checkOptions("a touch operation", op);
+      return {type, request: encodeTouch(op.key, op.ttlMs, op)};
     default:
       throw new TypeError(`unknown operation type ${type satisfies never}`);
   }
@@ -170,6 +192,8 @@ export function decodeResult({type, request}: EncodedOp, result: OpResult__Outpu
       return result.delete!.tombstoned;
     case "increment":
       return decodeCounter(result.increment!);
+    case "touch":
+      return result.touch!.version !== null;
     case "check":
       return undefined;
   }

@@ -1,6 +1,8 @@
 // Timers and cancellation. All deadlines are values of performance.now().
 
-const MAX_TIMER_MS = 2 ** 31 - 1;
+export const HEARTBEAT_INTERVAL_MS = 500;
+export const MAX_BACKOFF_MS = 1000;
+export const MAX_TIMER_MS = 2 ** 31 - 1;
 
 /** Calls `action` once the deadline has passed. Returns a function that cancels the timer. */
 export function at(deadline: number, action: () => void): () => void {

@@ -41,13 +41,14 @@ export class Transport {
     return {urgent: true, attemptTimeoutMs: Math.min(ttlMs / 5, this.attemptTimeoutMs)};
   }
 
-  read<M extends Method>(method: M, request: Request<M>, options: Options): Promise<Response<M>> {
+  /** Sends a request that is harmless to repeat. */
+  send<M extends Method>(method: M, request: Request<M>, options: Options): Promise<Response<M>> {
     const call = this.newCall(options);
     return call.retry(() => call.send(method, request));
   }
 
   /** Sends a write with the same idempotency key in every attempt. */
-  write<M extends "Put" | "Delete" | "Increment" | "Txn">(
+  write<M extends "Put" | "Delete" | "Increment" | "Touch" | "Txn">(
     method: M, request: Request<M>, options: Options): Promise<Response<M>> {
     const call = this.newCall(options);
     const window = this.newWindow(call, options);

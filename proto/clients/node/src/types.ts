@@ -7,8 +7,8 @@ export type Consistency = "lease" | "linearizable" | "bounded_staleness" | "stal
 
 export interface ClientOptions {
   /**
-   * The gRPC addresses of gateways, as an array or separated by commas. The default is
-   * `127.0.0.1:7447`.
+   * The gRPC addresses of gateways, as an array or separated by commas. The client starts at a
+   * random one. The default is `127.0.0.1:7447`.
    */
   endpoints?: string | readonly string[];
   /** Enables TLS. With `{}`, the client trusts the default authorities of Node.js. */
@@ -62,7 +62,10 @@ export interface Lifetime {
 }
 
 export interface PutOptions extends Condition, Lifetime {
-  /** Leaves the expiration time of an existing key unchanged. `ttlMs` then applies to a new key. */
+  /**
+   * Leaves the expiration time of an existing key unchanged. `ttlMs` then applies to a new key.
+   * Without `ttlMs`, a missing key causes ConflictError, unless `ifMatch` is `ABSENT`.
+   */
   keepTtl?: boolean;
 }
 
@@ -81,6 +84,11 @@ export interface ScanOptions extends ReadOptions {
   /** To scan in parallel, give each of `totalSegments` workers a different segment, from 0. */
   segment?: number;
   totalSegments?: number;
+  /**
+   * Whether a range within one hash tag is read from one snapshot. The default is true. Set it to
+   * false if the scan must continue when the snapshot would be lost.
+   */
+  snapshot?: boolean;
 }
 
 export interface WatchOptions extends CallOptions {
@@ -92,6 +100,8 @@ export interface WatchOptions extends CallOptions {
 }
 
 export interface LockOptions {
+  /** The value of the lock's key, which other clients can read. The default is `HOSTNAME:PID`. */
+  value?: Data;
   /** How long the lock outlives a failed holder. The default is 20 seconds, and the minimum 1. */
   ttlMs?: number;
   /** How long to wait for the lock. By default, the wait is unlimited. */
@@ -103,7 +113,10 @@ export interface LockOptions {
 export interface KeepAliveOptions extends CallOptions {
   /** How long the key outlives this process. */
   ttlMs: number;
-  /** Receives the error of a background write that has failed or timed out. Writing continues. */
+  /**
+   * Receives the error of a renewal that has failed or timed out. Renewals continue, except after a
+   * ConflictError, which means that another client has written the key.
+   */
   onError?: (error: Error) => void;
 }
 
@@ -131,14 +144,22 @@ export interface IncrementOp extends Lifetime {
   delta?: bigint | number;
 }
 
+/** Changes the TTL of an existing key. It requires cluster version 0.11. */
+export interface TouchOp extends Condition {
+  type: "touch";
+  key: Data;
+  /** The new lifetime, or null if the key must never expire. */
+  ttlMs: number | null;
+}
+
 /** Requires that a key have the version `ifMatch`, or that it exist if no version is given. */
 export interface CheckOp extends Condition {
   type: "check";
   key: Data;
 }
 
-export type BatchOp = GetOp | PutOp | DeleteOp | IncrementOp;
-export type TxnOp = PutOp | DeleteOp | IncrementOp | CheckOp;
+export type BatchOp = GetOp | PutOp | DeleteOp | IncrementOp | TouchOp;
+export type TxnOp = PutOp | DeleteOp | IncrementOp | TouchOp | CheckOp;
 export type Op = BatchOp | TxnOp;
 
 /** An operation has the same result as the client's method of the same name. */
@@ -147,6 +168,7 @@ export type Result<T extends Op = Op> = {
   put: Version;
   delete: boolean;
   increment: Counter;
+  touch: boolean;
   check: undefined;
 }[T["type"]];
 

@@ -1,7 +1,7 @@
 import type {Call} from "./call";
-import {HEARTBEAT_INTERVAL_MS, type Stream} from "./connection";
 import {NoriKVError, UnavailableError} from "./errors";
 import {decodeEntry, encodeData, encodeRange, type Request, type Response} from "./protocol";
+import type {WatchSubscription} from "./subscription";
 import {onAbort} from "./timing";
 import type {Transport} from "./transport";
 import type {Data, KeyRange, WatchEvent, WatchOptions, WatchUpdate} from "./types";
@@ -26,14 +26,14 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
   // Aborted with the error that iteration throws, or with null if iteration ends normally.
   readonly #ending = new AbortController();
   readonly #call: Call;
-  // The request for the next stream, which always has the latest resume token.
+  // The request for the next subscription, which always has the latest resume token.
   readonly #request: Request<"Watch"> & {resumeToken?: Buffer};
-  #stream: Stream<"Watch"> | undefined;
+  #subscription: WatchSubscription | undefined;
   #updates!: AsyncGenerator<WatchUpdate, undefined>;
   #resumeToken: Buffer | undefined;
-  // The events that the current stream has sent since the latest token.
+  // The events that the current subscription has sent since the latest token.
   readonly #sinceToken = new Set<string>();
-  // The events that the application has received and the current stream has yet to repeat.
+  // The events that the application has received and this subscription has yet to repeat.
   readonly #repeats = new Set<string>();
 
   /** @internal */
@@ -61,7 +61,6 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
       keysOnly,
       resumeToken: this.#resumeToken,
       sendInitialState: initialState && !this.#resumeToken,
-      heartbeatIntervalMs: HEARTBEAT_INTERVAL_MS,
     };
     this.#call = transport.newCall({timeoutMs, signal: this.#ending.signal});
     for (const signal of [options.signal, transport.endpoints.closed]) {
@@ -128,13 +127,14 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
   }
 
   async #receiveOnce(): Promise<Progress> {
-    const stream = this.#stream ??=
-      this.#call.connection().stream("Watch", {...this.#request}, this.#call);
+    const subscription =
+      this.#subscription ??= this.#call.connection().watch(this.#request, this.#call);
     try {
-      return await (this.#request.resumeToken ? this.#readChanges(stream) : this.#sync(stream));
+      return await (this.#request.resumeToken ? this.#readChanges(subscription)
+                                              : this.#sync(subscription));
     } catch (error) {
-      stream.close();
-      this.#stream = undefined;
+      subscription.close();
+      this.#subscription = undefined;
       this.#sinceToken.forEach(id => this.#repeats.add(id));
       this.#sinceToken.clear();
       if (!(error instanceof NoriKVError)) {
@@ -150,12 +150,12 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
     }
   }
 
-  /** Reads a stream up to `synced`, because the state is inconsistent before that point. */
-  async #sync(stream: Stream<"Watch">): Promise<Progress> {
+  /** Reads a subscription up to `synced`, because the state is inconsistent before that point. */
+  async #sync(subscription: WatchSubscription): Promise<Progress> {
     let events: WatchEvent[] = [];
     let response;
     do {
-      response = await stream.receive();
+      response = await subscription.receive();
       decodeEvents(response).forEach(event => events.push(event));
     } while (!response.synced);
 
@@ -170,13 +170,9 @@ export class Watch implements AsyncIterableIterator<WatchUpdate> {
     return {update: {events, reset}, resumeToken: response.resumeToken, synced: true};
   }
 
-  /** Reads one response, and omits the events that an earlier stream has delivered. */
-  async #readChanges(stream: Stream<"Watch">): Promise<Progress> {
-    let response;
-    do {
-      response = await stream.receive();
-    } while (!response.events.length && !response.resumeToken.length);
-
+  /** Reads one response, and omits the events that an earlier subscription has delivered. */
+  async #readChanges(subscription: WatchSubscription): Promise<Progress> {
+    const response = await subscription.receive();
     const events = decodeEvents(response).filter(({key, version}) => {
       const id = `${version} ${key.toString("latin1")}`;
       this.#sinceToken.add(id);

@@ -8,8 +8,10 @@ import {test} from "node:test";
 import {rootCertificates} from "node:tls";
 import {promisify} from "node:util";
 
-import {BatchError, Client, compareVersions, UnavailableError} from "../dist/index.js";
-import {connect, never, startGateway, status, until} from "./gateway.mjs";
+import {
+  ABSENT, BatchError, Client, compareVersions, ConflictError, SnapshotLostError, UnavailableError,
+} from "../dist/index.js";
+import {connect, never, servePipeline, startGateway, status, until} from "./gateway.mjs";
 
 /** Runs a script with the variable `Client`, and waits until its process exits by itself. */
 function runScript(script) {
@@ -29,6 +31,9 @@ test("invalid arguments are rejected before anything is sent", async t => {
   await assert.rejects(client.put("a", "", {ifMatch: 3}), TypeError);
   await assert.rejects(client.put("a", "", {ttlMs: 0}), RangeError);
   await assert.rejects(client.touch("a"), RangeError);
+  await assert.rejects(client.touch("a", 1, {ifMatch: ABSENT}), TypeError);
+  await assert.rejects(client.deletePrefix(""), TypeError);
+  await assert.rejects(client.deletePrefix(), TypeError);
   await assert.rejects(client.increment("a", 2 ** 53), RangeError);
   await assert.rejects(client.increment("a", 2n ** 63n), RangeError);
   await assert.rejects(client.scan("prefix").next(), TypeError);
@@ -47,11 +52,11 @@ test("unknown options are rejected", async t => {
   for (const [method, ...args] of [
     ["get", "a"], ["put", "a", ""], ["delete", "a"], ["increment", "a", 1], ["touch", "a", 1],
     ["txn", []], ["snapshot", []], ["batch", []], ["watch", "a"], ["watch"], ["lock", "a"],
-    ["keepAlive", "a", ""],
+    ["keepAlive", "a", ""], ["count", {}], ["deletePrefix", "a"],
   ]) {
     await assert.rejects(client[method](...args, {ttl}), unknown, method);
   }
-  for (const type of ["get", "put", "delete", "increment", "check"]) {
+  for (const type of ["get", "put", "delete", "increment", "touch", "check"]) {
     await assert.rejects(client.txn([{type, key: "a", ttl}]), unknown, type);
   }
   await assert.rejects(client.scan({}, {ttl}).next(), unknown);
@@ -129,6 +134,47 @@ test("an internal error of a gateway is retried without a failover", async t => 
   assert.equal(first.requests.Get.length, 2);
 });
 
+test("a client starts at a random endpoint, and fails over in list order", async t => {
+  const unavailable = () => Promise.reject({code: status.UNAVAILABLE, details: "NOT_LEADER"});
+  const gateways =
+    [await startGateway(t), await startGateway(t), await startGateway(t, {Get: unavailable})];
+  t.mock.method(Math, "random", () => 0.9);
+  const client = new Client({endpoints: gateways.map(({endpoint}) => endpoint)});
+  t.after(() => client.close());
+  await client.get("a");
+  assert.deepEqual(gateways.map(({requests}) => requests.Get.length), [1, 0, 1]);
+});
+
+test("keepTtl on a missing key is a conflict", async t => {
+  const missing = {code: status.FAILED_PRECONDITION, details: "the key does not exist; a put"};
+  const client = connect(t, await startGateway(t, {Put: () => Promise.reject(missing)}));
+  await assert.rejects(client.put("a", "", {keepTtl: true}), ConflictError);
+});
+
+test("a listing prefers a snapshot, and does not retry after its loss", async t => {
+  const gateway = await startGateway(t, {
+    Scan: ({pageToken}) => pageToken.length
+      ? Promise.reject({code: status.OUT_OF_RANGE, details: "SNAPSHOT_LOST: expired"})
+      : {items: [{key: Buffer.from("{a}1")}], nextPageToken: Buffer.from("t")},
+  });
+  const client = connect(t, gateway);
+  await assert.rejects(client.count({prefix: "{a}"}), SnapshotLostError);
+  await client.scan({prefix: "{a}"}).next();
+  await client.scan({prefix: "{a}"}, {snapshot: false}).next();
+  assert.deepEqual(gateway.requests.Scan.map(scan => scan.preferSnapshot),
+                   [true, true, true, false]);
+});
+
+test("count and deletePrefix cover all pages", async t => {
+  const items = keys => keys.map(key => ({key: Buffer.from(key)}));
+  const client = connect(t, await startGateway(t, {
+    Scan: ({pageToken}) => pageToken.length
+      ? {items: items(["a3"])} : {items: items(["a1", "a2"]), nextPageToken: Buffer.from("t")},
+    Batch: ({ops}) => ({results: ops.map(op => ({delete: {tombstoned: op.delete.key != "a2"}}))}),
+  }));
+  assert.deepEqual([await client.count({prefix: "a"}), await client.deletePrefix("a")], [3, 2]);
+});
+
 test("calls share one abort listener, and remove it", async t => {
   const gateway = await startGateway(t, {Get: ({key}) => key.length ? {} : never()});
   const client = connect(t, gateway);
@@ -158,7 +204,7 @@ test("a blocked event loop is not mistaken for silence", async t => {
 });
 
 test("an idle client lets the process exit", async t => {
-  const {endpoint} = await startGateway(t);
+  const {endpoint} = await startGateway(t, {Pipeline: servePipeline});
   await runScript(`await new Client({endpoints: "${endpoint}"}).get("a");`);
 });
 

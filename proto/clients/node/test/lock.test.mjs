@@ -3,8 +3,8 @@ import {once} from "node:events";
 import os from "node:os";
 import {test} from "node:test";
 
-import {LockLostError, TxnConflictError} from "../dist/index.js";
-import {connect, startGateway, status, until} from "./gateway.mjs";
+import {LockHeldError, LockLostError, TxnConflictError} from "../dist/index.js";
+import {connect, servePipeline, startGateway, status, until} from "./gateway.mjs";
 
 const HOUR_MS = 3_600_000;
 
@@ -81,6 +81,72 @@ test("a guarded transaction distinguishes its own conflicts from the loss of the
   assert.equal(lock.held, true);
   await assert.rejects(lock.txn([{type: "check", key: "b"}]), LockLostError);
   assert.equal(lock.signal.aborted, true);
+});
+
+test("renewals and guarded transactions touch the key, so its version is constant", async t => {
+  const {lock, gateway} = await acquireWithClock(t, {
+    Pipeline: servePipeline,
+    Touch: ({ifMatch}) => ({version: ifMatch}),
+    Txn: () => ({succeeded: true, version: {term: 1, index: 9}, results: [{put: {}}, {touch: {}}]}),
+  });
+  await lock.txn([]);
+  assert.equal((await lock.txn([{type: "put", key: "b", value: ""}])).version, "1.9");
+  await lock.release();
+  const {Put, Touch: [touch], Txn: [txn], Delete: [release]} = gateway.requests;
+  assert.deepEqual([Put.length, touch.idempotencyKey, touch.ttlMs], [1, "", `${HOUR_MS}`]);
+  assert.deepEqual([touch, txn.ops[1].touch, release].map(({ifMatch}) => ifMatch.index),
+                   ["1", "1", "1"]);
+});
+
+for (const [name, handlers] of [["shared", {Pipeline: servePipeline}], ["separate", {}]]) {
+  test(`local waiters take turns in order with one wait on a ${name} stream`, async t => {
+    const waits = [];
+    const gateway = await startGateway(t, {
+      ...handlers,
+      Put: (request, number) => number === 1
+        ? Promise.reject({...mismatch, details: mismatch.message}) : succeed(request, number),
+      WaitForLock: call => waits.push(call) && call.write({state: "QUEUED"}),
+    });
+    const client = connect(t, gateway);
+    const controller = new AbortController();
+    const canceled = client.lock("a", {signal: controller.signal});
+    const locks = ["first", "second"].map(value => client.lock("a", {value}));
+    await until(() => waits.length);
+    controller.abort();
+    await assert.rejects(canceled, {name: "AbortError"});
+    await assert.rejects(client.lock("a", {waitMs: 300}), LockHeldError);
+
+    // Neither the departure of the oldest waiter nor a conflict gives up the place in the queue.
+    waits[0].write({state: "TURN"});
+    waits[0].write({state: "TURN"});
+    await locks[0];
+    await until(() => waits.length === 2);
+    waits[1].write({state: "TURN"});
+    await Promise.all([locks[1], once(waits[1], "cancelled")]);
+    assert.deepEqual(gateway.requests.Put.map(({value}) => `${value}`),
+                     ["first", "first", "second"]);
+    assert.deepEqual(waits.map(wait => "stream" in wait), Array(2).fill(name === "shared"));
+  });
+}
+
+test("the waits for many locks share a stream, even on a new connection", async t => {
+  const gateway = await startGateway(t, {
+    Pipeline: servePipeline, Put: succeed, WaitForLock: call => call.write({state: "TURN"}),
+  });
+  const client = connect(t, gateway);
+  await Promise.all(Array.from({length: 50}, (_, i) => client.lock(`${i}`)));
+  assert.equal(gateway.requests.MultiWatch.length, 1);
+});
+
+test("the next waiter inherits a turn whose write is rejected", async t => {
+  const client = connect(t, await startGateway(t, {
+    WaitForLock: (call, number) => number === 1 && call.write({state: "TURN"}),
+    Put: (request, number) => number === 1
+      ? Promise.reject({code: status.INVALID_ARGUMENT, details: "big"}) : succeed(request, number),
+  }));
+  const [first, second] = [client.lock("a"), client.lock("a")];
+  await assert.rejects(first, {code: "INVALID_ARGUMENT"});
+  assert.equal((await second).held, true);
 });
 
 test("a lock is unaffected if the caller reuses the buffer of its key", async t => {

@@ -56,20 +56,63 @@ test("close ends a waiting iteration, and an abort rejects it", async t => {
   await assert.rejects(aborted.next(), {name: "AbortError"});
 });
 
-test("flow control pauses a watch that is not being read", async t => {
-  const events = [{kv: {key: Buffer.from("a"), value: Buffer.alloc(64 << 10)}}];
-  let sent = 0;
-  const client = connect(t, await startGateway(t, {
+test("an unread watch is canceled, does not block others, and resumes when it is read", async t => {
+  const value = Buffer.alloc(64 << 10);
+  let canceled = false;
+  const gateway = await startGateway(t, {
     Watch(call) {
-      const send = () => ++sent < 1000 && call.write({events}, send);
-      call.write({synced: true, resumeToken: token("t")}, send);
+      const {key, resumeToken} = call.request;
+      call.write({synced: true, resumeToken: resumeToken.length ? resumeToken : token("0")});
+      const start = Number(`${resumeToken}`);
+      for (let index = start + 1; `${key}` === "a" && index <= 40; index++) {
+        call.write({events: [{kv: {key, value, version: {term: 1, index}}}],
+                    resumeToken: index % 5 ? undefined : token(`${index}`)});
+      }
+      call.on("cancelled", () => canceled = true);
     },
-  }));
-  await client.watch("a");
-  for (let previous = -1; sent !== previous; await sleep(300)) {
-    previous = sent;
+  });
+  const client = connect(t, gateway);
+  await client.watch("b");
+  const watch = await client.watch("a", {initialState: false});
+  await until(() => canceled);
+  await client.watch("c");
+  assert.equal(gateway.requests.Watch.length, 3);
+  for (let index = 1; index <= 40; index++) {
+    assert.deepEqual(await nextUpdate(watch), [false, `a@1.${index}`]);
   }
-  assert.ok(sent < 100, `the gateway has sent ${sent} responses`);
+  assert.equal(`${gateway.requests.Watch[3].resumeToken}`, "20");
+});
+
+test("watches share one stream and one heartbeat, and survive its reset", async t => {
+  const calls = [];
+  const gateway = await startGateway(t, {
+    Watch(call, number) {
+      calls.push(call);
+      call.write({events: [event("a", number)], synced: true, resumeToken: token("t")});
+    },
+  });
+  const other = await startGateway(t);
+  const client = connect(t, gateway, other);
+  const watches = await Promise.all(Array.from({length: 1100}, () => client.watch("a")));
+  await Promise.all(watches.map(nextUpdate));
+  assert.equal(gateway.requests.MultiWatch.length, 1);
+  assert.equal(gateway.requests.Watch.filter(request => request.heartbeatIntervalMs).length, 1);
+
+  calls[0].stream.emit("error", {code: status.INTERNAL, details: "reset by a proxy"});
+  await Promise.all(watches.map(nextUpdate));
+  assert.deepEqual([gateway.requests.MultiWatch.length, other.requests.Heartbeat], [2, []]);
+  watches.forEach(watch => watch.close());
+  await until(() => calls.at(-1).stream.cancelled);
+});
+
+test("a silent stream on a live connection is replaced", async t => {
+  const gateway = await startGateway(t, {
+    Watch: (call, number) =>
+      call.write({events: [event("a", number)], synced: true, resumeToken: token("t")}),
+  });
+  const watch = await connect(t, gateway).watch("a");
+  await watch.next();
+  assert.deepEqual(await nextUpdate(watch), [false, "a@1.2"]);
 });
 
 test("a resumed watch is created once it has caught up, and keeps the missed events", async t => {

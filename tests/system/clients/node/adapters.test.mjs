@@ -45,6 +45,18 @@ describe("SessionStore", () => {
     expect(await get("a")).toBeNull();
   });
 
+  it("extends a session without writing it, unless its cookie has changed", async () => {
+    const rolling = (ms, originalMaxAge) =>
+      ({user: "alice", cookie: {...session("alice", ms).cookie, originalMaxAge}});
+    await set("a", rolling(590_000, 1));
+    const {version} = await client.get("test/a");
+    await touch("a", rolling(3_590_000, 1));
+    expect([(await client.get("test/a")).version, await minutesLeft("a")]).toEqual([version, 60]);
+    expect(new Date((await get("a")).cookie.expires) - Date.now()).toBeGreaterThan(3_000_000);
+    await touch("a", rolling(3_590_000, 2));
+    expect((await get("a")).cookie.originalMaxAge).toBe(2);
+  });
+
   it.each([["set", () => set("a", session("bob")), "bob"], ["destroy", () => destroy("a")]])(
     "does not undo a %s during a touch", async (_, interfere, user) => {
       await set("a", session("alice"));

@@ -64,7 +64,7 @@ function toResult(result: norikv.Result) {
 const ERROR_CLASSES = Object.entries({
   unavailable: [norikv.UnavailableError], conflict: [norikv.ConflictError], tls: [norikv.TlsError],
   lock_held: [norikv.LockHeldError], lock_lost: [norikv.LockLostError],
-  invalid: [TypeError, RangeError],
+  snapshot_lost: [norikv.SnapshotLostError], invalid: [TypeError, RangeError],
 });
 const ERROR_CODES: Record<string, string> = {
   UNAUTHENTICATED: "unauthenticated", PERMISSION_DENIED: "permission_denied",
@@ -106,7 +106,7 @@ async function openStubs(command: Command, value: Buffer) {
 }
 
 function openLibrary(command: Command, value: Buffer) {
-  const kv = openClient(command);
+  const kv = openClient({...command, endpoints: command.endpoints.slice(0, 1)});
   const send = (key: Buffer) => command.method === "get" ? kv.get(key) : kv.put(key, value);
   return {send, close: () => kv.close()};
 }
@@ -178,6 +178,8 @@ const handlers: Record<string, (c: Command) => unknown> = {
     }
     return {items};
   },
+  count: async c => ({count: await client(c).count({prefix: bytes(c.prefix)}, options(c))}),
+  delete_prefix: async c => ({count: await client(c).deletePrefix(bytes(c.prefix), options(c))}),
 
   async watch(c) {
     const target = "key" in c ? bytes(c.key) : {prefix: bytes(c.prefix)};
@@ -190,7 +192,8 @@ const handlers: Record<string, (c: Command) => unknown> = {
   watch_close: c => watches.get(c.handle)!.close(),
 
   async lock(c) {
-    const lock = await client(c).lock(bytes(c.key), options(c));
+    const value = "value" in c ? bytes(c.value) : undefined;
+    const lock = await client(c).lock(bytes(c.key), {...options(c), value});
     locks.set(c.handle, {lock, unlocked: new AbortController()});
     return {token: lock.fencingToken};
   },
@@ -209,6 +212,12 @@ const handlers: Record<string, (c: Command) => unknown> = {
 
   async keep_alive(c) {
     helpers.set(c.handle, await client(c).keepAlive(bytes(c.key), bytes(c.value), options(c)));
+  },
+  async keep_alive_wait_lost(c) {
+    const {signal} = helpers.get(c.handle)!;
+    if (!signal.aborted) {
+      await once(signal, "abort");
+    }
   },
   keep_alive_close: c => helpers.get(c.handle)!.close(),
 };

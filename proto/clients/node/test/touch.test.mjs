@@ -1,0 +1,88 @@
+import assert from "node:assert/strict";
+import {once} from "node:events";
+import {test} from "node:test";
+
+import {ConflictError} from "../dist/index.js";
+import {connect, servePipeline, startGateway, status, until} from "./gateway.mjs";
+
+/** Starts a gateway with one key. `afterPut` can throw a status, which replaces the response. */
+async function startStore(t, hasTouch) {
+  let lastIndex = 0;
+  const store = {
+    entry: undefined,
+    write: value => store.entry = {value, version: {term: 1, index: ++lastIndex}},
+    afterPut() {},
+  };
+  const check = ({ifMatch}) => {
+    if (ifMatch && Number(ifMatch.index) !== (store.entry?.version.index ?? 0)) {
+      throw {code: status.FAILED_PRECONDITION, details: "version mismatch"};
+    }
+  };
+  const gateway = await startGateway(t, {
+    Get: () => store.entry ?? {},
+    Put(request) {
+      check(request);
+      store.write(request.value);
+      store.afterPut();
+      return {version: store.entry.version};
+    },
+    Delete(request) {
+      check(request);
+      store.entry = undefined;
+      return {};
+    },
+    ...hasTouch && {
+      Pipeline: servePipeline,
+      Touch(request) {
+        check(request);
+        return {version: store.entry?.version};
+      },
+    },
+  });
+  return {store, requests: gateway.requests, client: connect(t, gateway)};
+}
+
+for (const hasTouch of [true, false]) {
+  const cluster = hasTouch ? "with Touch" : "without Touch";
+
+  test(`touch reports a missing key and a conflict ${cluster}`, async t => {
+    const {store, requests, client} = await startStore(t, hasTouch);
+    assert.equal(await client.touch("a", 1000), false);
+    await assert.rejects(client.touch("a", 1000, {ifMatch: "1.1"}), ConflictError);
+    store.write(Buffer.from("v"));
+    assert.equal(await client.touch("a", 1000, {ifMatch: "1.1"}), true);
+    assert.equal(await client.touch("a", null), true);
+    await assert.rejects(client.touch("a", 1000, {ifMatch: "1.9"}), ConflictError);
+    assert.deepEqual(requests.Put.map(({value, ttlMs}) => `${value} ${ttlMs}`),
+                     hasTouch ? [] : ["v 1000", "v 0"]);
+  });
+
+  test(`a keep-alive re-creates its key, but yields to a successor ${cluster}`, async t => {
+    const {store, requests, client} = await startStore(t, hasTouch);
+    const errors = [];
+    const helper = await client.keepAlive("a", "old", {ttlMs: 1500, onError: e => errors.push(e)});
+    await until(() => requests.Touch.length + requests.Put.length > 1);
+    assert.equal(store.entry.version.index === 1, hasTouch);
+    store.entry = undefined;
+    await until(() => store.entry);
+
+    store.write(Buffer.from("new"));
+    await once(helper.signal, "abort");
+    await helper.close();
+    assert.ok(helper.signal.reason instanceof ConflictError);
+    assert.deepEqual([errors, `${store.entry.value}`], [[helper.signal.reason], "new"]);
+  });
+
+  test(`a keep-alive recognizes its own write after an error ${cluster}`, async t => {
+    const {store, requests, client} = await startStore(t, hasTouch);
+    const helper = await client.keepAlive("a", "v", {ttlMs: 1500});
+    store.entry = undefined;
+    store.afterPut = () => {
+      store.afterPut = () => {};
+      throw {code: status.UNAUTHENTICATED, details: "expired"};
+    };
+    await until(() => requests.Get.length || helper.signal.aborted);
+    await helper.close();
+    assert.deepEqual([helper.signal.aborted, store.entry], [false, undefined]);
+  });
+}
