@@ -265,6 +265,8 @@
     X(scan_returns_expired_keys)                                                                   \
     /* A shardhost checks its leadership only for the first shard of a scan. */                    \
     X(scan_checks_only_first_leader)                                                               \
+    /* The later pages of a scan ignore its snapshot. */                                           \
+    X(later_page_reads_current_state)                                                              \
     /* The watch history evicts events without raising its floor. */                               \
     X(history_eviction_not_recorded)                                                               \
     /* A replica that is not the leader confirms the progress of a watch. */                       \

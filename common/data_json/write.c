@@ -81,7 +81,8 @@ static bool is_omitted(const ProtobufCMessage *message, const ProtobufCFieldDesc
         return *(const uint64_t *)member == 0 &&
                (strcmp(field->name, "ttl_ms") == 0 || strcmp(field->name, "retry_until_ms") == 0);
     case PROTOBUF_C_TYPE_BOOL:
-        return !*(const protobuf_c_boolean *)member && strcmp(field->name, "keep_ttl") == 0;
+        return !*(const protobuf_c_boolean *)member &&
+               (strcmp(field->name, "keep_ttl") == 0 || strcmp(field->name, "is_snapshot") == 0);
     case PROTOBUF_C_TYPE_BYTES:
         if (message->descriptor == &norikv__v1__get_response__descriptor) {
             return ((const Norikv__V1__GetResponse *)message)->version == NULL;

@@ -40,9 +40,9 @@ _norikvctl_candidates() {
         'touch') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --no-ttl --secret-file --server-name --timeout --tls --token-file --ttl' ;;
         'incr') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
         'txn') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'count') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --no-snapshot --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'count') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
         'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --lease-ttl --secret-file --server-name --timeout --tls --token-file' ;;
         'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
         'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --value --wait' ;;

@@ -154,6 +154,7 @@ static enum gateway_outcome outcome_of(enum nk_err err)
         return GATEWAY_OUTCOME_INVALID;
     case NK_CONFLICT:
     case NK_EXISTS:
+    case NK_OUT_OF_RANGE:
         return GATEWAY_OUTCOME_CONFLICT;
     case NK_NOT_LEADER:
     case NK_UNAVAILABLE:

@@ -37,7 +37,7 @@ nk_library(shardhost LAYER 8
       replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c
       replica/shard_condition.c replica/comparison.c replica/data_hash.c
       replica/verification.c replica/rebuild.c replica/set_aside.c replica/warming.c
-      replica/known_faults.c replica/missed_writes.c
+      replica/known_faults.c replica/missed_writes.c replica/scan_snapshots.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c

@@ -66,6 +66,7 @@
 #include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/rebuild.h"
 #include "services/shardhost/replica/release_check.h"
+#include "services/shardhost/replica/scan_snapshots.h"
 #include "services/shardhost/replica/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 
@@ -383,6 +384,7 @@ static const struct module modules[] = {
      .tick = log_sender_run,
      .deadline = log_sender_next_us,
      .close = log_sender_close},
+    {.open = scan_snapshots_open, .tick = scan_snapshots_tick, .close = scan_snapshots_close},
     {.tick = compaction_begin, .deadline = compaction_next_us},
     {.open = data_hash_open, .tick = data_hash_tick, .close = data_hash_close},
     {.open = scrub_open, .tick = scrub_tick, .close = scrub_close},

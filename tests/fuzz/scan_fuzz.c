@@ -3,7 +3,8 @@
  * The input is a sequence of chunks, each preceded by its size in one byte: a ScanRequest, a token
  * payload, and then the items and the last key of each shardhost. A payload that is not empty is
  * given a valid envelope and appended to the request. If it starts with a zero byte, the rest is a
- * key, and the token also gets the fingerprint of the request.
+ * key, and the token also gets the fingerprint of the request. If it starts with the byte 1, the
+ * rest follows that fingerprint in the token of a snapshot.
  *
  * A token must never widen the range. A merged page must be ordered and within the range, and its
  * token must be accepted and must exclude the page's keys. */
@@ -57,6 +58,16 @@ static void forge_token(struct nk_bytes request, struct nk_bytes payload, struct
     if (payload.size > 1 && payload.data[0] == 0 && parse_query(request, &query)) {
         query.remaining = (struct nk_key_range){0};
         scan_query_encode_token(&query, nk_bytes_of(payload.data + 1, payload.size - 1), out);
+    } else if (payload.size > 1 && payload.data[0] == 1 && parse_query(request, &query)) {
+        /* The fingerprint follows the two bytes of a token's header. */
+        struct nk_buf model = {0};
+        query.remaining = (struct nk_key_range){0};
+        scan_query_encode_token(&query, nk_bytes_of_string("k"), &model);
+        model.size = 2 + sizeof(uint64_t);
+        nk_buf_append(&model, nk_bytes_of(payload.data + 1, payload.size - 1));
+        gateway_token_encode(GATEWAY_TOKEN_SNAPSHOT_PAGE,
+                             nk_bytes_of(model.data + 2, model.size - 2), out);
+        nk_buf_deinit(&model);
     } else if (payload.size > 0) {
         gateway_token_encode(GATEWAY_TOKEN_PAGE, payload, out);
     }

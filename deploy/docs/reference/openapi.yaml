@@ -200,6 +200,12 @@ paths:
           in: query
           description: The number of workers that scan the range in parallel.
           schema: {type: integer, minimum: 0}
+        - name: prefer_snapshot
+          in: query
+          description: >-
+            Reads all pages from one snapshot if the range lies within one hash tag. A later page
+            fails with status 410 if the snapshot has been lost.
+          schema: {type: boolean, default: false}
       responses:
         "200":
           description: One page of keys.
@@ -620,6 +626,9 @@ components:
           type: array
           items: {$ref: "#/components/schemas/KeyValue"}
         next_page_token: {type: string, description: Empty only on the last page.}
+        is_snapshot:
+          type: boolean
+          description: Present and true if all pages of the scan are read from one snapshot.
     GetRequest:
       type: object
       properties:

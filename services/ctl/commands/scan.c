@@ -10,11 +10,20 @@
     "  --prefix PREFIX   the same as the argument PREFIX\n"                                        \
     "  --start KEY       skip the keys that sort before KEY\n"                                     \
     "  --end KEY         skip KEY and the keys that sort after it\n"                               \
+    "  --no-snapshot     read each page at its own time, even within one hash tag\n"               \
     "  --key-base64      interpret PREFIX and KEY as base64\n" KV_CONSISTENCY_HELP CTL_BULK_HELP
+
+#define SNAPSHOT_HELP                                                                              \
+    "If the range lies within one hash tag, all keys are read from one snapshot. The command\n"    \
+    "fails with SNAPSHOT_LOST if the node loses the snapshot, for example because it restarts "    \
+    "or\n"                                                                                         \
+    "the output is blocked for 30 seconds. Other ranges may or may not reflect concurrent "        \
+    "writes.\n"
 
 #define RANGE_OPTIONS(scan)                                                                        \
     {"--prefix", CTL_OPTION_TEXT, &(scan)->prefix}, {"--start", CTL_OPTION_TEXT, &(scan)->start},  \
         {"--end", CTL_OPTION_TEXT, &(scan)->end},                                                  \
+        {"--no-snapshot", CTL_OPTION_FLAG, &(scan)->no_snapshot},                                  \
         {"--consistency", CTL_OPTION_TEXT, &(scan)->consistency}, KV_OPTIONS(&(scan)->kv)
 
 static const char scan_help[] =
@@ -23,7 +32,7 @@ static const char scan_help[] =
     "Print the keys that start with PREFIX, or all keys, in bytewise order. Each line contains a\n"
     "key, a tab and the value. Backslashes, control characters and binary data are printed as\n"
     "\\xNN. With --json, each line is an object that also contains the version and the TTL.\n"
-    "\n"
+    "\n" SNAPSHOT_HELP "\n"
     "  --keys-only       omit the values\n"
     "  --limit N         print at most N keys\n"
     "  --reverse         print the keys in descending order\n" RANGE_HELP "\n"
@@ -38,7 +47,7 @@ static const char count_help[] =
     "\n"
     "Print the number of keys that start with PREFIX, or of all keys. The command scans the keys,\n"
     "so its duration is proportional to their number.\n"
-    "\n" RANGE_HELP "\n"
+    "\n" SNAPSHOT_HELP "\n" RANGE_HELP "\n"
     "Exit status: 0 on success; 2 on any error.\n"
     "\n"
     "Examples:\n"
@@ -50,11 +59,9 @@ static const char export_help[] =
     "Write the keys that start with PREFIX, or all keys, to standard output in the format that\n"
     "import reads. Each line is a JSON object with the fields key and value. Bytes that are not\n"
     "valid UTF-8 are written as key_base64 or value_base64. A key that expires also has the field\n"
-    "ttl_ms, which is its remaining lifetime.\n"
-    "\n"
-    "An export is not a snapshot. It contains every key that exists throughout the export, and\n"
-    "may or may not reflect concurrent writes.\n"
-    "\n" RANGE_HELP "\n"
+    "ttl_ms, which is its remaining lifetime. An export contains every key that exists throughout\n"
+    "the export.\n"
+    "\n" SNAPSHOT_HELP "\n" RANGE_HELP "\n"
     "Exit status: 0 on success; 2 on any error, in which case the output is incomplete.\n"
     "\n"
     "Examples:\n"
@@ -72,6 +79,7 @@ struct scan_command {
     uint32_t limit;
     bool keys_only;
     bool reverse;
+    bool no_snapshot;
 
     Norikv__V1__KeyRange range;
     Norikv__V1__ScanRequest request;
@@ -94,6 +102,7 @@ static bool begin_scan_command(struct scan_command *scan, const char *name, cons
     scan->request.range = &scan->range;
     scan->request.keys_only = scan->keys_only;
     scan->request.reverse = scan->reverse;
+    scan->request.prefer_snapshot = !scan->no_snapshot;
     if (scan->consistency != NULL) {
         scan->request.consistency = (char *)(uintptr_t)scan->consistency;
     }

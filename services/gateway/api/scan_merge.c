@@ -137,13 +137,17 @@ static bool merge_items(struct merge *merge, struct nk_buf *out, struct nk_bytes
     return true;
 }
 
-static void append_token(const struct scan_query *query, struct nk_bytes resume_key,
-                         struct nk_buf *out)
+/* Appends the fields of the response other than the items. */
+static void append_trailer(const struct scan_query *query, struct nk_bytes resume_key,
+                           struct nk_buf *out)
 {
     struct nk_buf token = {0};
-    scan_query_encode_token(query, resume_key, &token);
+    if (resume_key.size > 0) {
+        scan_query_encode_token(query, resume_key, &token);
+    }
     Norikv__V1__ScanResponse response = NORIKV__V1__SCAN_RESPONSE__INIT;
     response.next_page_token = (ProtobufCBinaryData){token.size, token.data};
+    response.is_snapshot = query->is_snapshot;
     nk_pack(&response.base, out);
     nk_buf_deinit(&token);
 }
@@ -159,8 +163,9 @@ enum nk_err scan_merge(const struct scan_query *query, const struct scan_merge_i
     }
     struct nk_bytes resume_key = {0};
     valid = valid && merge_items(&merge, out, &resume_key);
-    if (valid && resume_key.size > 0) {
-        append_token(query, resume_key, out);
+    valid = valid && (resume_key.size == 0 || !query->is_snapshot || query->snapshot.size > 0);
+    if (valid && (resume_key.size > 0 || query->is_snapshot)) {
+        append_trailer(query, resume_key, out);
     }
     nk_free(merge.cursors);
     return valid ? NK_OK : NK_CORRUPT;

@@ -111,8 +111,30 @@ static void fail_with_part(const struct part *part)
     complete_scan(part->scan);
 }
 
+/* Records whether a first page comes from a snapshot. Returns false if the response is invalid. */
+static bool adopt_snapshot(struct scan_query *query, const part_response *response)
+{
+    query->is_snapshot = response->is_snapshot;
+    return !response->is_snapshot || response->snapshot.len == 0 ||
+           scan_query_set_snapshot(query, nk_bytes_of_string(response->snapshot_node),
+                                   nk_bytes_of_binary(response->snapshot));
+}
+
 static void complete_with_page(struct scan *scan)
 {
+    /* A scan that involves a snapshot has only one part. A shardhost of version 0.10.0 ignores the
+     * snapshot and reads its current state. */
+    const part_response *first = NK_LIST_FIRST(struct part, &scan->parts, link)->response;
+    if (scan->query.is_snapshot && !first->is_snapshot) {
+        gateway_request_set_error(scan->request, NK_OUT_OF_RANGE,
+                                  "SNAPSHOT_LOST: the shardhost does not support snapshots");
+        complete_scan(scan);
+        return;
+    }
+    if (scan->query.prefer_snapshot && !adopt_snapshot(&scan->query, first)) {
+        fail_with_invalid_response(scan);
+        return;
+    }
     struct gateway_scans *scans = scan->scans;
     struct scan_merge_input *inputs = nk_alloc_zero(scan->part_count, sizeof *inputs);
     size_t count = 0;
@@ -180,6 +202,11 @@ static void pack_part_request(struct part *part)
         (uint32_t)((uint64_t)NK_SCAN_PAGE_BYTES * part->shard_count / part->scan->shard_count +
                    EXTRA_BYTES);
     request.continued = query->continued;
+    request.prefer_snapshot = query->prefer_snapshot;
+    request.snapshot = nk_binary_of(query->snapshot);
+    if (query->prefer_snapshot || query->is_snapshot) {
+        request.user = part->scan->request->caller.user;
+    }
     nk_pack(&request.base, &part->message);
 }
 
@@ -207,6 +234,7 @@ static void submit_part(struct scan *scan, const uint32_t *shards, size_t count,
     part->internal.destination = GATEWAY_TO_SHARD;
     part->internal.shard = shards[0];
     part->internal.any_replica = any_replica;
+    part->internal.preferred_node = scan->query.is_snapshot ? scan->query.snapshot_node : NULL;
     gateway_dispatcher_submit(scan->scans->options.dispatcher, &part->internal, now_us);
 }
 

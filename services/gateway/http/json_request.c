@@ -43,6 +43,7 @@ static bool read_scan(struct nk_bytes query, struct nk_arena *arena,
         {.name = "consistency", .type = HTTP_QUERY_WORD, .value = &scan.consistency},
         {.name = "segment", .type = HTTP_QUERY_COUNT, .value = &scan.segment},
         {.name = "total_segments", .type = HTTP_QUERY_COUNT, .value = &scan.total_segments},
+        {.name = "prefer_snapshot", .type = HTTP_QUERY_BOOL, .value = &scan.prefer_snapshot},
     };
     if (!http_query_read(query, fields, NK_COUNT_OF(fields), arena, reason)) {
         return false;

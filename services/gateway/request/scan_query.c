@@ -20,6 +20,7 @@ enum scan_field {
     FIELD_CONSISTENCY,
     FIELD_SEGMENT,
     FIELD_TOTAL_SEGMENTS,
+    FIELD_PREFER_SNAPSHOT,
     FIELD_END,
 };
 
@@ -42,6 +43,12 @@ static bool read_fields(struct nk_bytes message, struct wire_field out_fields[FI
     return err == NK_NOT_FOUND;
 }
 
+static bool has_one_tag(const struct scan_query *query)
+{
+    struct nk_bytes tag;
+    return nk_routing_key_of_range(query->range, &tag);
+}
+
 static uint64_t fingerprint_of(const struct scan_query *query)
 {
     uint8_t options[9] = {query->reverse};
@@ -51,16 +58,58 @@ static uint64_t fingerprint_of(const struct scan_query *query)
     return nk_xxh64(query->range.end, nk_xxh64(query->range.start, hash));
 }
 
+bool scan_query_set_snapshot(struct scan_query *query, struct nk_bytes node,
+                             struct nk_bytes snapshot)
+{
+    if (node.size == 0 || node.size > NK_NODE_ID_BYTES_MAX || memchr(node.data, 0, node.size) ||
+        snapshot.size == 0 || snapshot.size > SCAN_SNAPSHOT_BYTES_MAX) {
+        return false;
+    }
+    memcpy(query->snapshot_node, node.data, node.size);
+    query->snapshot_node[node.size] = '\0';
+    query->snapshot = snapshot;
+    query->is_snapshot = true;
+    return true;
+}
+
+/* Removes a field with a size prefix from the start of *bytes. Returns an empty field if it is
+ * truncated. */
+static struct nk_bytes take_sized_field(struct nk_bytes *bytes)
+{
+    if (bytes->size == 0 || bytes->data[0] >= bytes->size) {
+        return (struct nk_bytes){0};
+    }
+    struct nk_bytes field = nk_bytes_of(bytes->data + 1, bytes->data[0]);
+    *bytes = nk_bytes_of(field.data + field.size, bytes->size - 1 - field.size);
+    return field;
+}
+
+static void append_sized_field(struct nk_buf *out, struct nk_bytes field)
+{
+    nk_buf_append_u8(out, (uint8_t)field.size);
+    nk_buf_append(out, field);
+}
+
+/* Removes the snapshot from the start of *bytes. Returns false if it is invalid for the query. */
+static bool take_snapshot_fields(struct scan_query *query, struct nk_bytes *bytes)
+{
+    struct nk_bytes node = take_sized_field(bytes);
+    struct nk_bytes snapshot = take_sized_field(bytes);
+    return has_one_tag(query) && scan_query_set_snapshot(query, node, snapshot);
+}
+
 /* Removes the keys up to the token's position from query->remaining. */
 static enum nk_err apply_token(struct scan_query *query, struct nk_bytes token,
                                struct nk_text *text)
 {
+    bool has_snapshot = gateway_token_has_kind(token, GATEWAY_TOKEN_SNAPSHOT_PAGE);
     struct nk_bytes payload;
-    enum nk_err err = gateway_token_decode(GATEWAY_TOKEN_PAGE, token, &payload, text);
+    enum nk_err err = gateway_token_decode(
+        has_snapshot ? GATEWAY_TOKEN_SNAPSHOT_PAGE : GATEWAY_TOKEN_PAGE, token, &payload, text);
     if (err != NK_OK) {
         return err;
     }
-    if (payload.size <= FINGERPRINT_BYTES || payload.size > FINGERPRINT_BYTES + NK_KEY_BYTES_MAX) {
+    if (payload.size <= FINGERPRINT_BYTES) {
         return gateway_token_reject(GATEWAY_TOKEN_PAGE, text);
     }
     if (nk_get_u64(payload.data) != fingerprint_of(query)) {
@@ -70,7 +119,8 @@ static enum nk_err apply_token(struct scan_query *query, struct nk_bytes token,
     }
     struct nk_bytes last_key =
         nk_bytes_of(payload.data + FINGERPRINT_BYTES, payload.size - FINGERPRINT_BYTES);
-    if (!nk_key_range_contains(query->range, last_key)) {
+    if ((has_snapshot && !take_snapshot_fields(query, &last_key)) || last_key.size == 0 ||
+        last_key.size > NK_KEY_BYTES_MAX || !nk_key_range_contains(query->range, last_key)) {
         return gateway_token_reject(GATEWAY_TOKEN_PAGE, text);
     }
     struct nk_key_range following = {0};
@@ -120,6 +170,11 @@ enum nk_err scan_query_parse(struct nk_bytes message, struct scan_query *query,
     }
     query->remaining = query->range;
     query->continued = fields[FIELD_PAGE_TOKEN].bytes.size > 0;
+    query->prefer_snapshot =
+        fields[FIELD_PREFER_SNAPSHOT].value != 0 && !query->continued && has_one_tag(query);
+    query->is_snapshot = false;
+    query->snapshot = (struct nk_bytes){0};
+    query->snapshot_node[0] = '\0';
     return query->continued ? apply_token(query, fields[FIELD_PAGE_TOKEN].bytes, text) : NK_OK;
 }
 
@@ -128,9 +183,15 @@ void scan_query_encode_token(const struct scan_query *query, struct nk_bytes las
 {
     NK_ASSERT(last_key.size > 0 && last_key.size <= NK_KEY_BYTES_MAX);
     NK_ASSERT(nk_key_range_contains(query->remaining, last_key));
-    uint8_t payload[FINGERPRINT_BYTES + NK_KEY_BYTES_MAX];
-    nk_put_u64(payload, fingerprint_of(query));
-    memcpy(payload + FINGERPRINT_BYTES, last_key.data, last_key.size);
-    gateway_token_encode(GATEWAY_TOKEN_PAGE,
-                         nk_bytes_of(payload, FINGERPRINT_BYTES + last_key.size), out);
+    bool has_snapshot = query->snapshot.size > 0;
+    struct nk_buf payload = {0};
+    nk_put_u64(nk_buf_extend(&payload, FINGERPRINT_BYTES), fingerprint_of(query));
+    if (has_snapshot) {
+        append_sized_field(&payload, nk_bytes_of_string(query->snapshot_node));
+        append_sized_field(&payload, query->snapshot);
+    }
+    nk_buf_append(&payload, last_key);
+    gateway_token_encode(has_snapshot ? GATEWAY_TOKEN_SNAPSHOT_PAGE : GATEWAY_TOKEN_PAGE,
+                         nk_buf_bytes(&payload), out);
+    nk_buf_deinit(&payload);
 }

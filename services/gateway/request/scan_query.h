@@ -5,10 +5,16 @@
  * The payload of a page token (token.h) is a u64 fingerprint of the range, the direction and the
  * segment, followed by the last key that the previous page examined. That key is always within the
  * range, so a token reveals nothing that its recipient may not read. A token can only narrow the
- * range of a request, so a forged token never widens access. */
+ * range of a request, so a forged token never widens access.
+ *
+ * In a GATEWAY_TOKEN_SNAPSHOT_PAGE, the ID of the node that retains the snapshot and the reference
+ * to the snapshot precede the key. Each has a size prefix of one byte. The shardhost validates the
+ * reference. */
 
 #include "common/base/buf.h"
 #include "services/gateway/request/range.h"
+
+#define SCAN_SNAPSHOT_BYTES_MAX ((size_t)64)
 
 /* A validated request. It borrows the message, and must not be moved. */
 struct scan_query {
@@ -31,6 +37,17 @@ struct scan_query {
     /* Set if the request has a page token. */
     bool continued;
 
+    /* Set for a first page if the client prefers a snapshot and the range has one hash tag. */
+    bool prefer_snapshot;
+
+    /* Set if this page and all earlier pages are read from one snapshot. */
+    bool is_snapshot;
+
+    /* The reference to that snapshot and the node that retains it. Both are empty unless the scan
+     * has several pages. */
+    struct nk_bytes snapshot;
+    char snapshot_node[NK_NODE_ID_BYTES_MAX + 1];
+
     /* The name of the consistency level, and whether that level allows a follower to respond. */
     char consistency[24];
     bool any_replica;
@@ -45,6 +62,11 @@ struct scan_query {
  * `text`. */
 NK_MUST_CHECK enum nk_err scan_query_parse(struct nk_bytes message, struct scan_query *query,
                                            struct nk_text *text);
+
+/* Makes the query and its tokens refer to a snapshot. `snapshot` is borrowed. Returns false if an
+ * argument is empty or too long. */
+NK_MUST_CHECK bool scan_query_set_snapshot(struct scan_query *query, struct nk_bytes node,
+                                           struct nk_bytes snapshot);
 
 /* Appends the token of the page that follows `last_key`, which must be in query->remaining. */
 void scan_query_encode_token(const struct scan_query *query, struct nk_bytes last_key,

@@ -11,6 +11,7 @@
 static const char *const field_names[] = {
     [GATEWAY_TOKEN_PAGE] = "page_token",
     [GATEWAY_TOKEN_RESUME] = "resume_token",
+    [GATEWAY_TOKEN_SNAPSHOT_PAGE] = "page_token",
 };
 
 void gateway_token_encode(enum gateway_token_kind kind, struct nk_bytes payload, struct nk_buf *out)
@@ -21,6 +22,11 @@ void gateway_token_encode(enum gateway_token_kind kind, struct nk_bytes payload,
     nk_buf_append(out, payload);
     uint32_t checksum = nk_crc32c(nk_bytes_of(out->data + start, out->size - start));
     nk_put_u32(nk_buf_extend(out, CHECKSUM_BYTES), checksum);
+}
+
+bool gateway_token_has_kind(struct nk_bytes token, enum gateway_token_kind kind)
+{
+    return token.size >= HEADER_BYTES && token.data[1] == kind;
 }
 
 enum nk_err gateway_token_decode(enum gateway_token_kind kind, struct nk_bytes token,
@@ -38,7 +44,7 @@ enum nk_err gateway_token_decode(enum gateway_token_kind kind, struct nk_bytes t
                        field_names[kind], token.data[0]);
         return NK_INVALID;
     }
-    if (token.data[1] != kind) {
+    if (!gateway_token_has_kind(token, kind)) {
         nk_text_printf(text, "%s was issued by a different kind of call", field_names[kind]);
         return NK_INVALID;
     }

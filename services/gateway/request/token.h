@@ -20,11 +20,15 @@
 enum gateway_token_kind {
     GATEWAY_TOKEN_PAGE = 1,
     GATEWAY_TOKEN_RESUME = 2,
+    GATEWAY_TOKEN_SNAPSHOT_PAGE = 3,
 };
 
 /* Appends a token to `out`. The payload must not point into `out`. */
 void gateway_token_encode(enum gateway_token_kind kind, struct nk_bytes payload,
                           struct nk_buf *out);
+
+/* Returns whether a token claims to be of the given kind. The token is not verified. */
+bool gateway_token_has_kind(struct nk_bytes token, enum gateway_token_kind kind);
 
 /* Verifies a token and returns its payload, which points into `token`. Returns NK_INVALID if the
  * token is corrupt, is of another kind or has an unknown format, and appends the reason to

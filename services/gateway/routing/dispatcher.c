@@ -607,20 +607,46 @@ static void hold_back_entry(struct gateway_dispatcher *dispatcher, struct gatewa
     complete_entry(dispatcher, entry, NK_UNSUPPORTED, message);
 }
 
+/* Returns the node of gateway_internal_request.preferred_node for as long as the request has to
+ * wait for it, and GATEWAY_NODE_NONE otherwise. */
+static uint32_t preferred_node_of(const struct gateway_router *router,
+                                  const struct gateway_entry *entry)
+{
+    if (entry->internal == NULL || entry->internal->preferred_node == NULL || entry->redirected) {
+        return GATEWAY_NODE_NONE;
+    }
+    uint32_t number = gateway_router_find(router, entry->internal->preferred_node);
+    if (number == GATEWAY_NODE_NONE) {
+        return GATEWAY_NODE_NONE;
+    }
+    const struct gateway_node *node = gateway_router_node(router, number);
+    return node->reachable || (node->listed && node->state == NK_MEMBER_ALIVE) ? number
+                                                                               : GATEWAY_NODE_NONE;
+}
+
+/* Returns the node for the next attempt, or GATEWAY_NODE_NONE if the request has to wait. */
+static uint32_t select_target(const struct gateway_router *router,
+                              const struct gateway_entry *entry)
+{
+    uint32_t target = preferred_node_of(router, entry);
+    if (target != GATEWAY_NODE_NONE) {
+        return gateway_router_node(router, target)->reachable ? target : GATEWAY_NODE_NONE;
+    }
+    if (entry->any_replica && entry->attempt_count == 0) {
+        target = gateway_router_nearest(router, entry->rpc.shard);
+    }
+    return target != GATEWAY_NODE_NONE
+               ? target
+               : gateway_router_pick(router, entry->rpc.shard, entry->hint, entry->attempt_count);
+}
+
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     if (entry->cluster_version > dispatcher->cluster_version) {
         hold_back_entry(dispatcher, entry);
         return;
     }
-    const struct gateway_router *router = dispatcher->router;
-    uint32_t target = GATEWAY_NODE_NONE;
-    if (entry->any_replica && entry->attempt_count == 0) {
-        target = gateway_router_nearest(router, entry->rpc.shard);
-    }
-    if (target == GATEWAY_NODE_NONE) {
-        target = gateway_router_pick(router, entry->rpc.shard, entry->hint, entry->attempt_count);
-    }
+    uint32_t target = select_target(dispatcher->router, entry);
     if (target == GATEWAY_NODE_NONE) {
         schedule_retry(dispatcher, entry);
         return;
@@ -907,6 +933,7 @@ static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gate
             entry->hint = hint;
         }
         entry->rejected = true;
+        entry->redirected = true;
         entry->outcome_unknown = entry->outcome_unknown || (err == NK_TIMEOUT && is_write(entry));
         retry_entry(dispatcher, entry, immediately);
         break;
@@ -967,6 +994,7 @@ static void redirect_outstanding(struct gateway_dispatcher *dispatcher, struct g
     uint32_t other =
         gateway_router_pick(dispatcher->router, entry->rpc.shard, GATEWAY_NODE_NONE, 0);
     bool led_elsewhere = other != nk_rpc_target_of(&entry->rpc) && !entry->any_replica &&
+                         preferred_node_of(dispatcher->router, entry) == GATEWAY_NODE_NONE &&
                          gateway_router_has_leader(dispatcher->router, entry->rpc.shard);
     if (gateway_decide_after_loss(&retry_state) == GATEWAY_DECISION_RETRY &&
         other != GATEWAY_NODE_NONE && (silent || led_elsewhere)) {

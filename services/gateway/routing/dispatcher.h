@@ -80,6 +80,11 @@ struct gateway_internal_request {
     /* Set for a read that a follower may serve. */
     bool any_replica;
 
+    /* The ID of the only node that is expected to be able to serve a read, or NULL. It is borrowed.
+     * The request waits for that node, and is routed to the shard's leader instead only if the node
+     * is unknown, has rejected the request, or is unreachable and suspected by gossip. */
+    const char *preferred_node;
+
     /* The size of the largest response that the shardhost may send, or 0 for no limit. Only a read
      * may have a limit. */
     uint32_t response_bytes_max;

@@ -60,6 +60,9 @@ struct gateway_entry {
 
     /* Set if an attempt was rejected or could not be sent. */
     bool rejected;
+
+    /* Set if a shardhost has responded that the request must be retried elsewhere. */
+    bool redirected;
     bool has_idempotency_key;
 
     /* Set for a read that a follower may serve. */

@@ -10,11 +10,14 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/scan_shards.h"
+#include "services/shardhost/membership/cluster_version.h"
 
 /* The number of accepted scans, and the total number of shards that they may list. */
 #define SCANS_MAX          ((size_t)4096)
@@ -43,6 +46,10 @@
 #define STARTED_SHARDS_MAX ((size_t)1024)
 #define START_SHARDS_MIN   ((size_t)64)
 
+/* ShardScanRequest.snapshot holds the four fields of struct scan_point. A reference of another size
+ * matches no snapshot. */
+#define POINT_BYTES        ((size_t)32)
+
 typedef Norikv__Internal__V1__ShardScanRequest scan_request;
 
 struct scan {
@@ -54,6 +61,7 @@ struct scan {
     /* The request, or NULL if it has expired or was canceled. */
     struct pending *pending;
     bool continued;
+    enum scan_snapshot_use snapshot_use;
 
     /* The range of the options points into `bounds`. */
     struct kv_scan_options options;
@@ -120,6 +128,25 @@ static bool is_abandoned(const struct scan *scan, uint64_t now_us)
     return scan->pending == NULL || scan->pending->request.deadline_us <= now_us;
 }
 
+static void encode_point(struct scan_point point, uint8_t out[POINT_BYTES])
+{
+    nk_put_u64(out, point.id);
+    nk_put_u64(out + 8, point.index);
+    nk_put_u64(out + 16, point.applied_ms);
+    nk_put_u64(out + 24, point.now_ms);
+}
+
+static struct scan_point decode_point(ProtobufCBinaryData bytes)
+{
+    if (bytes.len != POINT_BYTES) {
+        return (struct scan_point){0};
+    }
+    return (struct scan_point){.id = nk_get_u64(bytes.data),
+                               .index = nk_get_u64(bytes.data + 8),
+                               .applied_ms = nk_get_u64(bytes.data + 16),
+                               .now_ms = nk_get_u64(bytes.data + 24)};
+}
+
 /* ---- Running ---- */
 
 static void respond_with_page(const struct scan *scan)
@@ -132,6 +159,13 @@ static void respond_with_page(const struct scan *scan)
     response.n_shards = scan_shards_included(scan->shards, response.shards);
     response.items = nk_binary_of(page.items);
     response.last_key = nk_binary_of(page.last_key);
+    response.is_snapshot = scan->snapshot_use != SCAN_SNAPSHOT_NONE;
+    uint8_t point[POINT_BYTES];
+    if (scan->snapshot_use == SCAN_SNAPSHOT_RETAIN && page.last_key.size > 0) {
+        encode_point(scan_shards_point(scan->shards), point);
+        response.snapshot = (ProtobufCBinaryData){sizeof point, point};
+        response.snapshot_node = (char *)(uintptr_t)host->config->node_id;
+    }
     replies_add(host->replies, scan->pending->request.caller, NK_OK, NULL, &response.base);
     nk_free(response.shards);
     nk_counter_add(&host->metrics.scanned_records, page.record_count);
@@ -282,6 +316,9 @@ static bool is_valid_request(const scan_request *message, const struct replica *
         message->shards[message->n_shards - 1] >= first->host->total_shards) {
         return false;
     }
+    if ((message->prefer_snapshot || message->snapshot.len > 0) && message->n_shards > 1) {
+        return false;
+    }
     for (size_t i = 1; i < message->n_shards; i++) {
         if (message->shards[i] <= message->shards[i - 1]) {
             return false;
@@ -290,8 +327,22 @@ static bool is_valid_request(const scan_request *message, const struct replica *
     return message->start.len <= NK_KEY_BYTES_MAX + 1 && message->end.len <= NK_KEY_BYTES_MAX + 1;
 }
 
+/* A gateway of version 0.10.0 cannot read the token of a snapshot, and a client may send that token
+ * to any gateway. */
+static enum scan_snapshot_use snapshot_use_of(const struct host *host, const scan_request *message)
+{
+    if (message->snapshot.len > 0) {
+        return SCAN_SNAPSHOT_RESUME;
+    }
+    return message->prefer_snapshot && cluster_version_current(host) >= NK_VERSION_0_11
+               ? SCAN_SNAPSHOT_RETAIN
+               : SCAN_SNAPSHOT_NONE;
+}
+
 static void set_options(struct scan *scan, const scan_request *message)
 {
+    struct host *host = scan->host;
+    size_t iterator_bytes = host->config->memory.scan_bytes - scan_snapshots_borrowed_bytes(host);
     nk_buf_reserve(&scan->bounds, message->start.len + message->end.len + 1);
     nk_buf_append(&scan->bounds, nk_bytes_of(message->start.data, message->start.len));
     nk_buf_append(&scan->bounds, nk_bytes_of(message->end.data, message->end.len));
@@ -303,7 +354,7 @@ static void set_options(struct scan *scan, const scan_request *message)
         .items_max = nk_min_size(message->items_max, NK_SCAN_ITEMS_MAX),
         .bytes_max = nk_min_size(message->bytes_max, NK_SCAN_PAGE_BYTES),
         .work_max = PAGE_WORK,
-        .iterator_bytes_max = scan->host->config->memory.scan_bytes / running_max(scan->host),
+        .iterator_bytes_max = iterator_bytes / running_max(host),
         .probed_runs_max = message->continued ? 0 : PROBED_RUNS_MAX,
     };
 }
@@ -332,8 +383,15 @@ void scan_serve(const struct request *request)
     scan->continued = message->continued;
     scan->shard_count = message->n_shards;
     set_options(scan, message);
-    scan_shards_open(host, message->shards, message->n_shards, mode, request->received_us,
-                     &scan->shards);
+    scan->snapshot_use = snapshot_use_of(host, message);
+    struct scan_shards_options options = {
+        .mode = mode,
+        .received_us = request->received_us,
+        .snapshot_use = scan->snapshot_use,
+        .user = message->user,
+        .point = decode_point(message->snapshot),
+    };
+    scan_shards_open(host, message->shards, message->n_shards, &options, &scan->shards);
 
     /* The scan may outlive the replica, and does not need the packed request again. */
     struct request copy = *request;

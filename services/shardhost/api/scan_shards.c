@@ -5,6 +5,9 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/replica/warming.h"
 
+static const char lost_text[] =
+    "SNAPSHOT_LOST: the snapshot of this scan is no longer available; start the scan again";
+
 /* A shard moves from top to bottom, and may skip states. SHARD_EXPIRING returns to SHARD_READY. */
 enum shard_state {
     /* A quorum has yet to confirm the read index. */
@@ -29,12 +32,14 @@ struct shard {
 
     /* Set if the snapshot's expired keys may be omitted without a CLOCK command. */
     bool stale;
+
+    /* Set if any key of the shard may have expired by source->now_ms without a CLOCK command. */
+    bool may_have_expired_keys;
 };
 
 struct scan_shards {
     struct host *host;
-    enum nk_consistency mode;
-    uint64_t received_us;
+    struct scan_shards_options options;
 
     /* The reason why the first shard was excluded, or NK_OK. */
     enum nk_err err;
@@ -75,7 +80,40 @@ static struct replica *running_replica(struct scan_shards *set, struct shard *sh
     return replica;
 }
 
+static void fail_with_lost_snapshot(struct scan_shards *set)
+{
+    nk_counter_add(&set->host->metrics.lost_scan_snapshots, 1);
+    exclude_shard(set, &set->shards[0], NK_OUT_OF_RANGE, lost_text);
+}
+
+/* Returns the snapshot of SCAN_SNAPSHOT_RESUME. Returns NULL and excludes the shard if the snapshot
+ * has been lost. */
+static struct lsm_snapshot *acquire_retained_snapshot(struct scan_shards *set)
+{
+    struct replica *replica = running_replica(set, &set->shards[0]);
+    if (replica == NULL) {
+        return NULL;
+    }
+    struct lsm_snapshot *snapshot =
+        replica_check_open(replica, NULL) == NK_OK
+            ? scan_snapshots_acquire(replica, set->options.user, set->options.point)
+            : NULL;
+    if (snapshot == NULL) {
+        fail_with_lost_snapshot(set);
+    }
+    return snapshot;
+}
+
 /* ---- Waiting ---- */
+
+/* A retained snapshot needs neither a read index nor the leadership. It is looked up on arrival, so
+ * that the time for which the page waits for a worker does not count as idle time. */
+static void begin_resumed_shard(struct scan_shards *set)
+{
+    set->shards[0].state = SHARD_READY;
+    struct lsm_snapshot *snapshot = acquire_retained_snapshot(set);
+    lsm_snapshot_release(&snapshot);
+}
 
 static void begin_shard(struct scan_shards *set, struct shard *shard, uint64_t now_us)
 {
@@ -85,7 +123,7 @@ static void begin_shard(struct scan_shards *set, struct shard *shard, uint64_t n
     }
     enum nk_err err = NK_OK;
     bool unchecked = shard != set->shards && NK_BUG_INJECTED(scan_checks_only_first_leader);
-    switch (unchecked ? READ_WAIT_NONE : read_wait_of(replica, set->mode, now_us)) {
+    switch (unchecked ? READ_WAIT_NONE : read_wait_of(replica, set->options.mode, now_us)) {
     case READ_WAIT_NONE:
         shard->state = SHARD_READY;
         shard->read.index = replica_applied(replica).index;
@@ -108,7 +146,8 @@ static void begin_shard(struct scan_shards *set, struct shard *shard, uint64_t n
  * then, ensures that a CLOCK command is in progress. */
 static bool poll_clock(struct scan_shards *set, struct shard *shard, struct replica *replica)
 {
-    struct read_clock clock = read_clock_of_snapshot(replica, set->mode, set->received_us);
+    struct read_clock clock =
+        read_clock_of_snapshot(replica, set->options.mode, set->options.received_us);
     if (clock.now_ms <= kv_time(replica->kv).log_ms) {
         return true;
     }
@@ -182,10 +221,30 @@ static void prepare_source(const struct scan_shards *set, struct shard *shard)
 
     /* Most shards have no key that could expire, and do not need to read the log clock. */
     if (kv_expire_max_ms(replica->kv) > clock.now_ms) {
-        clock = read_clock_of_snapshot(replica, set->mode, set->received_us);
+        clock = read_clock_of_snapshot(replica, set->options.mode, set->options.received_us);
     }
     shard->source->now_ms = clock.now_ms;
     shard->stale = clock.stale;
+    shard->may_have_expired_keys = set->options.snapshot_use == SCAN_SNAPSHOT_RETAIN &&
+                                   clock.now_ms > shard->source->reader.time_ms &&
+                                   kv_index_due_ms(replica->kv) <= clock.now_ms;
+}
+
+static void acquire_resumed_shard(struct scan_shards *set, struct kv_scan *merge)
+{
+    struct shard *shard = &set->shards[0];
+    struct kv_reader reader = {acquire_retained_snapshot(set), set->options.point.applied_ms};
+    if (reader.snapshot == NULL) {
+        return;
+    }
+    struct replica *replica = set->host->by_shard[shard->id];
+    if (NK_BUG_INJECTED(later_page_reads_current_state)) {
+        lsm_snapshot_release(&reader.snapshot);
+        reader.snapshot = lsm_snapshot_acquire(replica->db);
+    }
+    replica_pin_tables(replica);
+    shard->source = kv_scan_add_reader(merge, reader);
+    shard->source->now_ms = set->options.point.now_ms;
 }
 
 static void acquire_group(struct scan_shards *set, struct shard *shards, size_t count,
@@ -215,6 +274,10 @@ void scan_shards_acquire(struct scan_shards *set, struct kv_scan *merge)
 {
     NK_ASSERT(set->polled_count == set->count && !set->acquired);
     set->acquired = true;
+    if (set->options.snapshot_use == SCAN_SNAPSHOT_RESUME) {
+        acquire_resumed_shard(set, merge);
+        return;
+    }
     for (size_t i = 0; i < set->count; i += NK_WARM_GROUP_MAX) {
         acquire_group(set, &set->shards[i], nk_min_size(set->count - i, NK_WARM_GROUP_MAX), merge);
     }
@@ -233,8 +296,39 @@ static void handle_read_error(struct scan_shards *set, struct shard *shard, enum
     }
 }
 
+/* Returns whether the merge of a shard must be repeated after a CLOCK command.
+ *
+ * The later pages of a snapshot cannot be repeated at a newer state, so its first page waits for
+ * the expirations of the whole shard. If the log is not writable, the scan proceeds instead, and
+ * fails only if a later page reaches such a key. */
+static bool needs_clock_command(const struct scan_shards *set, const struct shard *shard,
+                                bool retains)
+{
+    const char *message;
+    return !shard->stale &&
+           (shard->source->omitted_live_key ||
+            (retains && shard->may_have_expired_keys &&
+             group_commit_check_writable(set->host->group_commit, &message) == NK_OK));
+}
+
+static void retain_snapshot(struct scan_shards *set)
+{
+    const struct shard *shard = &set->shards[0];
+    struct scan_point *point = &set->options.point;
+    *point =
+        scan_snapshots_retain(set->host->by_shard[shard->id], set->options.user, shard->source);
+    if (shard->stale) {
+        point->applied_ms = point->now_ms;
+    }
+}
+
 bool scan_shards_release(struct scan_shards *set, struct kv_scan *merge, enum nk_err err)
 {
+    bool retains = err == NK_OK && set->options.snapshot_use == SCAN_SNAPSHOT_RETAIN &&
+                   kv_scan_page(merge).last_key.size > 0;
+    if (retains && !needs_clock_command(set, &set->shards[0], retains)) {
+        retain_snapshot(set);
+    }
     kv_scan_release(merge);
     bool valid = err == NK_OK;
     for (size_t i = 0; i < set->count; i++) {
@@ -244,7 +338,10 @@ bool scan_shards_release(struct scan_shards *set, struct kv_scan *merge, enum nk
         }
         if (shard->source->failed) {
             handle_read_error(set, shard, err);
-        } else if (err == NK_OK && shard->source->omitted_live_key && !shard->stale) {
+        } else if (shard->source->omitted_live_key &&
+                   set->options.snapshot_use == SCAN_SNAPSHOT_RESUME) {
+            fail_with_lost_snapshot(set);
+        } else if (err == NK_OK && needs_clock_command(set, shard, retains)) {
             /* The key cannot simply be omitted after the CLOCK command, because a write that
              * precedes the command in the log may extend its TTL. */
             valid = false;
@@ -260,6 +357,11 @@ bool scan_shards_release(struct scan_shards *set, struct kv_scan *merge, enum nk
 }
 
 /* ---- Results ---- */
+
+struct scan_point scan_shards_point(const struct scan_shards *set)
+{
+    return set->options.point;
+}
 
 size_t scan_shards_included(const struct scan_shards *set, uint32_t *out_ids)
 {
@@ -292,13 +394,12 @@ bool scan_shards_reject_if_failed(const struct scan_shards *set, struct caller c
 /* ---- Open and close ---- */
 
 void scan_shards_open(struct host *host, const uint32_t *ids, size_t count,
-                      enum nk_consistency mode, uint64_t received_us, struct scan_shards **out_set)
+                      const struct scan_shards_options *options, struct scan_shards **out_set)
 {
-    NK_ASSERT(count > 0);
+    NK_ASSERT(count == 1 || (count > 1 && options->snapshot_use == SCAN_SNAPSHOT_NONE));
     struct scan_shards *set = nk_alloc_zero(1, sizeof *set + count * sizeof *set->shards);
     set->host = host;
-    set->mode = mode;
-    set->received_us = received_us;
+    set->options = *options;
     set->count = count;
     uint64_t now_us = host_now_us(host);
     for (size_t i = 0; i < count && set->err == NK_OK; i++) {
@@ -306,7 +407,11 @@ void scan_shards_open(struct host *host, const uint32_t *ids, size_t count,
             warming_load_leases(host, ids + i, nk_min_size(count - i, NK_WARM_GROUP_MAX));
         }
         set->shards[i].id = ids[i];
-        begin_shard(set, &set->shards[i], now_us);
+        if (options->snapshot_use == SCAN_SNAPSHOT_RESUME) {
+            begin_resumed_shard(set);
+        } else {
+            begin_shard(set, &set->shards[i], now_us);
+        }
     }
     if (set->err != NK_OK) {
         set->count = 1;

@@ -11,13 +11,37 @@
  * functions must be called on the event loop thread. */
 
 #include "services/shardhost/api/read.h"
+#include "services/shardhost/replica/scan_snapshots.h"
 
 struct scan_shards;
 
-/* Creates the set and requests the read indexes that `mode` requires. `ids` is copied, and must
- * list at least one data shard. `received_us` is the arrival time of the request. */
+/* How a page relates to the other pages of its scan. */
+enum scan_snapshot_use {
+    /* The page reads the current state. */
+    SCAN_SNAPSHOT_NONE,
+    /* The page reads the current state, which is retained if more pages follow. */
+    SCAN_SNAPSHOT_RETAIN,
+    /* The page reads the state that the first page has retained. */
+    SCAN_SNAPSHOT_RESUME,
+};
+
+struct scan_shards_options {
+    enum nk_consistency mode;
+
+    /* The arrival time of the request. */
+    uint64_t received_us;
+
+    /* Unless this is SCAN_SNAPSHOT_NONE, the set has one shard, and `user` owns the snapshot. Only
+     * SCAN_SNAPSHOT_RESUME uses `point`. */
+    enum scan_snapshot_use snapshot_use;
+    uint64_t user;
+    struct scan_point point;
+};
+
+/* Creates the set and requests the read indexes that the options require. `ids` is copied, and
+ * must list at least one data shard. */
 void scan_shards_open(struct host *host, const uint32_t *ids, size_t count,
-                      enum nk_consistency mode, uint64_t received_us, struct scan_shards **out_set);
+                      const struct scan_shards_options *options, struct scan_shards **out_set);
 
 /* Frees the set, which must not hold snapshots. */
 void scan_shards_close(struct scan_shards **set);
@@ -33,6 +57,10 @@ void scan_shards_acquire(struct scan_shards *set, struct kv_scan *merge);
  * repeated, because a shard could not be read or a key's expiration must be replicated first. In
  * that case, the caller polls the set again. */
 bool scan_shards_release(struct scan_shards *set, struct kv_scan *merge, enum nk_err err);
+
+/* Returns the point at which the later pages must be read. It is valid after a merge with
+ * SCAN_SNAPSHOT_RETAIN that has not reached the end of the range. */
+struct scan_point scan_shards_point(const struct scan_shards *set);
 
 /* Writes the IDs of the included shards to `out_ids`, and returns their count. */
 size_t scan_shards_included(const struct scan_shards *set, uint32_t *out_ids);

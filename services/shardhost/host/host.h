@@ -159,6 +159,7 @@ struct host {
     struct replica_id_writer *replica_id_writer;
     struct replica_moves *replica_moves;
     struct replica_repair *replica_repair;
+    struct scan_snapshots *scan_snapshots;
     struct scans *scans;
     struct scrub *scrub;
     struct set_aside *set_aside;

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "services/shardhost/replica/scan_snapshots.h"
 
 /* Work is divided into slices, so that a long compaction does not delay the flushes of other
  * shards. */
@@ -71,6 +72,8 @@ static void compaction_job_done(struct nk_job *job)
         replica->compaction.paused = replica->compaction.paused || err == NK_NO_SPACE;
     }
     lsm_work_ended(replica->db, host_now_us(host));
+    scan_snapshots_invalidate_usage(replica);
+
     /* A failed snapshot ingestion does not mean that the existing tables are corrupt. */
     bool ingest_failed = replica->installer.installing && !lsm_ingesting(replica->db);
     if (err != NK_OK && !nk_err_is_shortage(err) && !ingest_failed) {
@@ -80,6 +83,8 @@ static void compaction_job_done(struct nk_job *job)
         /* A snapshot keeps the compaction's inputs, so the free space can fall quickly. */
         disk_check_space(&host->disk);
         work_queue_add(replica, WORK_SNAPSHOT);
+    } else if (!nk_list_empty(&replica->scan_snapshots.list)) {
+        disk_check_space(&host->disk);
     }
     struct lsm_sequence durable = lsm_durable(replica->db);
     raftlog_release(host->log, replica->shard_id, durable.index, durable.term);

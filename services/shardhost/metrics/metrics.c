@@ -113,6 +113,23 @@ static void add_scan_metrics(struct metrics *metrics, struct nk_registry *regist
                         "Total number of shards that scans have searched. A shard that is known to "
                         "have no key in the range of a page is not searched.",
                         &metrics->scanned_shards);
+    nk_registry_gauge(registry, "shardhost_scan_snapshots",
+                      "Number of snapshots that are retained for the later pages of scans. Several "
+                      "scans can share a snapshot.",
+                      &metrics->scan_snapshots);
+    nk_registry_gauge(registry, "shardhost_scan_snapshot_memory_bytes",
+                      "Size of the flushed memtables that the snapshots of scans retain.",
+                      &metrics->scan_snapshot_memory_bytes);
+    nk_registry_gauge(registry, "shardhost_scan_snapshot_disk_bytes",
+                      "Size of the obsolete tables that the snapshots of scans retain.",
+                      &metrics->scan_snapshot_disk_bytes);
+    nk_registry_counter(registry, "shardhost_scan_snapshots_evicted_total",
+                        "Total number of snapshots of scans that were released early because of a "
+                        "limit. Their scans may already have finished.",
+                        &metrics->evicted_scan_snapshots);
+    nk_registry_counter(registry, "shardhost_scan_snapshots_lost_total",
+                        "Total number of pages that were rejected with SNAPSHOT_LOST.",
+                        &metrics->lost_scan_snapshots);
     nk_registry_counter(registry, "lsm_scan_compactions_total",
                         "Number of tables that were compacted because scans kept skipping "
                         "deleted, expired or overwritten records.",

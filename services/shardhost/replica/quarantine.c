@@ -8,6 +8,7 @@
 #include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/replica/apply.h"
 #include "services/shardhost/replica/known_faults.h"
+#include "services/shardhost/replica/scan_snapshots.h"
 
 static void stop_serving(struct replica *replica);
 static void leave_group(struct replica *replica);
@@ -141,6 +142,7 @@ void replica_mark_removed(struct replica *replica)
 static void stop_serving(struct replica *replica)
 {
     replica_fail_requests(replica);
+    scan_snapshots_release(replica);
     replica->host->hooks->stopped_serving(replica);
     if (replica->db != NULL) {
         lsm_pause_work(replica->db);

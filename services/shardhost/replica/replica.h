@@ -120,6 +120,12 @@ struct replica_readers {
     size_t count;
 };
 
+/* The state of scan_snapshots.c. */
+struct replica_scan_snapshots {
+    struct nk_list list;
+    struct nk_list unmeasured_link;
+};
+
 /* The state of peer_messages.c. */
 struct replica_retention {
     /* Whether a follower is waiting for the entries that are retained in memory. */
@@ -437,6 +443,7 @@ struct replica {
     struct replica_reported reported;
     struct replica_apply apply;
     struct replica_readers readers;
+    struct replica_scan_snapshots scan_snapshots;
     struct replica_retention retention;
     struct replica_backup backup;
     struct replica_move_state move;

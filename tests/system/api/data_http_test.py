@@ -69,6 +69,19 @@ class Operations(DataHttpTest):
         self.assertEqual(self.request(200, "GET", "/kv?prefix=nothing"),
                          {"items": [], "next_page_token": ""})
 
+    def test_scan_from_a_snapshot(self):
+        self.batch(put("{list}a", "old"), put("{list}b", "old"))
+        target = "/kv?prefix=%7Blist%7D&limit=1&prefer_snapshot=true&page_token="
+        first = self.request(200, "GET", target)
+        self.batch(put("{list}b", "new"))
+        last = self.request(200, "GET", target + first["next_page_token"])
+        self.assertEqual([(page["items"][0]["value"], page["is_snapshot"])
+                          for page in (first, last)], [("old", True)] * 2)
+        self.node.kill()
+        self.node.start()
+        self.assertIn("SNAPSHOT_LOST",
+                      json.dumps(self.request(410, "GET", target + first["next_page_token"])))
+
     def test_keys_and_values_are_binary_safe(self):
         pairs = {b"bin/\x00": b"", b"bin/\"\\\n": "é\x00😀".encode(), b"bin/\xff": bytes(range(256)),
                  b"bin/\xff\xff": b"\xed\xa0\x80"}

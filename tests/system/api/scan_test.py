@@ -137,6 +137,24 @@ class OneNode(harness.NodeTest, clients.Assertions):
         self.assertEqual([item.key for item in page.items], [b"token/2", b"token/3", b"token/4"])
         self.assertEqual(forge_token(token, b"token/1"), token)
 
+    def test_only_a_range_of_one_tag_is_read_from_a_snapshot(self):
+        for prefix, reverse in ((b"{forward}/", False), (b"{reverse}/", True), (b"plain/", False)):
+            with self.subTest(prefix=prefix):
+                old = {prefix + b"%02d" % i: bytes(3000) for i in range(50)}
+                self.fill(old)
+                fields = {"range": {"prefix": prefix}, "reverse": reverse, "limit": 10,
+                          "prefer_snapshot": True}
+                pages = [self.scan(**fields)]
+                while token := pages[-1].next_page_token:
+                    # These writes fill the memtable of a tag.
+                    self.fill(dict.fromkeys(old, b"\1" * 3000))
+                    pages.append(self.scan(**fields, page_token=token))
+                    self.assertEqual(self.scan(**fields, page_token=token), pages[-1])
+                found = {item.key: item.value for page in pages for item in page.items}
+                self.assertEqual(list(found), sorted(old, reverse=reverse))
+                self.assertEqual({page.is_snapshot for page in pages}, {b"{" in prefix})
+                self.assertEqual(found == old, b"{" in prefix)
+
     def test_canceled_scans_release_their_resources(self):
         self.fill({b"cancel/%d" % i: bytes(1000) for i in range(200)})
         request = self.client.request("Kv", "Scan", {"range": {"prefix": b"cancel/"}})
@@ -189,6 +207,16 @@ class Permissions(clients.Assertions):
             self.expect_status("INVALID_ARGUMENT", "page_token", scan, range=allowed,
                                reverse=reverse, page_token=forge_token(token, position))
 
+        # A snapshot belongs to its user, and each of its pages requires the permission.
+        for key in (b"a{t}1", b"a{t}2", b"b{t}1", b"b{t}2"):
+            call(secrets.root, "Kv", "Put", key=key)
+        for prefix, status, text in ((b"a{t}", "PERMISSION_DENIED", ""),
+                                     (b"b{t}", "OUT_OF_RANGE", "SNAPSHOT_LOST")):
+            fields = {"range": {"prefix": prefix}, "limit": 1, "prefer_snapshot": True}
+            token = call(secrets.root, "Kv", "Scan", **fields).next_page_token
+            self.expect_status(status, text, scan, **fields, page_token=token)
+        self.assertEqual(keys_of(scan, **fields), [b"b{t}1", b"b{t}2"])
+
 
 class Clusters(backups.Test, clients.Assertions):
     VALUES = {b"key%03d" % i: b"%d" % i * 2000 for i in range(100)}
@@ -217,6 +245,30 @@ class Clusters(backups.Test, clients.Assertions):
         self.assertIn(status, ("UNAVAILABLE", "DEADLINE_EXCEEDED"))
         harness.wait_for(lambda: keys_of(scan, consistency="stale_ok") == list(self.VALUES),
                          "the last node to serve a stale scan")
+
+    def test_a_snapshot_survives_a_leader_transfer_but_not_its_node(self):
+        cluster = self.start_cluster(3, 1)
+        cluster.fill({b"{t}a": b"old", b"{t}b": b"old"})
+        fields = {"range": {"prefix": b"{t}"}, "limit": 1, "prefer_snapshot": True}
+        fields["page_token"] = cluster.call("scan", **fields).next_page_token
+        holder = harness.wait_for(
+            lambda: [node for node in cluster.nodes if node.metric("shardhost_scan_snapshots")],
+            "a node to report the snapshot")[0]
+        others = [node for node in cluster.nodes if node is not holder]
+        cluster.wait_for_success("transfer", "0", others[0].node_id)
+        cluster.fill({b"{t}b": b"new"})
+
+        def scan_via(node):
+            client = clients.connect(self, node.rpc_address)
+            return clients.retry(lambda: client.scan(**fields))
+        for node in cluster.nodes:
+            page = scan_via(node)
+            self.assertEqual(([item.value for item in page.items], page.is_snapshot),
+                             ([b"old"], True))
+        holder.kill()
+        self.expect_status("OUT_OF_RANGE", "SNAPSHOT_LOST", lambda: scan_via(others[1]))
+        holder.start()
+        self.expect_status("OUT_OF_RANGE", "SNAPSHOT_LOST", lambda: scan_via(holder))
 
     def test_a_corrupt_shard_fails_only_the_scans_that_need_it(self):
         cluster = self.start_cluster(1, 4)

@@ -108,6 +108,19 @@ class Commands(DataCtlTest):
         self.assertEqual((process.returncode, output.decode()), (2, f"imported {count} keys\n"))
         self.assertRegex(error.decode(), f"lines not imported: ({count + 1}|9502) to the end")
 
+    def test_a_hash_tag_is_listed_from_one_snapshot(self):
+        # Each value fills a page. While its output is blocked, a command is at most one page ahead.
+        self.load([{"key": f"{{pages}}{i}", "value": "v" * (1 << 20)} for i in range(4)])
+        for words, expected in ((("export",), b"old"), (("scan",), b"old"),
+                                (("scan", "--no-snapshot"), b"new")):
+            self.output("put", "{pages}last", "old")
+            process = start(self, self.node.rpc_address, *words, "{pages}", stdout=subprocess.PIPE)
+            process.stdout.read(1)
+            self.output("put", "{pages}last", "new")
+            self.assertIn(expected, process.stdout.read().splitlines()[-1], words)
+            self.assertEqual(process.wait(), 0)
+        self.assertEqual(self.output("count", "{pages}"), "5\n")
+
     def test_scan_formats_and_ranges(self):
         self.load([{"key": "scan/a", "value": "é\t\\\x1b\x9b"}, {"key": "scan/b\n", "value": ""},
                    {"key": "scan/c", "value_base64": "w6n/"}])

@@ -106,6 +106,7 @@ class Responses(harness.NodeTest):
         self.check(412, "POST", "/kv/%7Bt%7Da?increment=1")
         self.check(200, "GET", "/kv?prefix=%7Bt%7D&limit=1&page_token=&consistency=lease")
         self.check(200, "GET", "/kv?start=a&end=~&reverse=true&keys_only=true")
+        self.check(200, "GET", "/kv?prefix=%7Bt%7D&limit=1&prefer_snapshot=true")
         self.check(200, "GET", "/kv?segment=0&total_segments=2")
 
     def test_retry_windows(self):

@@ -99,10 +99,33 @@ class Bank:
         self.case.assertEqual(page.next_page_token, b"")
         self.expect_total([item.value for item in page.items], consistency)
 
+    def audit_with_pages(self):
+        """Lists the accounts from one snapshot, unless the snapshot is lost or the cluster version
+        does not support snapshots."""
+        consistency = random.choice(CONSISTENCY_LEVELS)
+        fields = {"range": {"prefix": self.prefix}, "consistency": consistency, "limit": 2,
+                  "prefer_snapshot": True}
+        values = []
+        try:
+            while True:
+                page = self.driver.call(lambda client: client.scan(**fields, timeout=1))
+                if not page.is_snapshot:
+                    self.case.assertNotIn("page_token", fields)
+                    return
+                values += [item.value for item in page.items]
+                fields["page_token"] = page.next_page_token
+                if not page.next_page_token:
+                    break
+        except grpc.RpcError as error:
+            self.case.assertIn("page_token", fields)
+            self.case.assertRegex(error.details(), "^SNAPSHOT_LOST")
+            return
+        self.expect_total(values, consistency)
+
     def workers(self):
         return (self.transfer_with_conditions, self.transfer_with_increments, self.increment,
                 self.increment, self.increment_without_retries, self.audit_with_txn,
-                self.audit_with_scan)
+                self.audit_with_scan, self.audit_with_pages)
 
     def expect_each_write_counted_once(self):
         balances = dict.fromkeys(self.accounts, OPENING_BALANCE)

@@ -585,6 +585,10 @@ void kv_scan_open(const struct kv_scan_options *options, size_t shard_count,
 void kv_scan_add(struct kv_scan *scan, struct kv *const *kvs, size_t count,
                  struct kv_scan_source **out_sources);
 
+/* Adds a shard from an earlier snapshot instead, and takes ownership of `reader`. Its time need not
+ * have been replicated. Returns a source that belongs to the scan. */
+struct kv_scan_source *kv_scan_add_reader(struct kv_scan *scan, struct kv_reader reader);
+
 /* Releases the snapshots, and reports the dead records that the scan has skipped to the shards'
  * trees. The scan cannot run afterward, but its page and sources remain valid. */
 void kv_scan_release(struct kv_scan *scan);

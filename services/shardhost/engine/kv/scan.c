@@ -71,6 +71,10 @@ struct kv_scan {
     enum lsm_reach reach;
     size_t probed_run_count;
 
+    /* Set by kv_scan_add_reader. A range is then not reported as empty, because its keys may be
+     * live at the time of the state machine. */
+    bool has_foreign_time;
+
     /* The keys of all ranges. */
     struct nk_arena keys;
 
@@ -144,10 +148,10 @@ static void finish_report(struct kv_scan *scan, struct cursor *cursor)
     }
 }
 
-static void send_report(const struct cursor *cursor)
+static void send_report(const struct kv_scan *scan, const struct cursor *cursor)
 {
     const struct lsm_snapshot *snapshot = cursor->source.reader.snapshot;
-    if (cursor->empty.end.size > 0) {
+    if (cursor->empty.end.size > 0 && !scan->has_foreign_time) {
         lsm_report_empty_range(snapshot, cursor->empty);
     }
     if (cursor->passed.end.size > 0) {
@@ -524,13 +528,24 @@ void kv_scan_add(struct kv_scan *scan, struct kv *const *kvs, size_t count,
     }
 }
 
+/* The range is neither narrowed nor probed, because both describe the current state of the tree. */
+struct kv_scan_source *kv_scan_add_reader(struct kv_scan *scan, struct kv_reader reader)
+{
+    NK_ASSERT(scan->cursor_count < scan->cursor_max && scan->opened_count == 0);
+    struct cursor *cursor = &scan->cursors[scan->cursor_count++];
+    *cursor = (struct cursor){.range = scan->options.range,
+                              .source = {.reader = reader, .now_ms = reader.time_ms}};
+    scan->has_foreign_time = true;
+    return &cursor->source;
+}
+
 void kv_scan_release(struct kv_scan *scan)
 {
     close_cursors(scan);
     for (size_t i = 0; i < scan->cursor_count; i++) {
         struct cursor *cursor = &scan->cursors[i];
         if (cursor->source.reader.snapshot != NULL) {
-            send_report(cursor);
+            send_report(scan, cursor);
             kv_reader_release(&cursor->source.reader);
         }
     }

@@ -426,6 +426,30 @@ void lsm_snapshot_release(struct lsm_snapshot **snapshot);
  * snapshot occupies additional disk space. Must be called on the event loop thread. */
 bool lsm_snapshot_pins_obsolete_tables(const struct lsm_snapshot *snapshot);
 
+/* Returns the log index of the last commit that the snapshot includes. */
+uint64_t lsm_snapshot_index(const struct lsm_snapshot *snapshot);
+
+/* Returns whether two snapshots consist of the same memtables and tables. */
+bool lsm_snapshots_share_storage(const struct lsm_snapshot *a, const struct lsm_snapshot *b);
+
+/* Acquires a snapshot that shares the storage of `snapshot`, and includes the commits up to
+ * `index`. The index must not precede or follow all snapshots that have had this storage. */
+struct lsm_snapshot *lsm_snapshot_copy(const struct lsm_snapshot *snapshot, uint64_t index);
+
+/* A memtable or table that the database no longer needs, but that a snapshot contains. */
+struct lsm_retained {
+    /* Equal for the same object in different snapshots. */
+    const void *identity;
+    bool is_table;
+    uint64_t bytes;
+};
+
+/* Calls `visit` for each object that the snapshot retains. The set grows only in lsm_work_ended.
+ * Must be called on the event loop thread. */
+void lsm_snapshot_list_retained(const struct lsm_snapshot *snapshot,
+                                void (*visit)(void *visitor, const struct lsm_retained *object),
+                                void *visitor);
+
 /* Looks up a key in a snapshot, like lsm_get. May be called concurrently from any thread. */
 NK_MUST_CHECK
 enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,

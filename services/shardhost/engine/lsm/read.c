@@ -110,6 +110,59 @@ struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db)
     return snapshot;
 }
 
+struct lsm_snapshot *lsm_snapshot_copy(const struct lsm_snapshot *snapshot, uint64_t index)
+{
+    struct lsm_snapshot *copy = nk_alloc(sizeof *copy);
+    *copy = *snapshot;
+    copy->index_max = index;
+    copy->superversion->references++;
+    copy->db->snapshot_count++;
+    return copy;
+}
+
+uint64_t lsm_snapshot_index(const struct lsm_snapshot *snapshot)
+{
+    return snapshot->index_max;
+}
+
+bool lsm_snapshots_share_storage(const struct lsm_snapshot *a, const struct lsm_snapshot *b)
+{
+    return a->superversion == b->superversion;
+}
+
+static bool has_memtable(const struct lsm_db *db, const struct lsm_memtable *memtable)
+{
+    for (size_t i = 0; i < db->immutable_count; i++) {
+        if (db->immutable[i].memtable == memtable) {
+            return true;
+        }
+    }
+    return db->active == memtable;
+}
+
+void lsm_snapshot_list_retained(const struct lsm_snapshot *snapshot,
+                                void (*visit)(void *visitor, const struct lsm_retained *object),
+                                void *visitor)
+{
+    const struct lsm_superversion *superversion = snapshot->superversion;
+    for (size_t i = 0; i < superversion->memtable_count; i++) {
+        const struct lsm_memtable *memtable = superversion->memtables[i];
+        if (!has_memtable(snapshot->db, memtable)) {
+            visit(visitor, &(struct lsm_retained){memtable, false, lsm_memtable_bytes(memtable)});
+        }
+    }
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &superversion->version->levels[i];
+        for (size_t t = 0; t < level->count; t++) {
+            const struct lsm_table *table = level->tables[t];
+            if (lsm_table_is_obsolete(table)) {
+                visit(visitor,
+                      &(struct lsm_retained){table, true, lsm_table_meta(table)->size_bytes});
+            }
+        }
+    }
+}
+
 void lsm_snapshot_release(struct lsm_snapshot **snapshot)
 {
     if (*snapshot == NULL) {

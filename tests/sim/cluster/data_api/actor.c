@@ -67,6 +67,11 @@ static enum outcome classify_result(const struct actor_attempt *attempt)
     if (has_condition && (request->err == NK_CONFLICT || request->err == NK_EXISTS)) {
         return OUTCOME_REJECTED;
     }
+    if (actor->op == GATEWAY_OP_SCAN && request->err == NK_OUT_OF_RANGE &&
+        nk_bytes_starts_with(nk_bytes_of_string(request->text),
+                             nk_bytes_of_string("SNAPSHOT_LOST"))) {
+        return OUTCOME_REJECTED;
+    }
     if (request_had_no_effect(request->err)) {
         return OUTCOME_NO_EFFECT;
     }

@@ -21,7 +21,7 @@ enum retry_policy {
 enum outcome {
     OUTCOME_OK,
 
-    /* The condition of a put, a delete or a touch failed. */
+    /* The condition of a put, a delete or a touch failed, or the snapshot of a scan was lost. */
     OUTCOME_REJECTED,
 
     /* The remaining outcomes are reported only with RETRY_NEVER. */

@@ -1,9 +1,10 @@
 /* Tellers move money between accounts that have the same hash tag. A missing account has a balance
  * of 0, so the total is always 0. Every transfer also increments a counter in the same transaction.
  *
- * An audit reads all keys with a read-only Txn or a single-page scan. It must find a total of 0,
- * and a counter that includes every acknowledged transfer. A transfer either increments the two
- * balances, or overwrites them on the condition that they are unchanged since the last audit. */
+ * An audit reads all keys with a read-only Txn, a single-page scan, or the pages of one snapshot.
+ * It must find a total of 0, and a counter that includes every acknowledged transfer. A transfer
+ * either increments the two balances, or overwrites them on the condition that they are unchanged
+ * since the last audit. */
 
 #include <stdlib.h>
 
@@ -45,6 +46,11 @@ struct teller {
     /* The lowest value of the transfer counter that the current request may return. */
     int64_t floor;
 
+    /* The options of an audit by scan, and its token, which is empty unless more pages follow. */
+    bool reverse;
+    bool prefer_snapshot;
+    struct nk_buf page_token;
+
     /* The remaining fields describe the current transfer. */
     size_t accounts[2];
     size_t op_count;
@@ -64,22 +70,34 @@ static struct nk_bytes bank_key(const struct teller *teller, size_t number)
 
 /* ---- Audits ---- */
 
+static void request_audit_page(struct teller *teller)
+{
+    struct data_api *api = teller->actor.api;
+    Norikv__V1__KeyRange range = NORIKV__V1__KEY_RANGE__INIT;
+    range.prefix = field_of_bytes(nk_bytes_of_string(BANK_PREFIX));
+    Norikv__V1__ScanRequest scan = NORIKV__V1__SCAN_REQUEST__INIT;
+    scan.range = &range;
+    scan.reverse = teller->reverse;
+    scan.consistency = message_consistency(api);
+    scan.prefer_snapshot = teller->prefer_snapshot;
+    scan.limit = teller->prefer_snapshot ? (uint32_t)nk_prng_between(api->prng, 1, 3) : 0;
+    scan.page_token = field_of_bytes(nk_buf_bytes(&teller->page_token));
+    actor_send(&teller->actor, GATEWAY_OP_SCAN, &scan.base, RETRY_READ);
+}
+
 static void start_audit(struct teller *teller)
 {
     struct data_api *api = teller->actor.api;
-    char *consistency = message_consistency(api);
     teller->floor = teller->bank->transfers.certain;
     if (data_api_chance(api, 40)) {
-        Norikv__V1__KeyRange range = NORIKV__V1__KEY_RANGE__INIT;
-        range.prefix = field_of_bytes(nk_bytes_of_string(BANK_PREFIX));
-        Norikv__V1__ScanRequest scan = NORIKV__V1__SCAN_REQUEST__INIT;
-        scan.range = &range;
-        scan.reverse = data_api_chance(api, 50);
-        scan.consistency = consistency;
         teller->task = TELLER_AUDIT_BY_SCAN;
-        actor_send(&teller->actor, GATEWAY_OP_SCAN, &scan.base, RETRY_READ);
+        teller->reverse = data_api_chance(api, 50);
+        teller->prefer_snapshot = data_api_chance(api, 60);
+        teller->statement = (struct statement){0};
+        request_audit_page(teller);
         return;
     }
+    char *consistency = message_consistency(api);
     Norikv__V1__Op *ops[ACCOUNTS_MAX + 1];
     Norikv__V1__TxnRequest txn = NORIKV__V1__TXN_REQUEST__INIT;
     txn.ops = ops;
@@ -143,11 +161,13 @@ static void finish_audit_by_txn(struct teller *teller, const Norikv__V1__TxnResp
 
 static void finish_audit_by_scan(struct teller *teller, const Norikv__V1__ScanResponse *response)
 {
-    if (response->next_page_token.len > 0) {
-        /* Only a single page is a snapshot. */
+    struct data_api *api = teller->actor.api;
+    bool continued = teller->page_token.size > 0;
+    nk_buf_clear(&teller->page_token);
+    if (continued && !response->is_snapshot) {
+        sim_fail(api->world, SIM_CHECK_SCAN, "a scan has silently left its snapshot");
         return;
     }
-    teller->statement = (struct statement){0};
     for (size_t i = 0; i < response->n_items; i++) {
         const Norikv__V1__KeyValue *item = response->items[i];
         for (size_t number = 0; number <= teller->bank->account_count; number++) {
@@ -156,8 +176,21 @@ static void finish_audit_by_scan(struct teller *teller, const Norikv__V1__ScanRe
             }
         }
     }
-    data_api_count(teller->actor.api, EVENT_AUDIT_BY_SCAN);
-    check_statement(teller, SIM_CHECK_SCAN);
+    if (response->next_page_token.len == 0) {
+        data_api_count(api, continued ? EVENT_AUDIT_BY_PAGES : EVENT_AUDIT_BY_SCAN);
+        check_statement(teller, SIM_CHECK_SCAN);
+    } else if (response->is_snapshot) {
+        nk_buf_append(&teller->page_token, nk_bytes_of_binary(response->next_page_token));
+    }
+}
+
+static void abandon_audit(struct teller *teller)
+{
+    if (teller->page_token.size == 0) {
+        sim_fail(teller->actor.api->world, SIM_CHECK_SCAN, "a first page has lost its snapshot");
+    }
+    data_api_count(teller->actor.api, EVENT_SNAPSHOT_LOST);
+    nk_buf_clear(&teller->page_token);
 }
 
 /* ---- Transfers ---- */
@@ -264,7 +297,9 @@ static void step_teller(struct actor *actor)
 {
     struct teller *teller = (struct teller *)actor;
     enum data_api_phase phase = actor->api->phase;
-    if (phase == PHASE_LOAD && data_api_chance(actor->api, 55)) {
+    if (teller->page_token.size > 0) {
+        request_audit_page(teller);
+    } else if (phase == PHASE_LOAD && data_api_chance(actor->api, 55)) {
         start_transfer(teller);
     } else if (phase == PHASE_LOAD || (phase == PHASE_VERIFY && !actor->verified)) {
         start_audit(teller);
@@ -274,7 +309,9 @@ static void step_teller(struct actor *actor)
 static void finish_teller_task(struct actor *actor, enum outcome outcome, const void *response)
 {
     struct teller *teller = (struct teller *)actor;
-    if (outcome != OUTCOME_OK) {
+    if (outcome != OUTCOME_OK && teller->task == TELLER_AUDIT_BY_SCAN) {
+        abandon_audit(teller);
+    } else if (outcome != OUTCOME_OK) {
         tally_finish(&teller->bank->transfers, outcome);
     } else if (teller->task == TELLER_TRANSFER) {
         finish_transfer(teller, response);
@@ -285,10 +322,16 @@ static void finish_teller_task(struct actor *actor, enum outcome outcome, const 
     }
 }
 
+static void close_teller(struct actor *actor)
+{
+    nk_buf_deinit(&((struct teller *)actor)->page_token);
+}
+
 static const struct actor_ops teller_ops = {
     .name = "teller",
     .step = step_teller,
     .finish = finish_teller_task,
+    .close = close_teller,
 };
 
 void bank_open(struct data_api *api)

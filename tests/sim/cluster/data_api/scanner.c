@@ -179,7 +179,10 @@ static void finish_page(struct actor *actor, enum outcome outcome, const void *m
     struct data_api *api = actor->api;
     const Norikv__V1__ScanResponse *response = message;
     Norikv__V1__ScanRequest *request = &scanner->request;
-    (void)outcome;
+    if (outcome != OUTCOME_OK || response->is_snapshot) {
+        fail_scan(scanner, "a page", "involves a snapshot that was not requested");
+        return;
+    }
     if (scanner->page_token.size > 0 && actor->gateway != scanner->previous_gateway) {
         data_api_count(api, EVENT_SCAN_CHANGED_GATEWAY);
     }

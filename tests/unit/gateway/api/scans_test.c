@@ -1,4 +1,5 @@
-/* Tests how a scan covers its shards. The test acts as the only shardhost. */
+/* Tests how a scan covers its shards. The test acts as the only shardhost. scan_snapshots_test.c
+ * tests the routing of later pages. */
 
 #include "services/gateway/api/scans.h"
 
