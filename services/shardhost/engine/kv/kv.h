@@ -228,8 +228,8 @@ struct kv_op_result {
     uint64_t ttl_ms;
 };
 
-/* Evaluates the condition of a put, delete, touch or check from the `type`, `expected` and `found` fields
- * of its result. Thread-safe. */
+/* Evaluates the condition of a put, delete, touch or check from the `type`, `expected` and `found`
+ * fields of its result. Thread-safe. */
 enum kv_op_status kv_evaluate_condition(const struct kv_op_result *result, bool has_if_match);
 
 struct kv_result {

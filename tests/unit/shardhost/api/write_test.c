@@ -690,6 +690,9 @@ Test(shardhost_writes, touches_of_a_large_value_stay_within_the_memtable_budget)
 {
     struct test_host node;
     test_host_open_leading(&node);
+    node.fake.config.lsm.memtable_bytes = 4 * NK_MIB;
+    node.fake.config.lsm.write_buffer_total_bytes = 8 * NK_MIB;
+    test_host_restart_cold(&node);
     struct host *host = node.role;
     uint64_t id = test_host_send_put(&node, "a", test_host_large_value());
     test_host_settle(&node);

@@ -140,7 +140,7 @@ Test(kv_touch, stored_outcome_matches_format)
     store_stop(&store);
 }
 
-/* A replica of 0.10.0 creates the key, so every replica must do that for a command of its format. */
+/* A replica of 0.10.0 creates the key, so all replicas must do that for a command of its format. */
 Test(kv_touch, keep_ttl_creates_a_key_without_a_ttl_only_in_the_format_of_0_10)
 {
     struct store store;
