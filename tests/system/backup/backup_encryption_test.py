@@ -27,10 +27,13 @@ def with_new_checksum(manifest):
 
 
 def parse_fields(message):
-    """Returns the number and the value of each field. All fields must be length-delimited."""
+    """Returns the number and the value of each length-delimited field, and skips varints."""
     fields = []
     while message:
         end = next(i for i in itertools.count(1) if message[i] < 0x80) + 1
+        if message[0] & 7 == 0:
+            message = message[end:]
+            continue
         size = sum((byte & 0x7f) << 7 * i for i, byte in enumerate(message[1:end]))
         fields.append((message[0] >> 3, message[end:end + size]))
         message = message[end + size:]

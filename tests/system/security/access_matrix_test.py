@@ -253,7 +253,8 @@ class Caller:
             response = connection.getresponse()
             if target == "/batch" and response.status == 200:
                 return outcome_of(CODES[json.load(response)["results"][0].get("code", 0)])
-        if response.status in (200, 204) or (response.status, target) == (404, "/kv/k"):
+        path = target.partition("?")[0]
+        if response.status in (200, 204) or (response.status, path) == (404, "/kv/k"):
             return ADMITTED
         return {401: "UNAUTHENTICATED", 403: "PERMISSION_DENIED"}.get(response.status,
                                                                       response.status)
