@@ -73,7 +73,7 @@ set_tests_properties(system.hostile_traffic PROPERTIES PROCESSORS ${NK_SLOTS_PER
 
 # These tests also get a whole core, because the clients treat a two-second stall as a failure.
 set_tests_properties(system.client_api system.client_faults system.client_locks
-  PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE} COST 1000)
+  system.client_scale system.client_upgrade PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE} COST 1000)
 
 # Checks that the reference pages, man pages and shell completions match the programs.
 add_test(NAME docs.generated COMMAND ${NK_PYTHON} -B ${PROJECT_SOURCE_DIR}/deploy/docs/generate

@@ -2,6 +2,7 @@
 
 import itertools
 import shutil
+import threading
 import time
 
 from support import conformance, harness, proxies
@@ -40,7 +41,7 @@ class Data(conformance.Checks):
         kv = s.client()
         self.assertIsNone(kv.call("get", key=s.key))
         version = kv.call("put", key=s.key, value="a")["version"]
-        self.assertEqual(version, "{0.term}.{0.index}".format(s.get(s.key).version))
+        self.assertEqual(version, s.version(s.key))
         for level in (None, "lease", "linearizable"):
             item = kv.call("get", key=s.key, consistency=level)
             self.assertEqual({"ttl_ms": 0, **item},
@@ -82,6 +83,8 @@ class Data(conformance.Checks):
 
     def check_ttl_and_keep_ttl(self, s):
         kv = s.client()
+        kv.start("put", key=s.key, value="a", keep_ttl=True).fails("conflict")
+        self.assertIsNone(s.get(s.key))
         kv.call("put", key=s.key, value="a", ttl_ms=HOUR_MS, keep_ttl=True)
         self.assert_about_an_hour(kv.call("get", key=s.key)["ttl_ms"])
         kv.call("put", key=s.key, value="b", keep_ttl=True)
@@ -95,10 +98,13 @@ class Data(conformance.Checks):
         self.assertFalse(kv.call("touch", key=s.key, ttl_ms=HOUR_MS).get("existed"))
         self.assertIsNone(s.get(s.key))
         s.put(s.key, "a")
+        version, watch = s.version(s.key), kv.watch(key=s.key, initial_state=False).ready()
         self.assertTrue(kv.call("touch", key=s.key, ttl_ms=HOUR_MS).get("existed"))
         self.assert_about_an_hour(s.ttl_ms(s.key))
         self.assertTrue(kv.call("touch", key=s.key, ttl_ms=0).get("existed"))
-        self.assertEqual((s.value(s.key), s.ttl_ms(s.key)), ("a", 0))
+        self.assertEqual((s.value(s.key), s.ttl_ms(s.key), s.version(s.key)), ("a", 0, version))
+        s.put(s.key, "b")
+        self.assertEqual(watch.values(1), ["b"])
 
     def check_counters_have_64_bits(self, s):
         kv, largest = s.client(), 2**63 - 1
@@ -138,6 +144,16 @@ class Data(conformance.Checks):
         self.assertEqual(scan(prefix=s.prefix + "none"), [])
         self.assertEqual(scan(start=keys[2], end=keys[9], reverse=True), keys[8:1:-1])
         self.assertEqual(scan(prefix=s.prefix, page_size=5), keys)
+
+    def check_counting_and_deleting_a_prefix(self, s):
+        kv, prefix = s.client(), s.prefix + "a"
+        self.assertFalse(kv.call("count", prefix=prefix).get("count"))
+        s.batch("put", [s.prefix + "b", *(f"{prefix}{n}" for n in range(1100))])
+        self.assertEqual(kv.call("count", prefix=prefix), {"count": 1100})
+        kv.start("delete_prefix", prefix="").fails("invalid")
+        self.assertEqual(kv.call("delete_prefix", prefix=prefix), {"count": 1100})
+        self.assertEqual([item["key"] for item in kv.call("scan", prefix=s.prefix)["items"]],
+                         [s.prefix + "b"])
 
     def check_a_batch_reports_each_outcome(self, s):
         kv = s.client()
@@ -208,6 +224,22 @@ class Data(conformance.Checks):
         kv.keep_alive(s.key, "b", ttl_ms=3000).ready()
         s.delete(s.key)
         wait_for(lambda: s.value(s.key) == "b", "the key to be re-created")
+
+    def check_keep_alive_causes_no_event_and_yields_to_a_successor(self, s):
+        kv = s.client()
+        watch = kv.watch(key=s.key, initial_state=False).ready()
+        helper = kv.keep_alive(s.key, "a", ttl_ms=6000).ready()
+        loss, version = helper.start_waiting_for_loss(), s.version(s.key)
+        s.wait_for_renewals(s.key, 1)
+        self.assertEqual(s.version(s.key), version)
+        loss.assert_pending()
+        # The value is the same, as it is when a service restarts at the same address.
+        s.put(s.key, "a")
+        loss.result()
+        helper.close()
+        self.assertEqual(s.ttl_ms(s.key), 0)
+        s.put(s.key, "end")
+        self.assertEqual(watch.values(3), ["a", "a", "end"])
 
 
 class Credentials(conformance.Checks):
@@ -280,8 +312,12 @@ class Credentials(conformance.Checks):
         self.assert_rejected(s, "tls", "certificate", links, ca_file=str(self.other_keys.ca))
 
     def check_one_bad_certificate_does_not_fail_a_call(self, s):
-        kv = s.client([s.link(s.endpoints[0], host="127.0.0.2"), s.endpoints[1]])
-        s.verify_each_call(s.start_each_call(itertools.repeat(kv)))
+        link = s.link(s.endpoints[0], host="127.0.0.2")
+        endpoints = [link.address, s.endpoints[1]]
+        # A client starts at a random endpoint, so each call has a client of its own.
+        s.verify_each_call(s.start_each_call(s.client(endpoints) for _ in itertools.count()))
+        wait_for(lambda: s.client(endpoints).value(s.key) is None and link.accepted,
+                 "a client to start at the bad certificate")
 
     def check_a_connection_that_is_closed_immediately_is_not_a_tls_error(self, s):
         """A TCP load balancer behaves in this way while its backends are down."""
@@ -448,10 +484,32 @@ class Requests(conformance.Checks):
         items = kv.call("scan", prefix=s.prefix, page_size=1)["items"]
         self.assertEqual([item["key"] for item in items], keys)
 
-    def check_touch_neither_overwrites_nor_resurrects_a_key(self, s):
+    def check_a_scan_within_a_hash_tag_is_a_snapshot(self, s):
+        gateway, _, kv = self.connect(s)
+        prefix = f"{{{s.prefix}}}"
+        keys = [prefix + name for name in "abcd"]
+        s.batch("put", keys, value=b"old")
+
+        def write_between_pages(call):
+            if call.request.page_token:
+                s.batch("put", [*keys[:-1], prefix + "e"], value=b"new")
+                s.delete(keys[-1])
+        gateway.rules["Scan"] = write_between_pages
+        items = kv.call("scan", prefix=prefix, page_size=1)["items"]
+        self.assertEqual([(item["key"], item["value"]) for item in items],
+                         [(key, "old") for key in keys])
+
+        def lose_snapshot(call):
+            if call.request.page_token:
+                raise Status("OUT_OF_RANGE", "SNAPSHOT_LOST: injected")
+        gateway.rules["Scan"] = lose_snapshot
+        kv.start("scan", prefix=prefix, page_size=1, timeout_ms=FOREVER_MS).fails("snapshot_lost")
+
+    def check_the_fallback_of_touch_neither_overwrites_nor_resurrects_a_key(self, s):
         for write, expected in ((lambda: s.put(s.key, "concurrent"), "concurrent"),
                                 (lambda: s.delete(s.key), None)):
             gateway, _, kv = self.connect(s)
+            gateway.is_legacy = True
             s.put(s.key, "a")
             gateway.rules["Put"] = lambda call, write=write: None if call.number else write()
             existed = kv.call("touch", key=s.key, ttl_ms=HOUR_MS).get("existed", False)
@@ -482,6 +540,103 @@ class Requests(conformance.Checks):
         proxies.lose_response(gateway, "Increment", links[0].silence)
         self.assertEqual(kv.call("increment", key=s.key, delta="1"), {"value": "1"})
         self.assertEqual((s.value(s.key), accepted(links)), ("1", [1, 1, 0]))
+
+    @staticmethod
+    def wait_for_pipeline(s, gateway, kv):
+        """Waits until the client sends concurrent calls on a pipeline, and returns that stream."""
+        s.driver.require("connection")
+        gateway.rules["Get"] = lambda _: time.sleep(0.05)
+
+        def used_stream():
+            known = len(gateway.calls("Get"))
+            for call in [kv.start("get", key=s.key) for _ in range(3)]:
+                call.result()
+            return next(filter(None, (call.stream for call in gateway.calls("Get")[known:])), None)
+        return wait_for(used_stream, "a call on a pipeline")
+
+    def check_writes_on_a_broken_pipeline_are_applied_once(self, s):
+        """Every second increment has been applied, but has no result when the stream ends. Each
+        counter has its own delta, so a result of another call would have the wrong value."""
+        deltas = {f"{s.key}{n}": 1000 + n for n in range(8)}
+        withheld_keys = {key.encode() for key in list(deltas)[1::2]}
+        endings = (None, *(Status(code, "injected") for code in (
+            "UNAVAILABLE", "UNAUTHENTICATED", "RESOURCE_EXHAUSTED", "INTERNAL", "UNIMPLEMENTED")))
+        for count, ending in enumerate(endings, 1):
+            gateway, _, kv = self.connect(s, default_timeout_ms=FOREVER_MS)
+            stream, withheld = self.wait_for_pipeline(s, gateway, kv), {}
+
+            def withhold(call, stream=stream, withheld=withheld):
+                responses = list(call.forward())
+                if call.request.key in withheld_keys and call.request.key not in withheld:
+                    withheld[call.request.key] = call
+                    stream.ended.wait()
+                return responses
+            gateway.rules["Increment"] = withhold
+            calls = [kv.start("increment", key=key, delta=str(deltas[key])) for key in deltas]
+            harness.wait_for(lambda withheld=withheld: len(withheld) == len(withheld_keys),
+                             "the increments to be applied")
+            stream.end(ending)
+            expected = [str(count * delta) for delta in deltas.values()]
+            self.assertEqual([call.result()["value"] for call in calls], expected, ending)
+            self.assertEqual(list(map(s.value, deltas)), expected, ending)
+            self.assertIn(stream, [call.stream for call in withheld.values()])
+            self.assertEqual(len({(request.key, request.idempotency_key, request.retry_until_ms)
+                                  for request in gateway.requests("Increment")}), len(deltas))
+
+    def check_a_late_result_is_not_given_to_another_call(self, s):
+        gateway, _, kv = self.connect(s)
+        self.wait_for_pipeline(s, gateway, kv)
+        releases = {name: threading.Event() for name in ("late", "waiting")}
+        for release in releases.values():
+            s.callback(release.set)
+
+        def echo_after_release(call):
+            releases[call.request.key.decode()].wait()
+            return [kv_message("GetResponse")(value=call.request.key, version={"index": 1})]
+        gateway.rules["Get"] = echo_after_release
+        waiting = [kv.start("get", key="waiting")]
+        kv.start("get", key="late", timeout_ms=300).fails("unavailable")
+        waiting += [kv.start("get", key="waiting") for _ in range(3)]
+        for release in releases.values():
+            time.sleep(0.2)
+            release.set()
+        self.assertEqual([call.result()["value"] for call in waiting], ["waiting"] * 4)
+
+    def check_a_pipeline_that_ends_while_idle_is_replaced_without_a_failover(self, s):
+        gateway, links, kv = self.connect(s)
+        for ending in (None, Status("INTERNAL", "injected")):
+            stream = self.wait_for_pipeline(s, gateway, kv)
+            stream.end(ending)
+            wait_for(stream.ended.is_set, "the stream to end")
+            # The client cannot tell that a stream was idle if it has sent a call meanwhile.
+            kv.call("scan", prefix=s.prefix)
+        self.wait_for_pipeline(s, gateway, kv)
+        self.assertEqual(accepted(links), [1, 0, 0])
+
+    def check_large_requests_are_unary(self, s):
+        gateway, _, kv = self.connect(s)
+        self.wait_for_pipeline(s, gateway, kv)
+        for call in [kv.start("put", key=s.key, value="x" * (16 << 10)) for _ in range(3)]:
+            call.result()
+        self.assertEqual({call.stream for call in gateway.calls("Put")}, {None})
+
+    def check_a_slow_consumer_delays_no_other_watch_and_loses_nothing(self, s):
+        s.driver.require("connection")
+        gateway, _, kv = self.connect(s)
+        slow = kv.watch(key=s.key, initial_state=False).ready()
+        fast = kv.watch(key=s.prefix + "fast", initial_state=False).ready()
+        slow_call, fast_call = gateway.calls("Watch")
+        self.assertIs(slow_call.stream, fast_call.stream or self.fail("no shared stream"))
+        self.assertEqual(fast_call.request.heartbeat_interval_ms, 0)
+        written = []
+        while not slow_call.ended.is_set():
+            self.assertLess(len(written), 64, "the client buffers events without a limit")
+            written.append(str(len(written)).ljust(MIB // 2))
+            s.put(s.key, written[-1])
+            s.put(s.prefix + "fast", "a")
+            self.assertEqual(fast.values(1), ["a"])
+        s.put(s.key, "end")
+        self.assertTrue(slow.values(len(written) + 1) == [*written, "end"])
 
     def check_a_watch_resumes_without_repeating_events(self, s):
         """Each stream ends in another way after one event, whose resume token is withheld."""

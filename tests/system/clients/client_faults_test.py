@@ -4,13 +4,12 @@ silent, and during outages of the whole cluster."""
 import contextlib
 import itertools
 import signal
-import threading
 import time
 
 import grpc
 
 from support import conformance, harness
-from support.conformance import ATTEMPT_TIMEOUT_S, SILENCE_LIMIT_S, accepted, wait_for
+from support.conformance import ATTEMPT_TIMEOUT_S, SILENCE_LIMIT_S, Counting, accepted, wait_for
 from support.drivers import FOREVER_MS
 from support.keys import bearer
 
@@ -33,36 +32,6 @@ def connected(s, endpoints, **options):
     return kv
 
 
-class Counting:
-    """Increments a key in the background, so that a fault can begin during a call."""
-
-    def __init__(self, s, kv):
-        self._s = s
-        self._watch = kv.watch(key=s.key, initial_state=False).ready()
-        self._calls = []
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, args=[kv], daemon=True)
-        self._thread.start()
-        s.callback(self._stopping.set)
-
-    def _run(self, kv):
-        while not self._stopping.wait(0.02 if kv.driver.supports("connection") else 0.2):
-            self._calls.append(kv.start("increment", key=self._s.key, delta="1",
-                                        timeout_ms=FOREVER_MS))
-            self._calls[-1].future.exception()
-
-    def verify(self):
-        """Checks that each increment was applied once, and was delivered once by a watch."""
-        count = len(self._calls)
-        wait_for(lambda: len(self._calls) > count + 1, "more increments")
-        self._stopping.set()
-        self._thread.join(harness.TIMEOUT_S)
-        expected = [str(i + 1) for i in range(len(self._calls))]
-        for values in ([call.result()["value"] for call in self._calls],
-                       self._watch.values(len(expected))):
-            assert values == expected, values
-
-
 class Links(conformance.Checks):
     def check_failover_visits_the_endpoints_in_order_and_closes_old_connections(self, s):
         s.driver.require("connection")
@@ -75,6 +44,35 @@ class Links(conformance.Checks):
             self.assertEqual(accepted(links), expected)
             link.restore()
             wait_for(lambda link=link: link.open == 0, "the old connection to be closed")
+
+    def check_clients_spread_over_their_endpoints(self, s):
+        s.driver.require("connection")
+        links = s.links()
+        # The probability that 60 clients all avoid one of the endpoints is below 1e-10.
+        for _ in range(60):
+            s.client([link.address for link in links]).value(s.key)
+            if all(accepted(links)):
+                break
+        self.assertNotIn(0, accepted(links))
+
+    def check_writes_in_flight_on_a_broken_connection_are_applied_once(self, s):
+        s.driver.require("connection")
+        link = s.link(s.endpoints[0])
+        kv = s.client([link], default_timeout_ms=FOREVER_MS)
+        deltas = {f"{s.key}{n}": 1000 + n for n in range(20)}
+        for count in range(1, 4):
+            # The first calls on a connection are unary.
+            for _ in range(2):
+                kv.call("delete", key=s.key)
+            link.pause_responses()
+            calls = [kv.start("increment", key=key, delta=str(deltas[key])) for key in deltas]
+            expected = [str(count * delta) for delta in deltas.values()]
+            wait_for(lambda expected=expected: set(map(s.value, deltas)) & set(expected),
+                     "an increment to be applied")
+            link.disconnect()
+            link.restore()
+            self.assertEqual([call.result()["value"] for call in calls], expected)
+            self.assertEqual(list(map(s.value, deltas)), expected)
 
     def use_for(self, seconds, s, links, disturb=lambda: None):
         """Uses a watch, a lock, a lock wait and calls, and checks that no failover occurs."""
@@ -246,7 +244,7 @@ class NodeFailure:
 
     @staticmethod
     def endpoints(s):
-        return s.endpoints
+        return [s.link(s.endpoints[0]), *s.endpoints[1:]]
 
     def assert_prompt(self, s, subject, calls):
         """On an idle machine, checks that the calls have ended within three seconds."""
@@ -317,10 +315,6 @@ class NodeFailure:
 
 
 class SilentNode(NodeFailure, conformance.Checks):
-    @staticmethod
-    def endpoints(s):
-        return [s.link(s.endpoints[0]), *s.endpoints[1:]]
-
     @classmethod
     @contextlib.contextmanager
     def fault(cls, sessions):
@@ -349,6 +343,9 @@ class KilledNode(NodeFailure, conformance.Checks):
     def fault(cls, sessions):
         cls.failed_at = time.monotonic()
         conformance.Fixture.current.nodes[0].kill()
+        for s in sessions:
+            for link in s.all_links:
+                link.refuse()
         yield
 
 
@@ -448,10 +445,10 @@ class Outage:
 
     def check_a_long_lock_is_kept(self, s):
         lock = self.client(s).lock(s.key, ttl_ms=40_000).ready()
-        version = s.get(s.key).version
+        expiration = s.expiration(s.key)
         yield
         yield
-        wait_for(lambda: s.get(s.key).version != version, "a renewal")
+        s.wait_for_renewals(s.key, 1, expiration)
         self.assertTrue(lock.held())
 
     def check_a_release_gives_up_after_the_timeout(self, s):

@@ -3,12 +3,13 @@
 import concurrent.futures
 import contextlib
 import itertools
+import signal
 import socket
 import threading
 import time
 import unittest
 
-from support import conformance, drivers, harness, proxies, sharding
+from support import clients, conformance, drivers, harness, proxies, sharding
 from support.conformance import SILENCE_LIMIT_S, Session, accepted, wait_for
 from support.drivers import FOREVER_MS
 from support.proxies import kv_message
@@ -41,6 +42,36 @@ class Locks(conformance.Checks):
         self.assertTrue(lock.held())
         lock.close()
         self.assertIsNone(s.get(s.key))
+
+    def check_a_lock_carries_a_value_and_renewals_cause_no_event(self, s):
+        kv = s.client()
+        watch = kv.watch(key=s.key, initial_state=False).ready()
+        lock = kv.lock(s.key, ttl_ms=8000, value="10.0.0.5:9000").ready()
+        self.assertEqual(watch.next(), (False, [("put", s.key, "10.0.0.5:9000")]))
+        version = s.version(s.key)
+        s.wait_for_renewals(s.key, 1)
+        self.assertEqual((s.version(s.key), s.value(s.key)), (version, "10.0.0.5:9000"))
+        lock.close()
+        self.assertEqual(watch.next(), (False, [("delete", s.key, "")]))
+
+    def check_local_waiters_share_one_position_and_let_other_clients_in(self, s):
+        s.driver.require("connection")
+        gateway = s.interceptor()
+        kv = s.client([gateway])
+        s.put(s.key, "another holder")
+        first = kv.lock(s.key, ttl_ms=FOREVER_MS)
+        wait_until_queued(gateway)
+        second = kv.lock(s.key, ttl_ms=FOREVER_MS)
+        kv.lock(s.key, wait_ms=1000).creation.fails("lock_held")
+        position, = gateway.calls("WaitForLock")
+        self.assertIsNotNone(position.stream)
+        s.delete(s.key)
+        first.ready()
+        # The remaining waiter joins the gateway's queue again, behind the other clients.
+        wait_for(position.ended.is_set, "the client to give up its position")
+        second.creation.assert_pending()
+        first.close()
+        self.assertGreater(second.token, first.token)
 
     def check_the_default_ttl(self, s):
         gateway = s.interceptor()
@@ -143,26 +174,30 @@ class Locks(conformance.Checks):
 
         def delay_first_response(call):
             responses = list(call.forward())
-            time.sleep(0.2 if call.number else 3.2)
+            time.sleep(3.2 if call is gateway.calls("Put")[0] else 0.2)
             call.responded_at = time.monotonic()
             return responses
-        gateway.rules["Put"] = delay_first_response
+        gateway.rules["Put"] = gateway.rules["Touch"] = delay_first_response
         lock = s.client([gateway]).lock(s.key, ttl_ms=6000).ready()
         self.assertTrue(any(getattr(call, "responded_at", float("inf")) < lock.creation.finished_at
-                            for call in gateway.calls("Put")[1:]))
+                            for call in gateway.calls("Touch")))
 
-    def check_lost_responses_do_not_lose_the_lock(self, s):
+    def check_lost_responses_do_not_lose_the_lock(self, s, renewal="Touch"):
         """Loses the response to the acquisition, to a renewal, and to the release."""
         gateway = s.interceptor()
+        gateway.is_legacy = renewal == "Put"
         link = s.link(gateway.address)
         proxies.lose_response(gateway, "Put", link.disconnect)
         lock = s.client([link]).lock(s.key, ttl_ms=8000, wait_ms=0).ready()
-        proxies.lose_response(gateway, "Put", link.disconnect, len(gateway.calls("Put")))
+        proxies.lose_response(gateway, renewal, link.disconnect, len(gateway.calls(renewal)))
         s.wait_for_renewals(s.key, 2)
         self.assertTrue(lock.held())
         proxies.lose_response(gateway, "Delete", link.disconnect)
         lock.close()
         self.assertIsNone(s.get(s.key))
+
+    def check_lost_responses_do_not_lose_the_lock_without_touch(self, s):
+        self.check_lost_responses_do_not_lose_the_lock(s, renewal="Put")
 
     def check_a_renewal_leaves_a_silent_gateway(self, s):
         links = s.links()
@@ -196,10 +231,55 @@ class Locks(conformance.Checks):
             responses = list(call.forward())
             time.sleep(2)
             return responses
-        gateway.rules["Put"] = delay_or_reject
+        gateway.rules["Put"] = gateway.rules["Touch"] = delay_or_reject
         lock = s.client([gateway]).lock(s.key, ttl_ms=8000).ready()
         wait_for(lambda: not s.get(s.key), "the key to expire")
         self.assertFalse(lock.held())
+
+
+class FrozenWaiters(conformance.Checks):
+    """Each frozen client has many waiters for a lock of its own, all on the first gateway."""
+
+    WAITERS = 30
+
+    @staticmethod
+    def metric(name):
+        fixture = conformance.Fixture.current
+        return fixture.metric(fixture.nodes[0], name)
+
+    @classmethod
+    @contextlib.contextmanager
+    def fault(cls, sessions):
+        wait_for(lambda: cls.metric("gateway_lock_waiters") >= len(sessions), "the waiters")
+        cls.locks = len(sessions)
+        cls.missed_before = cls.metric("gateway_lock_turn_timeouts_total")
+        with contextlib.ExitStack() as stack:
+            for s in sessions:
+                s.driver.signal(signal.SIGSTOP)
+                stack.callback(s.driver.signal, signal.SIGCONT)
+            yield
+
+    def check_a_free_lock_is_delayed_only_once(self, s):
+        s.driver.require("connection")
+        s.put(s.key, "another holder")
+        kv = s.client(s.endpoints[:1])
+        for _ in range(self.WAITERS):
+            kv.lock(s.key)
+        kv.value(s.key)
+        yield
+        stubs = s.enter_context(contextlib.closing(
+            clients.StubClient(s.fixture.keys.root_channel(s.endpoints[0]))))
+        states = stubs.method("Kv", "WaitForLock")(
+            kv_message("WaitForLockRequest")(key=s.key.encode(), heartbeat_interval_ms=500),
+            timeout=drivers.HANG_S)
+        next(each for each in states if each == lock_state("QUEUED"))
+        s.delete(s.key)
+        next(each for each in states if each == lock_state("TURN"))
+        s.put(s.key, "the next holder")
+        states.cancel()
+        missed = self.metric("gateway_lock_turn_timeouts_total") - self.missed_before
+        # On a busy machine, the test's own waiter can also miss its turn.
+        self.assertLessEqual(missed, self.locks * (1 if harness.LONG else 3))
 
 
 class SharedLock(unittest.TestCase):
@@ -212,10 +292,13 @@ class SharedLock(unittest.TestCase):
         self.key = self.sessions[0].key
 
     def waiters(self):
-        """Returns a gateway number and a client for each waiter."""
-        nodes = self.fixture.nodes
-        return [(i % 3, session.client([nodes[(i + j) % 3].endpoint for j in range(3)]))
-                for i, session in zip(range(WAITERS), itertools.cycle(self.sessions))]
+        """Returns a node and a session for each waiter."""
+        return list(zip(itertools.islice(itertools.cycle(self.fixture.nodes), WAITERS),
+                        itertools.cycle(self.sessions)))
+
+    def endpoints_from(self, node):
+        """Returns all endpoints, beginning with the one at which norikvctl should start."""
+        return sorted(self.sessions[0].endpoints, key=lambda each: each != node.endpoint)
 
     def commit_index(self):
         shard = sharding.shard_of(self.key.encode(), self.fixture.cluster.shards)
@@ -228,9 +311,8 @@ class SharedLock(unittest.TestCase):
     def test_handovers_are_cheap_and_in_order_of_arrival(self):
         self.sessions[0].put(self.key, "the first holder")
         queues = {node: [] for node in self.fixture.nodes}
-        for number, kv in self.waiters():
-            node = self.fixture.nodes[number]
-            queues[node].append(kv.lock(self.key, ttl_ms=FOREVER_MS))
+        for node, session in self.waiters():
+            queues[node].append(session.client([node.endpoint]).lock(self.key, ttl_ms=FOREVER_MS))
             harness.wait_for(lambda node=node: self.fixture.metric(node, "gateway_lock_waiters")
                              == len(queues[node]), "the waiter to join the queue")
         locks = [lock for queue in queues.values() for lock in queue]
@@ -308,7 +390,8 @@ class SharedLock(unittest.TestCase):
             self.addCleanup(victim.close)
         with concurrent.futures.ThreadPoolExecutor(WAITERS + len(victims)) as pool:
             try:
-                workers = [pool.submit(take_turns, kv) for _, kv in self.waiters()]
+                workers = [pool.submit(take_turns, session.client(self.endpoints_from(node)))
+                           for node, session in self.waiters()]
                 failures = [pool.submit(fail_as_holder, victim) for victim in victims]
                 for node in self.fixture.nodes:
                     count = len(tokens)

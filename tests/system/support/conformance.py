@@ -7,6 +7,7 @@ import itertools
 import os
 import re
 import resource
+import threading
 import time
 import unittest
 
@@ -16,6 +17,8 @@ from support.keys import Keys, bearer
 
 SILENCE_LIMIT_S = 2
 ATTEMPT_TIMEOUT_S = 5
+# The largest error that the checks expect in a remaining TTL.
+CLOCK_ERROR_S = 0.1
 
 _numbers = itertools.count()
 
@@ -25,8 +28,9 @@ class Fixture:
 
     current = None
 
-    def __init__(self, *flags):
-        """Must be called from setUpModule. `flags` are passed to the nodes."""
+    def __init__(self, *flags, shards=4, prepare=lambda node: None):
+        """Must be called from setUpModule. `flags` are passed to the nodes, and `prepare` is called
+        with each node before it starts."""
         Fixture.current = self
         # Each link and each of its connections needs two file descriptors.
         _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -36,8 +40,8 @@ class Fixture:
             self.drivers.append(drivers.Driver(name))
             unittest.addModuleCleanup(self.drivers[-1].close)
         self.keys = Keys()
-        self.cluster = Cluster(self, *flags, shards=4, credentials=self.keys)
-        self.nodes = self.cluster.bootstrap()
+        self.cluster = Cluster(self, *flags, shards=shards, credentials=self.keys)
+        self.nodes = self.cluster.bootstrap(prepare)
         # The test's own requests use the last node, because most faults affect the first one.
         self.stubs = clients.StubClient(self.keys.root_channel(self.nodes[-1].endpoint))
         self.anonymous_channel = self.keys.channel(self.nodes[-1].endpoint)
@@ -94,12 +98,23 @@ class Session(contextlib.ExitStack):
             super().close()
 
     def client(self, endpoints=None, **options):
-        """Opens a client as root. An endpoint is an address or a proxy."""
+        """Opens a client as root. An endpoint is an address or a proxy. If the first endpoint is a
+        link, the client starts there. Otherwise, a library starts at a random endpoint."""
         keys = self.fixture.keys
         self._clients.append(drivers.Client(
             self.driver, **{"ca_file": str(keys.ca), "token": keys.root, **options},
-            endpoints=[getattr(each, "address", each) for each in endpoints or self.endpoints]))
+            endpoints=self._addresses(endpoints or self.endpoints)))
         return self._clients[-1]
+
+    def _addresses(self, endpoints):
+        def closing(proxy):
+            return self.enter_context(contextlib.closing(proxy))
+        first, *others = endpoints
+        if others and isinstance(first, proxies.Link) and self.driver.supports("connection"):
+            return closing(proxies.Rotation([
+                each if isinstance(each, proxies.Link) else closing(proxies.Link(each))
+                for each in endpoints])).addresses
+        return [getattr(each, "address", each) for each in endpoints]
 
     def link(self, target, **options):
         self.all_links.append(proxies.Link(target, **options))
@@ -139,15 +154,34 @@ class Session(contextlib.ExitStack):
     def delete(self, key):
         self._call("delete", key)
 
-    def wait_for_renewals(self, key, count):
-        """Waits until a key has been written `count` more times. Fails if it disappears."""
-        versions = set()
+    def batch(self, op, keys, **fields):
+        """Puts or deletes many keys."""
+        ops = [{op: {"key": key.encode("latin-1"), "idempotency_key": os.urandom(8).hex(),
+                     **fields}} for key in keys]
+        for start in range(0, len(ops), 1000):
+            wait_for(lambda part=ops[start:start + 1000]: not clients.retry(
+                lambda: self.fixture.stubs.batch(ops=part)).failed_count, "a batch to succeed")
+
+    def version(self, key):
+        return "{0.term}.{0.index}".format(self.get(key).version)
+
+    def expiration(self, key):
+        """Returns a lower and an upper bound for the time.monotonic() at which a key expires."""
+        before, response, after = time.monotonic(), self.get(key), time.monotonic()
+        assert response, f"{key} has expired"
+        ttl_s = int(response.meta["ttl_ms"]) / 1000
+        return before + ttl_s - CLOCK_ERROR_S, after + ttl_s + CLOCK_ERROR_S
+
+    def wait_for_renewals(self, key, count, since=None):
+        """Waits until the TTL of a key has been restarted `count` times, from now or `since` an
+        earlier result of expiration(). Fails if the key disappears."""
+        bounds = [since or self.expiration(key)]
 
         def renewed():
-            response = self.get(key)
-            assert response, f"{key} has expired"
-            versions.add((response.version.term, response.version.index))
-            return len(versions) > count
+            earliest, latest = self.expiration(key)
+            if earliest > bounds[-1][1]:
+                bounds.append((earliest, latest))
+            return len(bounds) > count
         wait_for(renewed, f"{count} renewals of {key}")
 
     def start_each_call(self, clients_to_use, timeout_ms=None):
@@ -182,6 +216,36 @@ class Session(contextlib.ExitStack):
             if op in ("put", "increment", "txn", "batch", "keep_alive"):
                 value = self.value(f"{self.prefix}calls/{op}")
                 assert value == "1", f"{call} returned {call.result()} and wrote {value!r}"
+
+
+class Counting:
+    """Increments a key in the background, so that a fault can begin during a call."""
+
+    def __init__(self, s, kv):
+        self._s = s
+        self._watch = kv.watch(key=s.key, initial_state=False).ready()
+        self._calls = []
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, args=[kv], daemon=True)
+        self._thread.start()
+        s.callback(self._stopping.set)
+
+    def _run(self, kv):
+        while not self._stopping.wait(0.02 if kv.driver.supports("connection") else 0.2):
+            self._calls.append(kv.start("increment", key=self._s.key, delta="1",
+                                        timeout_ms=drivers.FOREVER_MS))
+            self._calls[-1].future.exception()
+
+    def verify(self):
+        """Checks that each increment was applied once, and was delivered once by a watch."""
+        count = len(self._calls)
+        wait_for(lambda: len(self._calls) > count + 1, "more increments")
+        self._stopping.set()
+        self._thread.join(harness.TIMEOUT_S)
+        expected = [str(i + 1) for i in range(len(self._calls))]
+        for values in ([call.result()["value"] for call in self._calls],
+                       self._watch.values(len(expected))):
+            assert values == expected, values
 
 
 def wait_for(condition, description):

@@ -246,6 +246,9 @@ class Lock(Handle):
 class KeepAlive(Handle):
     closing_op = "keep_alive_close"
 
+    def start_waiting_for_loss(self):
+        return self._start("keep_alive_wait_lost")
+
 
 class Client:
     """A client in a driver. `options` are the fields of the `open` command."""

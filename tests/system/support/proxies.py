@@ -7,7 +7,9 @@ import asyncio
 import concurrent.futures
 import contextlib
 import functools
+import math
 import os
+import queue
 import socket
 import threading
 import time
@@ -32,6 +34,33 @@ def _on_loop(coroutine_function):
     return run
 
 
+class _Port:
+    """A reserved port, which either refuses connections or passes them to `accept`. Its methods
+    must be called on the proxies' thread."""
+
+    def __init__(self, host, accept):
+        self.accept = accept
+        self._reservation = socket.socket()
+        self._reservation.bind((host, 0))
+        self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self.address = f"{host}:{self._reservation.getsockname()[1]}"
+        self._server = None
+
+    async def listen(self):
+        self._server = self._server or await asyncio.start_server(
+            lambda *streams: self.accept(*streams), *self._reservation.getsockname(),
+            reuse_address=True)
+
+    def refuse(self):
+        if self._server:
+            self._server.close()
+            self._server = None
+
+    def close(self):
+        self.refuse()
+        self._reservation.close()
+
+
 class Link:
     """A TCP proxy that listens at `address`, and forwards connections to `target`."""
 
@@ -41,13 +70,10 @@ class Link:
         # The number of connections that the link has accepted, and of those that are still open.
         self.accepted = 0
         self.open = 0
-        # This socket reserves the port while the link refuses connections.
-        self._reservation = socket.socket()
-        self._reservation.bind((host, 0))
-        self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self.address = f"{host}:{self._reservation.getsockname()[1]}"
+        self._ports = [_Port(host, self._accept)]
+        self.address = self._ports[0].address
         self._requests_flow, self._responses_flow = asyncio.Event(), asyncio.Event()
-        self._server = None
+        self._is_refusing = False
         self._tasks = set()
         self.restore()
 
@@ -56,8 +82,9 @@ class Link:
         """Ends all faults, and delivers the data that has been held back."""
         self._requests_flow.set()
         self._responses_flow.set()
-        self._server = self._server or await asyncio.start_server(
-            self._accept, *self._reservation.getsockname(), reuse_address=True)
+        self._is_refusing = False
+        for port in self._ports:
+            await port.listen()
 
     @_on_loop
     async def silence(self):
@@ -71,11 +98,16 @@ class Link:
         self._requests_flow.clear()
 
     @_on_loop
+    async def pause_responses(self):
+        self._responses_flow.clear()
+
+    @_on_loop
     async def disconnect(self, refuse=False):
         """Closes all connections. With `refuse`, also refuses new ones until restore()."""
-        if refuse and self._server:
-            self._server.close()
-            self._server = None
+        if refuse:
+            self._is_refusing = True
+            for port in self._ports:
+                port.refuse()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -85,14 +117,25 @@ class Link:
 
     def close(self):
         self.refuse()
-        self._reservation.close()
+        self._close_ports()
+
+    @_on_loop
+    async def _close_ports(self):
+        while self._ports:
+            self._ports.pop().close()
+
+    def _adopt(self, port):
+        port.accept = self._accept
+        self._ports.append(port)
+        if self._is_refusing:
+            port.refuse()
 
     def _accept(self, reader, writer):
         def finish(task):
             self._tasks.remove(task)
             self.open -= 1
             writer.close()
-        if self._server is None:
+        if self._is_refusing:
             writer.close()
             return
         self.accepted += 1
@@ -131,6 +174,35 @@ class Link:
         await asyncio.gather(receive(), send())
 
 
+class Rotation:
+    """The endpoints for one client, which make it visit `links` in order wherever it starts.
+
+    The address that receives the first connection becomes an address of the first link, the next
+    address one of the second link, and so on."""
+
+    def __init__(self, links):
+        self._links = links
+        self._ports = [_Port("127.0.0.1", functools.partial(self._assign_ports, i))
+                       for i in range(len(links))]
+        self.addresses = [port.address for port in self._ports]
+        self._listen()
+
+    @_on_loop
+    async def _listen(self):
+        for port in self._ports:
+            await port.listen()
+
+    def _assign_ports(self, first, reader, writer):
+        for link, port in zip(self._links, self._ports[first:] + self._ports[:first]):
+            link._adopt(port)
+        self._ports[first].accept(reader, writer)
+
+    @_on_loop
+    async def close(self):
+        for port in self._ports:
+            port.close()
+
+
 class Status(Exception):
     """Raised by a rule of an Interceptor to end the call with a status, such as "UNAVAILABLE"."""
 
@@ -138,20 +210,33 @@ class Status(Exception):
         super().__init__(code, message)
         self.code, self.message = grpc.StatusCode[code], message
 
+    def fields(self):
+        """Returns the fields of a PipelineError or a WatchEnd."""
+        return {"code": self.code.value[0], "message": self.message}
+
 
 class InterceptedCall:
-    """A call of the Kv service. `number` counts the earlier calls of the same method."""
+    """A call of the Kv service. `number` counts the earlier calls of the same method. `stream` is
+    the SharedStream that carries the call, or None if it is a gRPC call of its own."""
 
-    def __init__(self, channel, method, data, context, number):
+    def __init__(self, channel, context, method, request, number, timeout_s, stream):
         self.method = method
+        self.request = request
         self.number = number
-        self.request = kv_message(f"{method}Request").FromString(data)
         self.received_at = time.monotonic()
-        self.timeout_s = context.time_remaining()
+        self.timeout_s = timeout_s
+        self.stream = stream
+        # Set when the client has canceled the call, its deadline has passed, or it is complete.
         self.ended = threading.Event()
-        self._channel, self._context = channel, context
-        if not context.add_callback(self.ended.set):
-            self.ended.set()
+        self._channel = channel
+        self._metadata = [item for item in context.invocation_metadata()
+                          if item.key == "authorization"]
+        self._forwarded = []
+
+    def end(self):
+        self.ended.set()
+        for responses in self._forwarded:
+            responses.cancel()
 
     def forward(self):
         """Sends the request to the gateway, and returns an iterator over the responses."""
@@ -159,12 +244,104 @@ class InterceptedCall:
         responses = self._channel.unary_stream(
             f"/norikv.v1.Kv/{self.method}", type(self.request).SerializeToString,
             kv_message(f"{self.method}Response").FromString)(
-                self.request, timeout=min(self.timeout_s, 3600),
-                metadata=[item for item in self._context.invocation_metadata()
-                          if item.key == "authorization"])
-        if not self._context.add_callback(responses.cancel):
+                self.request, timeout=min(self.timeout_s, 3600), metadata=self._metadata)
+        self._forwarded.append(responses)
+        if self.ended.is_set():
             responses.cancel()
         return responses
+
+
+def _spawn(function, *arguments):
+    threading.Thread(target=function, args=arguments, daemon=True).start()
+
+
+class SharedStream:
+    """A Pipeline or MultiWatch stream. Each of its calls is intercepted and forwarded separately,
+    on a thread of its own, so the same rules apply to it as to a gRPC call."""
+
+    def __init__(self, interceptor, context, method):
+        self.method = method
+        self.ended = threading.Event()
+        self._interceptor, self._context = interceptor, context
+        self._calls = {}
+        # The responses, followed by None or by the Status with which the stream ends.
+        self._output = queue.SimpleQueue()
+
+    def end(self, status=None):
+        """Ends the stream with a Status, or with OK, without completing its calls."""
+        self._output.put(status)
+
+    def serve(self, requests):
+        """Yields the serialized responses."""
+        if not self._context.add_callback(self._end_calls):
+            self._end_calls()
+        if self.method == "Pipeline":
+            self._output.put(kv_message("PipelineResponse")())
+        _spawn(self._read_requests, requests)
+        while (response := self._output.get()) is not None:
+            if isinstance(response, Status):
+                self._context.abort(response.code, response.message)
+            yield response.SerializeToString()
+
+    def _end_calls(self):
+        self.ended.set()
+        self.end()
+        for call in list(self._calls.values()):
+            call.end()
+
+    def _read_requests(self, requests):
+        with contextlib.suppress(grpc.RpcError):
+            for request in map(kv_message(f"{self.method}Request").FromString, requests):
+                if self.method == "Pipeline":
+                    for each in request.calls:
+                        field = each.WhichOneof("request")
+                        self._start_call(self._serve_call, each.id, field.title(),
+                                         getattr(each, field), each.timeout_ms / 1000)
+                elif request.HasField("cancel"):
+                    self._calls[request.watch_id].end()
+                else:
+                    field = request.WhichOneof("action")
+                    self._start_call(self._serve_watch, request.watch_id,
+                                     "Watch" if field == "create" else "WaitForLock",
+                                     getattr(request, field), math.inf)
+
+    def _start_call(self, serve, call_id, method, request, timeout_s):
+        if call_id in self._calls:
+            self._interceptor.violations.append(f"{self.method} reused the ID {call_id}")
+        call = self._interceptor.record(self._context, method, request, timeout_s, self)
+        self._calls[call_id] = call
+        if self.ended.is_set():
+            call.end()
+        _spawn(serve, call_id, call)
+
+    def _serve_call(self, call_id, call):
+        _loop.call_soon_threadsafe(_loop.call_later, call.timeout_s, call.end)
+        try:
+            result = {call.method.lower(): list(self._interceptor.respond(call))[0]}
+        except Status as status:
+            if call.ended.is_set():
+                status = Status("DEADLINE_EXCEEDED", "COMMIT_TIMEOUT: the deadline has passed")
+            result = {"error": status.fields()}
+        self._output.put(kv_message("PipelineResponse")(results=[{"id": call_id, **result}]))
+        call.end()
+
+    def _serve_watch(self, watch_id, call):
+        def send(**fields):
+            self._output.put(kv_message("MultiWatchResponse")(watch_id=watch_id, **fields))
+        status = None
+        try:
+            for response in self._interceptor.respond(call):
+                send(**{"response" if call.method == "Watch" else "lock": response})
+        except Status as failure:
+            status = failure
+        if call.ended.is_set():
+            status = Status("CANCELLED", "the watch was canceled")
+        # A gateway never ends a watch with OK, but a proxy can end the whole stream in this way.
+        if status:
+            send(end=status.fields())
+        else:
+            self.end()
+        call.end()
 
 
 def kv_message(name):
@@ -180,11 +357,16 @@ class Interceptor(grpc.GenericRpcHandler):
     """A gRPC server with TLS that records the calls of the Kv service and forwards them.
 
     `rules` maps a method name to a function that receives an InterceptedCall. The function returns
-    or yields the responses, or raises Status. If it returns None, the call is forwarded."""
+    or yields the responses, or raises Status. If it returns None, the call is forwarded.
+
+    While `is_legacy` is set, the interceptor rejects the methods that version 0.10 lacks."""
 
     def __init__(self, channel, cert_file, key_file):
         self.rules = {}
+        self.is_legacy = False
+        self.violations = []
         self._calls = []
+        self._streams = []
         self._mutex = threading.Lock()
         self._channel = channel
         self._server = grpc.server(concurrent.futures.ThreadPoolExecutor(64), [self],
@@ -196,6 +378,11 @@ class Interceptor(grpc.GenericRpcHandler):
 
     def close(self):
         self._server.stop(None)
+        assert not self.violations, self.violations
+
+    def streams(self, method):
+        """Returns the Pipeline or MultiWatch streams that have been accepted."""
+        return [stream for stream in self._streams if stream.method == method]
 
     def calls(self, *methods):
         return [call for call in self._calls if call.method in methods]
@@ -212,23 +399,44 @@ class Interceptor(grpc.GenericRpcHandler):
                 raise Status(code, message)
         self.rules[method] = rule
 
+    def record(self, context, method, request, timeout_s, stream=None):
+        """Returns a new InterceptedCall."""
+        with self._mutex:
+            self._calls.append(InterceptedCall(self._channel, context, method, request,
+                                               len(self.calls(method)), timeout_s, stream))
+            return self._calls[-1]
+
+    def respond(self, call):
+        """Yields the responses to a call. Raises Status."""
+        try:
+            responses = self.rules.get(call.method, lambda _: None)(call)
+            yield from call.forward() if responses is None else responses
+        except grpc.RpcError as error:
+            raise Status(error.code().name, error.details()) from None
+
     def service(self, handler_call_details):
         service, method = handler_call_details.method.split("/")[1:]
 
-        def handle(data, context):
-            with self._mutex:
-                call = InterceptedCall(self._channel, method, data, context,
-                                       len(self.calls(method)))
-                self._calls.append(call)
+        def handle_stream(requests, context):
+            stream = SharedStream(self, context, method)
+            self._streams.append(stream)
+            return stream.serve(requests)
+
+        def handle_call(data, context):
+            call = self.record(context, method, kv_message(f"{method}Request").FromString(data),
+                               context.time_remaining())
+            if not context.add_callback(call.end):
+                call.end()
             try:
-                responses = self.rules.get(method, lambda _: None)(call)
-                for response in call.forward() if responses is None else responses:
+                for response in self.respond(call):
                     yield response.SerializeToString()
             except Status as status:
                 context.abort(status.code, status.message)
-            except grpc.RpcError as error:
-                context.abort(error.code(), error.details())
-        return grpc.unary_stream_rpc_method_handler(handle) if service == "norikv.v1.Kv" else None
+        if service != "norikv.v1.Kv" or self.is_legacy and method in ("Pipeline", "Touch"):
+            return None
+        if method in ("Pipeline", "MultiWatch"):
+            return grpc.stream_stream_rpc_method_handler(handle_stream)
+        return grpc.unary_stream_rpc_method_handler(handle_call)
 
 
 def lose_response(interceptor, method, break_link, number=0):

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import threading
 
-UNSUPPORTED = ["connection", "cancel", "batch", "keep_alive", "bench"]
+UNSUPPORTED = ["connection", "cancel", "batch", "keep_alive", "count", "delete_prefix", "bench"]
 # The default timeout of norikvctl is shorter than that of the specification.
 DEFAULT_TIMEOUT_MS = 30_000
 ERRORS = (
@@ -226,7 +226,7 @@ def do_lock(command):
     counts as held for as long as that command is running."""
     wait = ["--no-wait"] * (command.get("wait_ms") == 0)
     process = start(command, "lock", *key_of(command), *wait,
-                    *options(command, ttl_ms="--ttl", wait_ms="--wait"), "--",
+                    *options(command, ttl_ms="--ttl", wait_ms="--wait", value="--value"), "--",
                     "sh", "-c", "echo $NORIKV_FENCING_TOKEN $$; exec cat")
     words = process.stdout.readline().decode().split()
     if not words:
