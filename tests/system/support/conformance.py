@@ -336,7 +336,7 @@ class Checks(unittest.TestCase):
         runs = [run for case in cls._selected.values() for run in case._runs.values()]
         with concurrent.futures.ThreadPoolExecutor(cls.concurrency * len(fixture.drivers)) as pool:
             list(pool.map(_Run.advance, _staggered(runs)))
-            with cls.fault([run.session for run in runs if run.session is not None]):
+            with cls.fault([run.session for run in runs if run.session and not run.error]):
                 list(pool.map(_Run.advance, runs))
             list(pool.map(_Run.advance, runs))
             list(pool.map(_Run.finish, runs))
