@@ -16,7 +16,7 @@ import sys
 import tempfile
 import threading
 
-UNSUPPORTED = ["connection", "cancel", "batch", "keep_alive", "count", "delete_prefix", "bench"]
+UNSUPPORTED = ["connection", "cancel", "batch", "keep_alive", "bench"]
 # The default timeout of norikvctl is shorter than that of the specification.
 DEFAULT_TIMEOUT_MS = 30_000
 ERRORS = (
@@ -164,6 +164,14 @@ def do_scan(command):
     return {"items": list(map(item_of, run(command, "scan", "--key-base64", *options(
         command, prefix="--prefix", start="--start", end="--end", reverse="--reverse",
         keys_only="--keys-only"))))}
+
+
+def do_count(command):
+    return run(command, "count", f"--prefix={command['prefix']}")[0]
+
+
+def do_delete_prefix(command):
+    return {"count": run(command, "delete", f"--prefix={command['prefix']}")[0]["deleted"]}
 
 
 def read_updates(process, has_reset, updates):
