@@ -280,6 +280,8 @@ class FrozenWaiters(conformance.Checks):
         missed = self.metric("gateway_lock_turn_timeouts_total") - self.missed_before
         # On a busy machine, the test's own waiter can also miss its turn.
         self.assertLessEqual(missed, self.locks * (1 if harness.LONG else 3))
+        # A frozen client cannot be closed.
+        yield
 
 
 class SharedLock(unittest.TestCase):
