@@ -27,7 +27,7 @@ sys.path.insert(0, str(PACKAGE))
 from norikv_client import (  # noqa: E402
     ABSENT, TLS, AwaitingRestoreError, BatchError, Check, Client, ConflictError, Counter, Delete,
     Entry, Error, EventType, Get, Increment, LockLostError, LockHeldError, Put, TLSError,
-    TxnConflictError, UnavailableError)
+    Touch, TxnConflictError, UnavailableError)
 from norikv_client._retry import Retry  # noqa: E402
 
 HISTORY_MIB = 4
@@ -53,12 +53,15 @@ def next_changes(watch):
 
 
 class CallProxy(grpc.GenericRpcHandler):
-    """Forwards gRPC calls to a node, with faults that a gateway cannot produce on demand. Calls of
-    the `ignored` method receive no response, and the first watch ends with OK after its first
-    response. If `unavailable` is set, all calls fail with that message."""
+    """Forwards gRPC calls to a node, with faults that a gateway cannot produce on demand. Like
+    release 0.10.0, it has neither Pipeline nor Touch. Calls of the `ignored` method receive no
+    response, and the first MultiWatch stream ends with OK after its first response. If
+    `unavailable` is set, all calls fail with that message. If `loses_response` is set, the next
+    response is replaced with an error that is not retried."""
 
     def __init__(self, case, node, ignored=None, unavailable=None):
         self.call_count = 0
+        self.loses_response = False
         self._unavailable = unavailable
         self._ignored = f"/norikv.v1.Kv/{ignored}"
         self._response_limits = iter([1])
@@ -70,25 +73,29 @@ class CallProxy(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details):
         method = handler_call_details.method
-        if method.endswith("/Heartbeat"):
+        if method.endswith(("/Heartbeat", "/Pipeline", "/Touch")):
             return None
         self.call_count += 1
 
-        # A unary call is identical to a stream with one response.
-        def forward(request, context):
+        # A unary call is identical to a stream with one request and one response.
+        def forward(requests, context):
             if self._unavailable:
                 context.abort(StatusCode.UNAVAILABLE, self._unavailable)
             if method == self._ignored:
                 harness.wait_for(lambda: not context.is_active(), "the client to cancel its call")
                 return
-            responses = self._channel.unary_stream(method)(request)
+            responses = self._channel.stream_stream(method)(requests)
             context.add_callback(responses.cancel)
-            limit = next(self._response_limits, None) if method.endswith("/Watch") else None
+            limit = next(self._response_limits, None) if method.endswith("/MultiWatch") else None
             try:
-                yield from itertools.islice(responses, limit)
+                for response in itertools.islice(responses, limit):
+                    if self.loses_response:
+                        self.loses_response = False
+                        context.abort(StatusCode.ABORTED, "the response was lost")
+                    yield response
             except grpc.RpcError as error:
                 context.abort(error.code(), error.details())
-        return grpc.unary_stream_rpc_method_handler(forward)
+        return grpc.stream_stream_rpc_method_handler(forward)
 
 
 class Package(unittest.TestCase):
@@ -195,6 +202,31 @@ class DegradedGateway(unittest.TestCase):
         with kv.lock("free", wait=0.2) as lock:
             self.assertTrue(lock.held)
 
+    def test_keys_are_rewritten_if_the_cluster_has_no_touch(self):
+        kv = self.client(CallProxy(self, self.node).address)
+        self.assertFalse(kv.touch("old", 3600))
+        version = kv.put("old", "1")
+        self.assertTrue(kv.touch("old", 3600, if_match=version))
+        self.assertEqual((kv.get("old").value, round(kv.get("old").ttl, -3)), (b"1", 4000))
+        for key in ("old", "missing"):
+            self.assertRaises(ConflictError, kv.touch, key, 1, if_match=version)
+        with kv.lock("{old}lock", ttl=8, value="leader") as lock:
+            version = lock.txn([]).version
+            harness.wait_for(lambda: kv.get("{old}lock").version > version, "a renewal")
+            self.assertEqual(kv.get("{old}lock").value, b"leader")
+
+    def test_a_keep_alive_recognizes_its_own_write_after_losing_the_response(self):
+        proxy = CallProxy(self, self.node)
+        direct = self.client(self.addresses)
+        with self.client(proxy.address).keep_alive("doubt", "1", ttl=6) as alive:
+            with self.assertLogs("norikv_client") as logs:
+                proxy.loses_response = True
+                harness.wait_for(lambda: logs.records, "a renewal to fail")
+            version = direct.get("doubt").version
+            harness.wait_for(lambda: not alive.held or direct.get("doubt").version > version,
+                             "a renewal")
+            self.assertTrue(alive.held)
+
 
 class Cluster(unittest.TestCase):
     @classmethod
@@ -207,6 +239,8 @@ class Cluster(unittest.TestCase):
 
     def setUp(self):
         self.cluster.restore_redundancy()
+        # Each client starts at its first endpoint, so that a test can kill the gateway in use.
+        self.enterContext(mock.patch("secrets.randbelow", return_value=0))
         self.kv = self.client()
 
     def client(self, addresses=None, **options):
@@ -236,7 +270,43 @@ class Cluster(unittest.TestCase):
         self.assertEqual([kv.increment("clé", -2, idempotency_key=name).value for name in "aab"],
                          [-2, -2, -4])
 
+    def test_touch_changes_only_the_ttl(self):
+        kv = self.kv
+        self.assertFalse(kv.touch("{u}a", 3600))
+        self.assertRaises(ConflictError, kv.put, "{u}a", "x", keep_ttl=True)
+        first, second = kv.put("{u}a", "x"), kv.put("{u}a", "y")
+        self.assertRaises(ConflictError, kv.touch, "{u}a", 1, if_match=first)
+        self.assertTrue(kv.touch("{u}a", 3600, if_match=second))
+        self.assertAlmostEqual(kv.get("{u}a").ttl, 3600, delta=600)
+        ops = [Touch("{u}a", None), Touch("{u}b", 1)]
+        self.assertEqual([kv.batch(ops), kv.txn(ops).results], [[True, False]] * 2)
+        self.assertEqual(kv.get("{u}a"), Entry(b"{u}a", b"y", second, None))
+
+    def test_a_keep_alive_reports_its_successor(self):
+        with self.assertLogs("norikv_client"), self.kv.keep_alive("taken", "old", ttl=3) as alive:
+            self.assertFalse(alive.wait_lost(0))
+            version = self.kv.put("taken", "old")
+            self.assertTrue(alive.wait_lost(harness.TIMEOUT_S))
+            self.assertFalse(alive.held)
+        self.assertEqual(self.kv.get("taken"), Entry(b"taken", b"old", version, None))
+
+    def test_count_and_delete_a_prefix(self):
+        self.kv.batch(Put(key, "") for key in ["count", *(f"count/{i}" for i in range(1100))])
+        self.assertRaises(ValueError, self.kv.delete_prefix, "")
+        self.assertEqual([self.kv.count("count/"), self.kv.delete_prefix("count/"),
+                          self.kv.delete_prefix("count/"), self.kv.count("count")],
+                         [1100, 1100, 0, 1])
+
+    def test_a_scan_of_one_hash_tag_is_a_snapshot_by_default(self):
+        for options, expected in (({}, b"old"), ({"snapshot": False}, b"new")):
+            self.kv.txn(Put(f"{{snapshot}}{i}", "old") for i in range(5))
+            entries = self.kv.scan("{snapshot}", page_size=1, **options)
+            next(entries)
+            self.kv.put("{snapshot}4", "new")
+            self.assertEqual(list(entries)[-1].value, expected)
+
     def test_invalid_requests_are_not_retried(self):
+        self.assertRaises(ValueError, self.kv.touch, "a", 1, if_match=ABSENT)
         self.assertRaises(ValueError, self.kv.put, "a", "b", ttl=0)
         self.assertRaisesRegex(TypeError, "seconds", self.kv.put, "a", "b", ttl="30s")
         self.assertRaisesRegex(TypeError, "seconds", self.kv.lock, "a", ttl="30s")
@@ -255,7 +325,7 @@ class Cluster(unittest.TestCase):
     def test_keys_values_and_prefixes_must_be_strings_or_bytes(self):
         kv = self.kv
         calls = [
-            kv.get, kv.delete, kv.increment, kv.snapshot, kv.watch,
+            kv.get, kv.delete, kv.increment, kv.snapshot, kv.watch, kv.count, kv.delete_prefix,
             lambda data: kv.put(data, "x"),
             lambda data: kv.put("typed", data),
             lambda data: kv.batch([Put("typed", "x"), Put("typed/2", data)]),
@@ -409,12 +479,16 @@ class Cluster(unittest.TestCase):
                  "--token-file", self.keys.root_file, "--no-wait", "held", "--", "printenv",
                  "NORIKV_FENCING_TOKEN"], capture_output=True, text=True, check=False)
         earlier_token = run_ctl_lock().stdout.strip()
-        with self.kv.lock("held", ttl=8) as lock:
+        with self.kv.lock("held", ttl=8, value="leader:80") as lock:
             version = self.kv.get("held").version
             self.assertEqual(run_ctl_lock().returncode, 124)
             for wait in (0, 0.3):
                 self.assertRaises(LockHeldError, self.kv.lock("held", wait=wait).__enter__)
-            harness.wait_for(lambda: self.kv.get("held").version > version, "a renewal")
+            lock.txn([])
+            self.kv.touch("held", None)
+            harness.wait_for(lambda: self.kv.get("held").ttl, "a renewal")
+            entry = self.kv.get("held")
+            self.assertEqual((entry.value, entry.version), (b"leader:80", version))
             self.assertTrue(lock.held)
         self.assertFalse(lock.held)
         self.assertTrue("" < earlier_token < lock.fencing_token < run_ctl_lock().stdout)

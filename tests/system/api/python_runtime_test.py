@@ -1,9 +1,11 @@
-"""Tests the Python clients under forks, interpreter exits, task cancellation, suspends and gateway
-faults that a real cluster cannot produce on demand."""
+"""Tests the Python clients under forks, interpreter exits, task cancellation, suspends, crowded
+streams and gateway faults that a real cluster cannot produce on demand."""
 
 import asyncio
 import concurrent.futures
 import contextlib
+import itertools
+import queue
 import shutil
 import subprocess
 import sys
@@ -23,12 +25,13 @@ sys.path.insert(0, str(PACKAGE))
 
 # The package can be imported only after its directory has been added to the path.
 from norikv_client import TLS, Client, Error, LockLostError, Put, _clock, aio  # noqa: E402
-from norikv_client import UnavailableError, _retry, kv_pb2 as pb  # noqa: E402
+from norikv_client import LockHeldError, SnapshotLostError, UnavailableError  # noqa: E402
+from norikv_client import _retry, _retry_window, kv_pb2 as pb  # noqa: E402
 
 # Each program runs in a new interpreter, because other users of gRPC would affect its forks.
 PRELUDE = """
-import asyncio, logging, multiprocessing, os, signal, socket, sys, threading, time
-from norikv_client import Client, Error, aio
+import asyncio, logging, multiprocessing, os, secrets, signal, socket, sys, threading, time
+from norikv_client import Client, Error, _lock_queue, aio
 address = sys.argv[1]
 kv = Client(address)
 
@@ -72,7 +75,9 @@ class Processes(harness.NodeTest):
             def follow():
                 while len(seen) < 20:
                     seen.extend(int(event.value) for event in next(watch).events)
-            threads = [threading.Thread(target=target, daemon=True) for target in (count, follow)]
+            # Concurrent calls use the pipeline.
+            threads = [threading.Thread(target=target, daemon=True)
+                       for target in [count] * 8 + [follow]]
             for thread in threads:
                 thread.start()
             for _ in range(10):
@@ -82,7 +87,7 @@ class Processes(harness.NodeTest):
             for thread in threads:
                 thread.join()
             assert seen == list(range(1, 21)), seen
-            assert counts == list(range(1, len(counts) + 1)), counts
+            assert sorted(counts) == list(range(1, len(counts) + 1)), counts
         """)
 
     def test_a_fork_waits_for_the_last_thread_of_grpc(self):
@@ -103,6 +108,7 @@ class Processes(harness.NodeTest):
 
     def test_a_child_works_if_its_parent_was_connecting_to_failed_nodes(self):
         self.run_program("""
+            secrets.randbelow = lambda _: 0
             with socket.create_server(("127.0.0.1", 0)) as silent:
                 kv = Client([f"localhost:{silent.getsockname()[1]}", "localhost:1", address])
                 (thread := threading.Thread(target=kv.get, args=["a"])).start()
@@ -124,6 +130,27 @@ class Processes(harness.NodeTest):
                 assert kv.get("alive")
                 lock.txn([])
             assert not kv.get("lock") and not kv.get("alive")
+        """)
+
+    def test_a_child_continues_a_watch_and_does_not_queue_behind_its_parent(self):
+        self.run_program("""
+            def child():
+                kv.put("inherited", "1")
+                assert next(watch).events[0].value == b"1"
+                kv.delete("queue")
+                hold()
+
+            def hold():
+                with kv.lock("queue"):
+                    pass
+
+            kv.put("queue", "another holder")
+            watch = kv.watch("inherited", initial_state=False)
+            (thread := threading.Thread(target=hold)).start()
+            while not _lock_queue._queues:
+                time.sleep(0.01)
+            in_child(child)
+            thread.join()
         """)
 
     def test_a_child_fails_at_once_if_it_would_share_an_epoll_instance(self):
@@ -173,20 +200,22 @@ class Suspend(harness.NodeTest):
 
     def test_a_lock_is_lost_as_soon_as_it_is_checked_and_stays_lost(self):
         with self.assertRaises(LockLostError), self.kv.lock("long", ttl=3600) as lock:
-            version = self.kv.get("long").version
+            self.kv.touch("long", None)
+            entry = self.kv.get("long")
             self.suspended_s = 3300
             self.assertFalse(lock.held)
             self.suspended_s = 0
             self.assertTrue(lock.wait_lost())
             self.assertRaises(LockLostError, lock.txn, [])
-        self.assertEqual(self.kv.get("long").version, version)
+        self.assertEqual(self.kv.get("long"), entry)
 
     def test_keys_are_renewed_after_a_shorter_suspend(self):
         with self.kv.lock("{s}lock", ttl=3600) as lock, self.kv.keep_alive("{s}key", "", ttl=3600):
-            before = self.kv.snapshot("{s}lock", "{s}key")
+            keys = ("{s}lock", "{s}key")
+            for key in keys:
+                self.kv.touch(key, None)
             self.suspended_s = 1800
-            harness.wait_for(lambda: all(self.kv.get(old.key).version > old.version
-                                         for old in before), "the renewals")
+            harness.wait_for(lambda: all(self.kv.get(key).ttl for key in keys), "the renewals")
             self.assertFalse(lock.wait_lost(0))
 
 
@@ -221,6 +250,15 @@ class Cancellation(harness.NodeTest, unittest.IsolatedAsyncioTestCase):
                              kv.lock("b").__aenter__(), kv.keep_alive("c", "1", ttl=1)):
                     await self.expect_timeout(call, seconds)
         self.assertEqual((await kv.get("a")).value, b"1")
+
+    async def test_a_wait_ends_if_its_timer_has_just_expired(self):
+        async def wait_twice():
+            for _ in range(2):
+                await self.kv._transport.runtime.signal().wait(deadline - loop.time())
+
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + 0.02
+        await asyncio.wait_for(asyncio.gather(wait_twice(), wait_twice()), harness.TIMEOUT_S)
 
     async def test_a_watch_continues_after_a_canceled_wait(self):
         async with self.kv.watch("watched", initial_state=False) as watch:
@@ -263,35 +301,282 @@ class Cancellation(harness.NodeTest, unittest.IsolatedAsyncioTestCase):
                     await task
 
 
+class SharedStreams(harness.NodeTest, unittest.IsolatedAsyncioTestCase):
+    flags = ("--total-shards", "1")
+
+    async def asyncSetUp(self):
+        # The debug mode records a traceback for every future.
+        asyncio.get_running_loop().set_debug(False)
+        self.kv = await self.enterAsyncContext(aio.Client(self.node.rpc_address))
+        await self.wait_for_gauge("gateway_key_watches", 0)
+
+    async def wait_for_gauge(self, name, value):
+        await asyncio.to_thread(harness.wait_for,
+                                lambda: self.node.metric(name, "gateway") == value,
+                                f"{name} to be {value}")
+
+    async def test_watches_and_locks_are_not_limited_by_the_streams_of_a_connection(self):
+        async def acquire(key):
+            async with self.kv.lock(key, ttl=3600, value="acquired"):
+                pass
+
+        keys = [f"many/{i}" for i in range(1100)]
+        async with aio.Client(self.node.rpc_address) as other:
+            await other.batch(Put(key, "another holder") for key in keys)
+        # The first calls of the client find a connection whose capabilities are unknown.
+        waiters = asyncio.gather(*map(acquire, keys))
+        watches = await asyncio.gather(*(self.kv.watch(key, initial_state=False) for key in keys))
+        await self.wait_for_gauge("gateway_lock_waiters", len(keys))
+        self.assertEqual(await self.kv.delete_prefix("many/"), len(keys))
+        await waiters
+        for key, watch in zip(keys, watches):
+            self.assertEqual((await anext(watch)).events[0].key, key.encode())
+
+    async def test_the_waiters_of_a_lock_share_a_position_and_keep_their_order(self):
+        async def acquire(number, wait=None):
+            async with self.kv.lock("fifo", wait=wait):
+                order.append(number)
+
+        order = []
+        await self.kv.put("fifo", "another holder")
+        waiters = [asyncio.create_task(acquire(number)) for number in range(20)]
+        await self.wait_for_gauge("gateway_lock_waiters", 1)
+        with self.assertRaises(LockHeldError):
+            await acquire(None, wait=0.1)
+        waiters.pop(0).cancel()
+        await self.kv.delete("fifo")
+        await asyncio.gather(*waiters)
+        self.assertEqual(order, list(range(1, 20)))
+        await self.wait_for_gauge("gateway_lock_waiters", 0)
+
+    async def test_a_slow_watch_is_canceled_and_resumed_without_delaying_others(self):
+        async def read(watch, count):
+            values = []
+            while len(values) < count:
+                values += [int(event.value) for event in (await anext(watch)).events]
+            return values
+
+        slow, fast = [await self.kv.watch("slow", initial_state=False) for _ in range(2)]
+        for number in range(30):
+            await self.kv.put("slow", f"{number:<200000}")
+            self.assertEqual(await read(fast, 1), [number])
+        await self.wait_for_gauge("gateway_key_watches", 1)
+        self.assertEqual(await read(slow, 30), list(range(30)))
+
+    async def test_an_abandoned_watch_is_canceled(self):
+        await self.kv.watch("abandoned")
+        await self.kv.put("abandoned", "1")
+        await self.wait_for_gauge("gateway_key_watches", 0)
+
+
 class FakeGateway(grpc.GenericRpcHandler):
-    """Serves each method with a generator of responses, and never responds to other methods."""
+    """Serves each method with a generator of responses, which receives the context and an iterator
+    over the requests. Other methods never respond. `calls` lists the methods that were called."""
 
     def __init__(self, case, **methods):
-        self._methods = methods
+        self.methods = methods
+        self.calls = []
         server = grpc.server(concurrent.futures.ThreadPoolExecutor(16), [self])
         self.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         server.start()
         case.addCleanup(lambda: server.stop(0).wait())
 
     def service(self, handler_call_details):
-        method = self._methods.get(handler_call_details.method.split("/")[-1], lambda _: [])
+        name = handler_call_details.method.split("/")[-1]
+        method = self.methods.get(name)
+        self.calls.append(name)
 
-        def respond(_, context):
+        def respond(requests, context):
             ended = threading.Event()
             if context.add_callback(ended.set):
-                yield from (response.SerializeToString() for response in method(context))
-                if not handler_call_details.method.endswith("/Get") or "Get" not in self._methods:
+                if method:
+                    yield from method(context, requests)
+                if not method or name in ("MultiWatch", "Heartbeat"):
                     ended.wait()
-        return grpc.unary_stream_rpc_method_handler(respond)
+        return grpc.stream_stream_rpc_method_handler(
+            respond, getattr(pb, f"{name}Request").FromString,
+            lambda response: response.SerializeToString())
+
+
+def responding(*responses):
+    return lambda context, requests: responses
+
+
+def failing(code, message="injected"):
+    return lambda context, requests: context.abort(code, message)
+
+
+def send_heartbeats(context, requests):
+    while context.is_active():
+        yield pb.HeartbeatResponse()
+        time.sleep(0.1)
+
+
+class Pipelines(unittest.IsolatedAsyncioTestCase):
+    """Unary calls return "unary" and the version 0.1, and the test answers the pipeline's calls."""
+
+    async def asyncSetUp(self):
+        asyncio.get_running_loop().set_debug(False)
+        self.messages, self.responses = queue.Queue(), queue.Queue()
+        self.reading = threading.Event()
+        self.reading.set()
+        self.unary_puts = []
+        self.gateway = FakeGateway(
+            self, Heartbeat=send_heartbeats, Pipeline=self.serve_pipeline, Put=self.serve_put,
+            Get=responding(pb.GetResponse(value=b"unary", version={"index": 1})),
+            GetTime=responding(pb.GetTimeResponse(time_ms=1, idempotency_ttl_ms=10**6)))
+        self.kv = await self.enterAsyncContext(aio.Client(self.gateway.address))
+        self.addCleanup(self.reading.set)
+
+    def serve_put(self, context, requests):
+        self.unary_puts.append(next(requests))
+        yield pb.PutResponse(version={"index": 1})
+
+    def serve_pipeline(self, context, requests):
+        def receive():
+            with contextlib.suppress(grpc.RpcError):
+                while self.reading.wait() and (message := next(requests, None)):
+                    self.messages.put(list(message.calls))
+
+        threading.Thread(target=receive, daemon=True).start()
+        yield pb.PipelineResponse()
+        while context.is_active():
+            with contextlib.suppress(queue.Empty):
+                response = self.responses.get(timeout=0.05)
+                if isinstance(response, tuple):
+                    context.abort(*response)
+                yield response
+
+    async def confirm(self):
+        """Sends a unary write, and waits until the pipeline has been confirmed."""
+        await self.kv.put("a", "")
+        await self.kv._transport.connection().wait_for_probe(self.kv._retry())
+
+    async def next_message(self):
+        return await asyncio.to_thread(self.messages.get, timeout=harness.TIMEOUT_S)
+
+    def echo_keys(self, calls):
+        self.responses.put(pb.PipelineResponse(results=[
+            {"id": call.id, "get": {"value": call.get.key, "version": {"index": 2}}}
+            for call in calls]))
+
+    async def test_concurrent_calls_share_messages_and_receive_their_own_results(self):
+        await self.confirm()
+        keys = [b"%d" % i for i in range(1500)]
+        entries = asyncio.gather(*map(self.kv.get, keys))
+        first, second = await self.next_message(), await self.next_message()
+        self.assertEqual((len(first), len(second)), (1000, 500))
+        self.assertTrue(0 < first[0].timeout_ms <= 5000)
+        self.assertEqual((await self.kv.put("large", bytes(16 << 10))).index, 1)
+        self.echo_keys(reversed(first + second))
+        self.assertEqual([entry.value for entry in await entries], keys)
+
+    async def test_threads_use_the_pipeline_only_for_concurrent_calls(self):
+        with concurrent.futures.ThreadPoolExecutor() as pool, Client(self.gateway.address) as kv:
+            harness.wait_for(lambda: kv.get("a") and kv._inner._transport.has_touch, "the pipeline")
+            self.assertEqual(kv.get("a").value, b"unary")
+            count = kv._inner._transport.runtime.min_pipelined_calls - 1
+            for _ in range(count):
+                pool.submit(kv.count)
+            harness.wait_for(lambda: self.gateway.calls.count("Scan") >= count, "the other calls")
+            entry = pool.submit(kv.get, "b")
+            self.echo_keys(await self.next_message())
+            self.assertEqual(entry.result().value, b"b")
+
+    async def test_the_status_of_a_stream_does_not_reject_its_writes(self):
+        for status in ((grpc.StatusCode.RESOURCE_EXHAUSTED, "OVERLOADED: injected"),
+                       (grpc.StatusCode.UNAUTHENTICATED, "injected")):
+            self.kv = await self.enterAsyncContext(aio.Client(self.gateway.address))
+            await self.confirm()
+            with self.assertNoLogs("norikv_client"), mock.patch.object(
+                    _retry_window.RetryWindow, "open", autospec=True,
+                    side_effect=_retry_window.RetryWindow.open) as choose_window:
+                write = asyncio.create_task(self.kv.put("a", "1"))
+                call, = await self.next_message()
+                self.gateway.methods["Pipeline"] = None
+                self.responses.put(status)
+                await write
+            self.assertEqual((self.unary_puts[-1], choose_window.call_count), (call.put, 1))
+            self.gateway.methods["Pipeline"] = self.serve_pipeline
+
+    async def test_calls_time_out_and_are_not_sent_while_the_stream_is_blocked(self):
+        self.reading.clear()
+        await self.confirm()
+        kv, count = self.kv.with_timeout(0.5), 2000
+        errors = await asyncio.gather(*(kv.put("a", bytes(15_000)) for _ in range(count)),
+                                      return_exceptions=True)
+        self.assertEqual(set(map(type, errors)), {UnavailableError})
+        self.reading.set()
+        last = asyncio.create_task(self.kv.get("last"))
+        while not (calls := await self.next_message())[-1].HasField("get"):
+            count -= len(calls)
+        self.assertGreater(count, 0)
+        last.cancel()
+
+    async def test_a_silent_pipeline_is_replaced_although_heartbeats_arrive(self):
+        await self.confirm()
+        self.gateway.methods["Pipeline"] = None
+        with self.assertNoLogs("norikv_client"):
+            entry = await self.kv.with_timeout(harness.TIMEOUT_S, 0.5).get("a")
+        self.assertEqual(entry.value, b"unary")
+
+    async def test_the_pipeline_is_used_once_the_cluster_has_been_upgraded(self):
+        self.gateway.methods["Pipeline"] = failing(grpc.StatusCode.UNIMPLEMENTED)
+        await self.confirm()
+        self.gateway.methods["Pipeline"] = self.serve_pipeline
+        message = asyncio.create_task(self.next_message())
+        message.add_done_callback(lambda done: self.echo_keys(done.result()))
+        async with asyncio.timeout(harness.TIMEOUT_S):
+            while (await self.kv.get("a")).value == b"unary":
+                await asyncio.sleep(0.05)
 
 
 class GatewayFaults(unittest.IsolatedAsyncioTestCase):
-    synced = pb.WatchResponse(synced=True, resume_token=b"token")
+    synced = pb.MultiWatchResponse(watch_id=1, response={"synced": True, "resume_token": b"token"})
+
+    def setUp(self):
+        self.choose_endpoint = self.enterContext(mock.patch("secrets.randbelow", return_value=0))
+
+    def synchronize(self, context, requests):
+        next(requests)
+        yield self.synced
+
+    def test_a_client_starts_at_a_random_endpoint_and_continues_in_order(self):
+        gateways = [FakeGateway(self, Get=get) for get in (
+            responding(pb.GetResponse()), None, failing(grpc.StatusCode.UNAVAILABLE))]
+        self.choose_endpoint.return_value = 2
+        with Client(gateway.address for gateway in gateways) as kv:
+            kv.get("a")
+        self.choose_endpoint.assert_called_once_with(3)
+        self.assertEqual([gateway.calls.count("Get") for gateway in gateways], [1, 0, 1])
+
+    def test_a_lost_snapshot_is_not_retried(self):
+        gateway = FakeGateway(self, Scan=failing(grpc.StatusCode.OUT_OF_RANGE, "SNAPSHOT_LOST: a"))
+        with Client(gateway.address) as kv:
+            self.assertRaises(SnapshotLostError, list, kv.scan("{a}"))
+        self.assertEqual(gateway.calls.count("Scan"), 1)
+
+    def test_one_watch_requests_heartbeats_and_detects_a_silent_stream(self):
+        def serve(context, requests):
+            streams.append(intervals := [])
+            for request in requests:
+                intervals.append(request.create.heartbeat_interval_ms)
+                yield pb.MultiWatchResponse(watch_id=request.watch_id,
+                                            response=self.synced.response)
+
+        streams = []
+        gateway = FakeGateway(self, Heartbeat=send_heartbeats, MultiWatch=serve)
+        with concurrent.futures.ThreadPoolExecutor() as pool, Client(gateway.address) as kv:
+            watches = [kv.watch("a") for _ in range(3)]
+            pool.submit(list, watches[2])
+            harness.wait_for(lambda: len(streams) > 1 and streams[1], "a new stream")
+        self.assertEqual(streams[:2], [[500, 0, 0], [500]])
 
     def test_buffered_events_do_not_hide_a_silent_gateway(self):
-        backlog = [self.synced] + [pb.WatchResponse(events=[pb.Event()])] * 300
-        silent = FakeGateway(self, Watch=lambda _: backlog)
-        healthy = FakeGateway(self, Get=lambda _: [pb.GetResponse()])
+        event = pb.MultiWatchResponse(watch_id=1, response={"events": [pb.Event()]})
+        silent = FakeGateway(self, MultiWatch=lambda *call: itertools.chain(self.synchronize(*call),
+                                                                            [event] * 300))
+        healthy = FakeGateway(self, Get=responding(pb.GetResponse()))
         with concurrent.futures.ThreadPoolExecutor() as pool, \
                 Client([silent.address, healthy.address]) as kv, kv.watch("a") as watch:
             call = pool.submit(kv.get, "a")
@@ -308,28 +593,28 @@ class GatewayFaults(unittest.IsolatedAsyncioTestCase):
                 self.assertGreater(retry.remaining(), 30, "no failover")
                 with contextlib.suppress(TimeoutError, UnavailableError):
                     async with asyncio.timeout(0.01):
-                        await connection.call("Get", b"", retry)
+                        await connection.call("Get", b"", pb.GetResponse, retry)
 
     def test_a_stream_that_fails_after_each_token_backs_off(self):
-        def fail(context):
+        def fail(context, requests):
             opened_at.append(time.monotonic())
-            yield self.synced
+            yield from self.synchronize(context, requests)
             context.abort(grpc.StatusCode.PERMISSION_DENIED if len(opened_at) == 8
                           else grpc.StatusCode.UNAVAILABLE, "injected")
 
         opened_at = []
-        with Client(FakeGateway(self, Watch=fail).address) as kv:
+        with Client(FakeGateway(self, MultiWatch=fail).address) as kv:
             self.assertRaisesRegex(Error, "PERMISSION_DENIED", list, kv.watch("a"))
         self.assertGreater(opened_at[-1] - opened_at[-2], 0.45)
 
     def test_an_internal_error_causes_no_failover(self):
-        def get(context):
+        def get(context, requests):
             if errors:
                 context.abort(grpc.StatusCode.INTERNAL, errors.pop())
             yield pb.GetResponse()
 
         errors = ["internal error, id 1"]
-        other = FakeGateway(self, Get=lambda call: call.abort(grpc.StatusCode.ABORTED, "failover"))
+        other = FakeGateway(self, Get=failing(grpc.StatusCode.ABORTED, "failover"))
         with Client([FakeGateway(self, Get=get).address, other.address]) as kv:
             self.assertIsNone(kv.get("a"))
 

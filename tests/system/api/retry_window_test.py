@@ -41,7 +41,7 @@ class Recorder(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details):
         name = handler_call_details.method.rsplit("/", 1)[1]
-        if name == "Heartbeat":
+        if name in ("Heartbeat", "Pipeline"):
             return None
 
         def forward(request, context):

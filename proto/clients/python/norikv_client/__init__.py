@@ -10,8 +10,9 @@ module `norikv_client.aio` has the same client for asyncio.
 
 from ._blocking import Client, KeepAlive, Lock, Watch
 from ._errors import (AwaitingRestoreError, BatchError, ConflictError, Error, LockHeldError,
-                      LockLostError, LockTimeoutError, TLSError, TxnConflictError, UnavailableError)
-from ._operations import Check, Delete, Get, Increment, Put, Write
+                      LockLostError, LockTimeoutError, SnapshotLostError, TLSError,
+                      TxnConflictError, UnavailableError)
+from ._operations import Check, Delete, Get, Increment, Put, Touch, Write
 from ._tls import TLS
 from ._values import ABSENT, Commit, Consistency, Counter, Data, Entry, Result, Version
 from ._watch import Event, EventType, Update
@@ -20,6 +21,6 @@ __all__ = [
     "ABSENT", "AwaitingRestoreError", "BatchError", "Check", "Client", "Commit", "ConflictError",
     "Consistency", "Counter", "Data", "Delete", "Entry", "Error", "Event", "EventType", "Get",
     "Increment", "KeepAlive", "Lock", "LockHeldError", "LockLostError", "LockTimeoutError", "Put",
-    "Result", "TLS", "TLSError", "TxnConflictError", "UnavailableError", "Update", "Version",
-    "Watch", "Write",
+    "Result", "SnapshotLostError", "TLS", "TLSError", "Touch", "TxnConflictError",
+    "UnavailableError", "Update", "Version", "Watch", "Write",
 ]

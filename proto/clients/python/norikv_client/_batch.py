@@ -9,7 +9,7 @@ from ._errors import Error, UnavailableError, check_batch, is_transient, result_
 from ._operations import Check, Get, Write, encode_op
 from ._retry import Retry
 from ._retry_window import RetryWindow
-from ._transport import Transport, new_idempotency_key
+from ._transport import Transport, WriteRequest, new_idempotency_key
 from ._values import Commit, Result, decode_result, decode_version
 
 _MAX_OPS = 1000
@@ -36,13 +36,13 @@ class Batch:
         self._default_retention = bool(idempotency_key)
         self._ops = list(map(encode_op, ops))
         self._outcomes: list[Result | Error] = [None] * len(self._ops)
-        self._writes: dict[int, pb.PutRequest | pb.DeleteRequest | pb.IncrementRequest] = {}
+        self._writes: dict[int, WriteRequest] = {}
         prefix = idempotency_key or new_idempotency_key()
         first_uses: dict[bytes, int] = {}
         for i, op in enumerate(self._ops):
             kind = op.WhichOneof("op")
             request = getattr(op, kind)
-            if kind in ("put", "delete", "increment"):
+            if kind in ("put", "delete", "increment", "touch"):
                 request.idempotency_key = f"{prefix}/{i}"
                 self._writes[i] = request
             # The server can check this rule only within one request.
@@ -109,9 +109,10 @@ class Batch:
                 write.retry_until_ms = until_ms
         request = pb.BatchRequest(ops=[self._ops[i] for i in positions])
         connection = self._transport.connection()
-        response = await connection.call("Batch", request.SerializeToString(), retry)
+        response = await connection.call("Batch", request.SerializeToString(), pb.BatchResponse,
+                                         retry)
         failures = {}
-        for i, result in zip(positions, pb.BatchResponse.FromString(response).results):
+        for i, result in zip(positions, response.results):
             if result.code:
                 self._outcomes[i] = failures[i] = connection.report(result_error(result), retry)
             else:

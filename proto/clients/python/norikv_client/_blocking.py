@@ -76,10 +76,6 @@ class Watch:
             return run(self._inner.__anext__())
         except StopAsyncIteration:
             raise StopIteration from None
-        except BaseException:
-            # gRPC cannot continue a read after an exception from a signal handler.
-            self._inner._abandon_stream()
-            raise
 
     def __enter__(self) -> Self:
         return self
@@ -95,6 +91,13 @@ class KeepAlive:
         self._inner = run(inner.__aenter__())
 
     close = _blocking(aio.KeepAlive.close)
+    wait_lost = _blocking(aio.KeepAlive.wait_lost)
+
+    @property
+    def held(self) -> bool:
+        """Whether the key is still being renewed. This is false after `close`, and once a renewal
+        has found that another client has written the key. Sends no request."""
+        return self._inner.held
 
     def __enter__(self) -> Self:
         return self
@@ -138,7 +141,7 @@ class Client:
     """A client for one cluster. Threads can share it, and it remains usable after a fork.
 
     `endpoints` are the gRPC addresses of gateways, as a list or separated by commas. The client
-    uses the first endpoint until it is unavailable or stops responding, and then the next. It
+    uses a random endpoint until it is unavailable or stops responding, and then the next. It
     retries transient failures for `timeout` seconds, allowing `attempt_timeout` seconds for each
     attempt, and then raises UnavailableError.
 
@@ -162,6 +165,8 @@ class Client:
     snapshot = _blocking(aio.Client.snapshot)
     batch = _blocking(aio.Client.batch)
     scan = _iterating(aio.Client.scan)
+    count = _blocking(aio.Client.count)
+    delete_prefix = _blocking(aio.Client.delete_prefix)
     watch = _adapt(aio.Client.watch, Watch)
     follow = _iterating(aio.Client.follow)
     lock = _adapt(aio.Client.lock, Lock)

@@ -5,28 +5,31 @@ from collections.abc import AsyncGenerator, Iterable
 from types import EllipsisType
 from typing import ClassVar, Self
 
+from grpc import StatusCode
+
 from . import kv_pb2 as pb
 from ._batch import Batch, commit
-from ._connection import HEARTBEAT_INTERVAL_MS
-from ._errors import ConflictError
+from ._errors import BatchError, ConflictError, first_error
 from ._lock import KeepAlive, Lock
-from ._operations import (Check, Get, Write, encode_data, encode_delete, encode_get,
-                          encode_increment, encode_op, encode_put, encode_range, encode_ttl)
+from ._operations import (Check, Delete, Get, Write, encode_data, encode_delete, encode_get,
+                          encode_increment, encode_op, encode_put, encode_range, encode_touch)
 from ._retry import Retry
 from ._runtime import Runtime
 from ._tasks import TaskRuntime
 from ._tls import TLS
 from ._transport import Transport
-from ._values import (Commit, Consistency, Counter, Data, Entry, Result, Version, decode_counter,
-                      decode_entry, decode_get, decode_version)
+from ._values import (ABSENT, Commit, Consistency, Counter, Data, Entry, Result, Version,
+                      decode_counter, decode_entry, decode_get, decode_version)
 from ._watch import EventType, Watch
+
+_MAX_PAGE_SIZE = 10_000
 
 
 class Client:
     """An asyncio client for one cluster. All tasks of one event loop can share it.
 
     `endpoints` are the gRPC addresses of gateways, as a list or separated by commas. The client
-    uses the first endpoint until it is unavailable or stops responding, and then the next. It
+    uses a random endpoint until it is unavailable or stops responding, and then the next. It
     retries transient failures for `timeout` seconds, allowing `attempt_timeout` seconds for each
     attempt, and then raises UnavailableError.
 
@@ -79,8 +82,9 @@ class Client:
         """Writes a key and returns its new version. Without a `ttl`, the key never expires. With
         `keep_ttl`, an existing key keeps its expiration time, and `ttl` applies only to a new key.
 
-        Raises ConflictError if `if_match` is given and the key has another version. To create a
-        key only if it does not exist, pass `if_match=ABSENT`.
+        Raises ConflictError if `if_match` is given and the key has another version, or if the key
+        is missing and `keep_ttl` is given without a `ttl`. To create a key only if it does not
+        exist, pass `if_match=ABSENT`.
         """
         response = await self._transport.write(
             "Put", encode_put(key, value, ttl, keep_ttl, if_match), pb.PutResponse, self._retry(),
@@ -105,14 +109,25 @@ class Client:
             "Increment", encode_increment(key, delta, ttl), pb.IncrementResponse, self._retry(),
             idempotency_key))
 
-    async def touch(self, key: Data, ttl: float | None) -> bool:
+    async def touch(self, key: Data, ttl: float | None, *, if_match: Version | None = None) -> bool:
         """Gives a key a new TTL, or removes its TTL, and returns whether the key existed.
 
-        The key gets a new version. The call never creates a key or overwrites a concurrent write.
+        The key keeps its value and its version, and watches receive no event. Until the cluster
+        version is 0.11, the call rewrites the key instead, but never overwrites a concurrent write.
+        Raises ConflictError if `if_match` is given and the key is missing or has another version.
         """
-        encode_ttl(ttl)
         retry = self._retry()
-        while entry := await self.with_timeout(retry.remaining()).get(key):
+        response = await self._transport.touch(encode_touch(key, ttl, if_match), retry,
+                                               repeatable=False)
+        if response is not None:
+            return bool(response.HasField("version"))
+        while True:
+            entry = await self.with_timeout(retry.remaining()).get(key)
+            if if_match and if_match != (found := entry.version if entry else ABSENT):
+                raise ConflictError(StatusCode.FAILED_PRECONDITION,
+                                    f"version mismatch: expected {if_match}, found {found}")
+            if entry is None:
+                return False
             try:
                 await self.with_timeout(retry.remaining()).put(key, entry.value, ttl=ttl,
                                                                if_match=entry.version)
@@ -122,7 +137,6 @@ class Client:
             await self._transport.runtime.sleep(retry.next_delay())
             if retry.remaining() <= 0:
                 raise retry.timeout_error()
-        return False
 
     async def txn(self, ops: Iterable[Write | Check], *,
                   idempotency_key: str | None = None) -> Commit:
@@ -153,23 +167,57 @@ class Client:
     async def scan(self, prefix: Data = b"", *, start: Data = b"", end: Data = b"",
                    reverse: bool = False, keys_only: bool = False,
                    consistency: Consistency = "lease", page_size: int = 1000, segment: int = 0,
-                   total_segments: int = 1) -> AsyncGenerator[Entry, None]:
+                   total_segments: int = 1, snapshot: bool = True) -> AsyncGenerator[Entry, None]:
         """Yields the keys that have the prefix and lie in [start, end), in bytewise order.
 
-        Pages are fetched on demand, so a scan is not a snapshot. The timeout applies to each page.
+        Pages are fetched on demand, and the timeout applies to each page. If the range lies within
+        one hash tag, all pages are read from one snapshot, unless `snapshot` is false. The scan
+        then raises SnapshotLostError if the snapshot is lost, for example because its node fails or
+        more than 30 seconds pass between two pages. A scan of any other range is not a snapshot.
+
         To scan in parallel, give each of `total_segments` workers a different `segment`.
         """
         request = pb.ScanRequest(
             range=encode_range(prefix, start, end), reverse=reverse, keys_only=keys_only,
             consistency=consistency, limit=page_size, segment=segment,
-            total_segments=total_segments)
+            total_segments=total_segments, prefer_snapshot=snapshot)
         while True:
-            page = await self._transport.read("Scan", request, pb.ScanResponse, self._retry())
+            page = await self._read_page(request)
             for item in page.items:
                 yield decode_entry(item)
             if not page.next_page_token:
                 return
-            request.page_token = page.next_page_token
+
+    async def count(self, prefix: Data = b"") -> int:
+        """Returns the number of keys that have the prefix. This scans the keys, so see `scan` for
+        the timeout and for snapshots."""
+        request = pb.ScanRequest(range=encode_range(prefix, b"", b""), keys_only=True,
+                                 limit=_MAX_PAGE_SIZE, prefer_snapshot=True)
+        count = 0
+        while True:
+            page = await self._read_page(request)
+            count += len(page.items)
+            if not page.next_page_token:
+                return count
+
+    async def delete_prefix(self, prefix: Data) -> int:
+        """Deletes the keys that have the prefix, and returns their number.
+
+        The call is not atomic, so keys that are written meanwhile may remain, and a failure may
+        leave some keys undeleted. The timeout applies to each request of up to 1,000 keys.
+        """
+        if not encode_data(prefix):
+            raise ValueError("prefix must not be empty, because that would delete every key")
+        request = pb.ScanRequest(range=encode_range(prefix, b"", b""), keys_only=True)
+        count = 0
+        while True:
+            page = await self._read_page(request)
+            try:
+                count += (await self.batch(Delete(item.key) for item in page.items)).count(True)
+            except BatchError as error:
+                raise first_error(error) from None
+            if not page.next_page_token:
+                return count
 
     def watch(self, key: Data | EllipsisType = ..., *, prefix: Data = b"", start: Data = b"",
               end: Data = b"", keys_only: bool = False, initial_state: bool = True,
@@ -180,8 +228,7 @@ class Client:
         `resume_token` continues an earlier watch of the same keys.
         """
         request = pb.WatchRequest(keys_only=keys_only, resume_token=resume_token,
-                                  send_initial_state=initial_state and not resume_token,
-                                  heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS)
+                                  send_initial_state=initial_state and not resume_token)
         key_range = encode_range(prefix, start, end)
         if isinstance(key, EllipsisType):
             request.range.CopyFrom(key_range)
@@ -206,22 +253,33 @@ class Client:
                     state = updated
                     yield dict(state)
 
-    def lock(self, key: Data, *, ttl: float = 20, wait: float | None = None) -> Lock:
+    def lock(self, key: Data, *, ttl: float = 20, wait: float | None = None,
+             value: Data | None = None) -> Lock:
         """Returns a context manager that holds a lock and renews it in the background.
 
         The lock is not reentrant. It becomes free at most `ttl` seconds after its holder fails.
         Entering the block waits for `wait` seconds, or forever by default. It then raises
         LockHeldError if another client holds the lock, or UnavailableError during an outage.
         Leaving the block raises LockLostError if the lock has been lost.
+
+        Other clients can read `value` from the key while the lock is held. The default is the host
+        name and the process ID of the holder.
         """
-        return Lock(self._transport, key, ttl, self.timeout, self.attempt_timeout, wait)
+        return Lock(self._transport, key, value, ttl, self.timeout, self.attempt_timeout, wait)
 
     def keep_alive(self, key: Data, value: Data, *, ttl: float) -> KeepAlive:
-        """Writes a key with a TTL, and repeats the write in the background until it is closed.
+        """Writes a key with a TTL, and renews it in the background until it is closed.
 
-        A key that expires during an outage is created again afterward.
+        A key that is deleted, or that expires during an outage, is created again. If another client
+        writes the key, the renewals end, which `held` and `wait_lost` report.
         """
-        return KeepAlive(self._transport, key, ttl, self.timeout, self.attempt_timeout, value)
+        return KeepAlive(self._transport, key, value, ttl, self.timeout, self.attempt_timeout)
+
+    async def _read_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
+        """Reads a page, and advances the request to the next one."""
+        page = await self._transport.read("Scan", request, pb.ScanResponse, self._retry())
+        request.page_token = page.next_page_token
+        return page
 
     def _retry(self) -> Retry:
         return Retry(self.timeout, self.attempt_timeout)

@@ -5,29 +5,31 @@ has a Heartbeat stream and a monitor, which measures how long the connection and
 have been without a message.
 """
 
-import contextlib
 import logging
 import math
 import os
-import weakref
+from typing import TypeVar
 
+from google.protobuf.message import Message
 from grpc import StatusCode
 
 from . import _clock, _fork
 from . import kv_pb2 as pb
-from ._errors import Error, UnavailableError, canceled_error, is_transient
-from ._retry import Retry
-from ._runtime import Call, Channel, Runtime
+from ._errors import Error, UnavailableError, is_transient
+from ._multi_watch import Listener, LockWait, MultiWatch
+from ._pipeline import FIELDS, MAX_REQUEST_BYTES, Pipeline
+from ._retry import MAX_BACKOFF, Retry
+from ._runtime import Channel, Flag, Runtime, Signal
+from ._stream import HEARTBEAT_INTERVAL_MS, SERVICE, SILENCE_LIMIT, Stream
+
+Response = TypeVar("Response", bound=Message)
 
 logger = logging.getLogger("norikv_client")
-
-HEARTBEAT_INTERVAL_MS = 500
-SILENCE_LIMIT = 2.0
 
 # The number of seconds after which gRPC gives up on establishing a connection.
 CONNECT_TIMEOUT = 10
 
-# The number of seconds without a call after which the heartbeats end.
+# The number of seconds without a call after which the connection's streams end.
 _IDLE_LIMIT = 10.0
 
 # The monitor wakes up at this interval. It counts a much longer interval as only _MAX_TICK, because
@@ -35,15 +37,9 @@ _IDLE_LIMIT = 10.0
 _TICK = 0.1
 _MAX_TICK = 0.3
 
-# gRPC does not report when a message arrived. A read that takes less time than this is assumed to
-# have returned a buffered message. The limit exceeds the interpreter's thread switch interval.
-_BUFFERED_READ_TIME = 0.02
-
 # Another gateway would not avoid a rejection or a timeout, and new connections add to an overload.
 _FAILOVER_CODES = {StatusCode.UNAVAILABLE, StatusCode.CANCELLED, StatusCode.INTERNAL,
                    StatusCode.UNKNOWN}
-
-_SERVICE = "/norikv.v1.Kv/"
 
 
 class Connection:
@@ -54,15 +50,21 @@ class Connection:
         self.endpoint = endpoint
         # Once this is set, new calls use the next endpoint.
         self.failed = False
-        self._runtime = runtime
-        self._channel = channel
+        # Whether the gateway has Pipeline, and with it Touch and lock waits on MultiWatch. This is
+        # None until the gateway has accepted or rejected a pipeline.
+        self.has_pipeline: bool | None = None
+        self.runtime = runtime
+        self.channel = channel
         self._endpoint_count = endpoint_count
         self._pid = os.getpid()
+        # The calls in progress, and the callers that are waiting for a stream.
         self._calls: set[Retry] = set()
-        # A stream that the application abandons is canceled when it is garbage collected.
-        self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
-        # The Heartbeat stream, which is None while the monitor is not running.
+        self._waits: set[Retry] = set()
+        # The streams, some of which may have ended. They are None while the monitor is not running.
         self._heartbeats: Stream | None = None
+        self._pipeline: Pipeline | None = None
+        self._multi_watch: MultiWatch | None = None
+        self._lock_waits: list[LockWait] = []
         self._received_at = -math.inf
         self._silent_for = 0.0
         self._idle_for = 0.0
@@ -72,22 +74,31 @@ class Connection:
 
     @property
     def closed(self) -> bool:
-        return self._channel.closed or self._pid != os.getpid()
+        return self.channel.closed or self._pid != os.getpid()
 
     async def close(self) -> None:
         if not self.closed:
-            await self._channel.close()
-            for stream in [*self._open_streams(), self._heartbeats]:
-                if stream:
-                    stream.close()
+            await self.channel.close()
+        if self._pid == os.getpid():
+            self._close_streams()
 
-    async def call(self, method: str, request: bytes, retry: Retry) -> bytes:
+    async def call(self, method: str, request: bytes, response_type: type[Response],
+                   retry: Retry) -> Response:
         """Sends a request once. Returns its response or raises Error."""
         self._calls.add(retry)
         received_at = self._received_at
+        response: Response
         try:
-            self._prepare(retry)
-            response = await self._channel.call(_SERVICE + method, request, retry.next_timeout())
+            pipeline = self._prepare(retry)
+            if (len(self._calls) >= self.runtime.min_pipelined_calls and pipeline.confirmed
+                    and not pipeline.error and method in FIELDS
+                    and len(request) <= MAX_REQUEST_BYTES):
+                response = await pipeline.call(FIELDS[method], request, retry.next_timeout())
+            else:
+                response = response_type.FromString(
+                    await self.channel.call(SERVICE + method, request, retry.next_timeout()))
+                self.record_message()
+            return response
         except Error as error:
             if error.code == StatusCode.DEADLINE_EXCEEDED and (
                     self._is_silent() or retry.urgent and self._received_at == received_at):
@@ -95,15 +106,46 @@ class Connection:
             raise self.report(error, retry) from None
         finally:
             self._calls.discard(retry)
-        self._record_message()
-        return response
 
-    def stream(self, method: str, request: bytes, retry: Retry) -> "Stream":
-        with _fork.mutex:
-            self._prepare(retry)
-            stream = Stream(self, self._channel.stream(_SERVICE + method, request), retry)
-            self._streams.add(stream)
-        return stream
+    def subscribe(self, listener: Listener, request: pb.WatchRequest | pb.WaitForLockRequest,
+                  retry: Retry) -> tuple[MultiWatch | LockWait, int]:
+        """Starts a watch or a lock wait, and returns its stream and its ID on that stream. The
+        caller must hold the mutex."""
+        self._prepare(retry)
+        if isinstance(request, pb.WaitForLockRequest) and not self.has_pipeline:
+            self._lock_waits.append(LockWait(self, listener, request))
+            return self._lock_waits[-1], 0
+        if self._multi_watch is None or self._multi_watch.error:
+            self._multi_watch = MultiWatch(self)
+        return self._multi_watch, self._multi_watch.add(listener, request)
+
+    async def wait(self, event: Flag | Signal, retry: Retry) -> None:
+        """Waits until a stream of this connection triggers the event, or until the deadline."""
+        self._waits.add(retry)
+        try:
+            await event.wait(retry.remaining())
+        finally:
+            self._waits.discard(retry)
+
+    async def wait_for_probe(self, retry: Retry) -> bool:
+        """Waits until the gateway has accepted or rejected a pipeline. Returns False at the
+        deadline or after a failover, and raises Error after a failure that may be temporary."""
+        pipeline = self._prepare(retry)
+        if self.has_pipeline:
+            return True
+        await self.wait(pipeline.settled, retry)
+        error = pipeline.error
+        if error and (is_transient(error) or error.code == StatusCode.RESOURCE_EXHAUSTED):
+            raise self.report_stream(pipeline, error, retry)
+        return pipeline.settled.is_set() and not self.failed
+
+    def report_stream(self, stream: Stream, error: Error, retry: Retry) -> Error:
+        """Like `report`, for a failure that may be shared by all users of a stream."""
+        if not stream.was_silent:
+            return self.report(error.copy(), retry)
+        retry.silences += 1
+        retry.reached_gateway = True
+        return error.copy()
 
     def report(self, error: Error, retry: Retry) -> Error:
         """Records a failure, fails over if another gateway may avoid it, and returns the error for
@@ -122,11 +164,11 @@ class Connection:
             retry.refused |= {self.endpoint}
             self._fail_over(error)
         elif error.code != StatusCode.DEADLINE_EXCEEDED:
-            self._record_message()
+            self.record_message()
         retry.reached_gateway |= self._received_at > -math.inf
         return error
 
-    def _record_message(self) -> None:
+    def record_message(self) -> None:
         _fork.setup_deadlines.discard(self._setup_deadline)
         self._received_at = _clock.now()
         self._silent_for = 0.0
@@ -139,9 +181,17 @@ class Connection:
     def _silence_error(self) -> Error:
         return UnavailableError(StatusCode.UNAVAILABLE, f"{self.endpoint} stopped responding")
 
-    def _open_streams(self) -> list["Stream"]:
+    def _open_streams(self) -> list[Stream]:
         with _fork.mutex:
-            return [stream for stream in self._streams if not stream.closed]
+            self._lock_waits = [stream for stream in self._lock_waits if not stream.error]
+            streams = [self._heartbeats, self._pipeline, self._multi_watch, *self._lock_waits]
+        return [stream for stream in streams if stream and not stream.error]
+
+    def _close_streams(self) -> None:
+        with _fork.mutex:
+            for stream in self._open_streams():
+                stream.close()
+            self._heartbeats = self._pipeline = self._multi_watch = None
 
     def _is_patient(self, retry: Retry) -> bool:
         """If every endpoint has appeared silent, the link may only be slow."""
@@ -151,136 +201,93 @@ class Connection:
         established = self._received_at > -math.inf
         return self._silent_for >= (SILENCE_LIMIT if established else self._setup_limit)
 
-    def _prepare(self, retry: Retry) -> None:
-        """Starts the monitor for a call or a stream, unless it is running."""
+    def _grace(self) -> float:
+        """Returns the time by which patient callers extend the silence limit. The limit remains
+        finite, because overlapping calls would never leave a dead gateway."""
+        retries = self._calls.copy() | self._waits.copy()
+        return max((each.attempt_timeout for each in retries if self._is_patient(each)), default=0)
+
+    def _prepare(self, retry: Retry) -> Pipeline:
+        """Starts the monitor and the pipeline if necessary. Returns the latest pipeline, which may
+        be unconfirmed or may have ended."""
         if retry.silences and self._is_patient(retry):
             # gRPC needs several round trips to connect, so a second attempt must find it connected.
             self._setup_limit = max(self._setup_limit, 2 * retry.attempt_timeout)
         self._idle_for = 0.0
-        if self._heartbeats is None:
-            with _fork.mutex:
-                if self._heartbeats is None:
-                    self._silent_for = 0.0
-                    self._runtime.spawn(self._monitor(self._open_heartbeats()), "norikv-monitor")
+        pipeline = self._pipeline
+        if pipeline and not _is_due_for_replacement(pipeline):
+            return pipeline
+        with _fork.mutex:
+            if self._heartbeats is None:
+                self._silent_for = 0.0
+                self._open_heartbeats()
+                self.runtime.spawn(self._monitor(), "norikv-monitor")
+            if self._pipeline is None or _is_due_for_replacement(self._pipeline):
+                self._pipeline = Pipeline(self)
+            return self._pipeline
 
-    def _open_heartbeats(self) -> "Stream":
-        async def drain() -> None:
-            with contextlib.suppress(Error):
-                while True:
-                    await stream.read()
-                    self._record_message()
-
+    def _open_heartbeats(self) -> None:
         request = pb.HeartbeatRequest(interval_ms=HEARTBEAT_INTERVAL_MS).SerializeToString()
-        call = self._channel.stream(_SERVICE + "Heartbeat", request)
-        stream = self._heartbeats = Stream(self, call, Retry(math.inf, math.inf))
-        self._runtime.spawn(drain(), "norikv-heartbeats")
-        return stream
+        self._heartbeats = Stream(self, "Heartbeat", request)
 
-    async def _monitor(self, heartbeats: "Stream") -> None:
+    async def _monitor(self) -> None:
         """Runs until the connection is idle, or else closes it when it is no longer usable."""
         idle = False
         try:
             while not idle:
                 slept_at = _clock.now()
-                await self._runtime.sleep(_TICK)
+                await self.runtime.sleep(_TICK)
                 elapsed = min(_clock.now() - slept_at, _MAX_TICK)
                 if self.closed or not self._check(elapsed):
                     return
-                heartbeats.silent_for += elapsed
-                if heartbeats.closed and heartbeats.silent_for >= HEARTBEAT_INTERVAL_MS / 1000:
-                    heartbeats = self._open_heartbeats()
+                self._restore_heartbeats(elapsed)
                 idle = self._detach_if_idle()
         finally:
-            heartbeats.close()
             if not idle:
                 await self.close()
 
     def _check(self, elapsed: float) -> bool:
         """Advances all timers, and returns whether the connection should remain open."""
         self._silent_for += elapsed
-        streams = self._open_streams()
-        waiting = [stream for stream in streams if stream.waiting]
-        retries = [*self._calls.copy(), *(stream.retry for stream in waiting)]
-        # The limit remains finite, because overlapping calls would never leave a dead gateway.
-        grace = max((each.attempt_timeout for each in retries if self._is_patient(each)), default=0)
-        if self._is_silent() and self._silent_for >= SILENCE_LIMIT + grace:
+        if self._is_silent() and self._silent_for >= SILENCE_LIMIT + self._grace():
             self._fail_over(self._silence_error())
             return False
-        for stream in waiting:
-            self._check_stream(stream, elapsed)
-        in_use = bool(retries or streams)
+        streams = self._open_streams()
+        for stream in streams:
+            stream.silent_for += elapsed
+            # If the whole connection is quiet, a new stream on it would only delay the failover.
+            if (stream.silent_for >= stream.silence_limit and self._silent_for < SILENCE_LIMIT / 2
+                    and stream.silent_for >= self._grace()):
+                stream.was_silent = True
+                stream.close(UnavailableError(StatusCode.ABORTED,
+                                              f"a stream of {self.endpoint} stopped responding"))
+        in_use = bool(self._calls or self._waits) or any(stream.in_use for stream in streams)
         self._idle_for = 0.0 if in_use else self._idle_for + elapsed
         return in_use or not self.failed
 
-    def _check_stream(self, stream: "Stream", elapsed: float) -> None:
-        stream.silent_for += elapsed
-        if self._is_patient(stream.retry):
-            silent = stream.silent_for >= stream.retry.attempt_timeout
-        else:
-            # If the whole connection is quiet, a new stream on it would only delay the failover.
-            silent = stream.silent_for >= SILENCE_LIMIT and self._silent_for < SILENCE_LIMIT / 2
-        if silent:
-            stream.retry.silences += 1
-            if self._is_silent():
-                self._fail_over(self._silence_error())
-            stream.close(self._silence_error())
-        elif stream.retry.remaining() <= 0:
-            stream.close(UnavailableError(StatusCode.DEADLINE_EXCEEDED, "the timeout has expired"))
+    def _restore_heartbeats(self, elapsed: float) -> None:
+        with _fork.mutex:
+            if (heartbeats := self._heartbeats) and heartbeats.error:
+                heartbeats.silent_for += elapsed
+                if heartbeats.silent_for >= HEARTBEAT_INTERVAL_MS / 1000:
+                    self._open_heartbeats()
 
     def _detach_if_idle(self) -> bool:
         if self._idle_for < _IDLE_LIMIT:
             return False
-        # A call resets `_idle_for` and then reads `_heartbeats`, without the mutex. Because the
+        # A call resets `_idle_for` and then reads `_pipeline`, without the mutex. Because the
         # order here is the reverse, either the call starts a new monitor or this one continues.
         with _fork.mutex:
-            heartbeats, self._heartbeats = self._heartbeats, None
+            pipeline, self._pipeline = self._pipeline, None
             if self._idle_for < _IDLE_LIMIT:
-                self._heartbeats = heartbeats
-            return self._heartbeats is None
+                self._pipeline = pipeline
+                return False
+            if pipeline:
+                pipeline.close()
+            self._close_streams()
+            return True
 
 
-class Stream:
-    """One streaming call. One thread may read it, and any thread may close it."""
-
-    def __init__(self, connection: Connection, call: Call, retry: Retry) -> None:
-        self.retry = retry
-        self.closed = False
-        # Silence is measured only during a read, because unread messages may be pending otherwise.
-        self.waiting = False
-        self.silent_for = 0.0
-        self._connection = connection
-        self._call = call
-        self._close_reason: Error | None = None
-
-    async def read(self) -> bytes:
-        """Returns the next message, or raises Error if the call has ended."""
-        self.waiting = True
-        started_at = _clock.now()
-        try:
-            if self._connection.closed:
-                raise canceled_error("connection")
-            if (message := await self._call.read()) is None:
-                raise UnavailableError(StatusCode.UNAVAILABLE, "the stream ended unexpectedly")
-        except Error as error:
-            reason = self._close_reason or self._connection.report(error, self.retry)
-            self.close()
-            raise reason from None
-        finally:
-            self.waiting = False
-        self.silent_for = 0.0
-        self.retry.reached_gateway = True
-        # A buffered message may have arrived long ago, before the gateway became silent.
-        if _clock.now() - started_at > _BUFFERED_READ_TIME:
-            self._connection._record_message()
-        return message
-
-    def close(self, reason: Error | None = None) -> None:
-        """Cancels the call. A read then raises `reason`, or the error of a closed connection."""
-        if self.closed:
-            return
-        if not self._connection.closed:
-            self._close_reason = reason or canceled_error("stream")
-        self.closed = True
-        self.silent_for = 0.0
-        if self._connection._pid == os.getpid():
-            self._call.cancel()
+def _is_due_for_replacement(pipeline: Pipeline) -> bool:
+    """A gateway that has rejected a pipeline accepts one once the cluster has been upgraded."""
+    return pipeline.error is not None and _clock.now() - pipeline.opened_at >= MAX_BACKOFF

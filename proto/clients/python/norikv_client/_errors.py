@@ -1,5 +1,7 @@
 """The client's exceptions, and the classification of gRPC statuses."""
 
+from typing import Self
+
 from grpc import StatusCode
 
 from . import kv_pb2 as pb
@@ -16,6 +18,10 @@ class Error(Exception):
 
     def __str__(self) -> str:
         return f"{self.code.name}: {self.message}"
+
+    def copy(self) -> Self:
+        """Returns an error with the same type and status, but without a traceback."""
+        return type(self)(self.code, self.message)
 
 
 class UnavailableError(Error):
@@ -48,6 +54,10 @@ class BatchError(Error):
     results: list[Result | Error]
 
 
+class SnapshotLostError(Error):
+    """A scan cannot continue, because its snapshot no longer exists. Start the scan again."""
+
+
 class LockHeldError(Error):
     """Another client still held a lock at the end of the wait."""
 
@@ -66,14 +76,18 @@ _CODES_BY_NUMBER = {code.value[0]: code for code in StatusCode}
 _TRANSIENT_CODES = {StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED,
                     StatusCode.INTERNAL, StatusCode.UNKNOWN}
 
+_CONFLICT_PREFIXES = ("version mismatch", "the key does not exist")
+
 
 def status_error(code: StatusCode, message: str) -> Error:
     """Returns the exception for a status. The message prefixes are a stable part of the API."""
     if message.startswith("AWAITING_RESTORE"):
         return AwaitingRestoreError(code, message)
+    if message.startswith("SNAPSHOT_LOST"):
+        return SnapshotLostError(code, message)
     if code in _TRANSIENT_CODES or message.startswith(("OVERLOADED", "DISK_FULL", "RETRY_WINDOW")):
         return UnavailableError(code, message)
-    if code == StatusCode.ALREADY_EXISTS or message.startswith("version mismatch"):
+    if code == StatusCode.ALREADY_EXISTS or message.startswith(_CONFLICT_PREFIXES):
         return ConflictError(code, message)
     return Error(code, message)
 
@@ -87,7 +101,7 @@ def canceled_error(subject: str) -> Error:
     return status_error(StatusCode.CANCELLED, f"the {subject} was closed")
 
 
-def result_error(result: pb.OpResult) -> Error:
+def result_error(result: pb.OpResult | pb.PipelineError | pb.WatchEnd) -> Error:
     return status_error(_CODES_BY_NUMBER[result.code], result.message)
 
 
@@ -118,3 +132,8 @@ def check_batch(outcomes: list[Result | Error]) -> list[Result]:
             raise error
         results.append(outcome)
     return results
+
+
+def first_error(error: BatchError) -> Error:
+    """Returns the error that a call for a single key would raise, such as UnavailableError."""
+    return next(result for result in error.results if isinstance(result, Error))

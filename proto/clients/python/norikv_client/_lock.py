@@ -1,9 +1,10 @@
 """Keys that a process keeps from expiring: locks and keep-alives.
 
-A lock is a key with a TTL. The holder creates the key if it is absent, renews it with conditional
-writes, and deletes it on release. The gateway's queue only decides when a waiter tries.
+A lock is a key with a TTL. The holder creates the key if it is absent, renews it on the condition
+of its version, and deletes it on release. The gateway's queue only decides when a waiter tries.
 """
 
+import abc
 import contextlib
 import math
 import os
@@ -16,14 +17,16 @@ from grpc import StatusCode
 from . import _clock
 from . import kv_pb2 as pb
 from ._batch import commit
-from ._connection import HEARTBEAT_INTERVAL_MS, logger
+from ._connection import logger
 from ._errors import (ConflictError, Error, LockHeldError, LockLostError, TxnConflictError,
                       UnavailableError, is_transient)
-from ._operations import Check, Put, Write, check_ttl_type, encode_data, encode_delete, encode_put
+from ._lock_queue import wait_for_lock
+from ._operations import (Check, Put, Touch, Write, check_ttl_type, encode_data, encode_delete,
+                          encode_get, encode_put, encode_touch)
 from ._resource import Resource
 from ._retry import Retry
-from ._transport import Subscription, Transport
-from ._values import ABSENT, Commit, Data, Version, decode_version
+from ._transport import Transport
+from ._values import ABSENT, Commit, Data, Version, decode_get, decode_version
 
 # These durations are fractions of the TTL. The lease, during which the holder relies on the lock,
 # is shorter than the TTL because the clocks of the client and the cluster can drift apart.
@@ -36,25 +39,43 @@ _LEASE = 0.9
 _MAX_SLEEP = 1.0
 
 
-class _RenewedKey:
+class _RenewedKey(abc.ABC):
     """A key with a TTL that belongs to the process that wrote it, and not to its children."""
 
-    def __init__(self, transport: Transport, key: Data, ttl: float, timeout: float,
+    def __init__(self, transport: Transport, key: Data, value: Data, ttl: float, timeout: float,
                  attempt_timeout: float) -> None:
         check_ttl_type(ttl)
         self._transport = transport
         self._key = encode_data(key)
+        self._value = encode_data(value)
         self._ttl = ttl
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
         self._pid: int | None = None
         self._stopped = transport.runtime.flag()
-        # The mutex serializes the writes of the key, because each changes the version.
+        self._lost = transport.runtime.flag()
+        # The mutex serializes the writes of the key, because a put changes the version.
         self._mutex = transport.runtime.mutex()
         self._version = ABSENT
+        # Whether a put with an unknown outcome may have given the key another version.
+        self._version_in_doubt = False
         # The time before the first attempt of the last successful write. Any attempt may have
         # started the TTL.
         self._written_at = -math.inf
+
+    @property
+    @abc.abstractmethod
+    def held(self) -> bool: ...
+
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until `held` is false. Returns False after the timeout."""
+        deadline = math.inf if timeout is None else _clock.now() + timeout
+        while self.held and (remaining := deadline - _clock.now()) > 0:
+            await self._lost.wait(min(remaining, self._remaining_lease(), _MAX_SLEEP))
+        return not self.held
+
+    def _remaining_lease(self) -> float:
+        return math.inf
 
     def _is_active(self) -> bool:
         return self._pid == os.getpid() and not self._stopped.is_set()
@@ -65,12 +86,25 @@ class _RenewedKey:
         retry.urgent = True
         return retry
 
-    async def _put(self, value: Data, retry: Retry, if_match: Version | None) -> float:
+    async def _put(self, retry: Retry, if_match: Version | None) -> float:
         """Writes the key, and returns the new value for `_written_at`."""
         started_at = _clock.now()
-        request = encode_put(self._key, value, self._ttl, if_match=if_match)
-        response = await self._transport.write("Put", request, pb.PutResponse, retry)
+        request = encode_put(self._key, self._value, self._ttl, if_match=if_match)
+        try:
+            response = await self._transport.write("Put", request, pb.PutResponse, retry)
+        except Error as error:
+            self._version_in_doubt |= not isinstance(error, ConflictError)
+            raise
         self._version = decode_version(response.version)
+        return started_at
+
+    async def _renew(self, retry: Retry) -> float:
+        """Restarts the TTL, and returns the new value for `_written_at`. Raises ConflictError if
+        the key is missing or has another version."""
+        started_at = _clock.now()
+        request = encode_touch(self._key, self._ttl, self._version)
+        if await self._transport.touch(request, retry, repeatable=True) is None:
+            await self._put(retry, self._version)
         return started_at
 
     async def _sleep_until_due(self, interval: float) -> bool:
@@ -105,19 +139,22 @@ class _RenewedKey:
 class KeepAlive(_RenewedKey, Resource):
     """A key that exists while this process runs. Create it with `Client.keep_alive`."""
 
-    def __init__(self, transport: Transport, key: Data, ttl: float, timeout: float,
-                 attempt_timeout: float, value: Data) -> None:
-        super().__init__(transport, key, ttl, timeout, attempt_timeout)
-        self._value = encode_data(value)
+    @property
+    def held(self) -> bool:
+        """Whether the key is still being renewed. This is false after `close`, and once a renewal
+        has found that another client has written the key. Sends no request."""
+        return self._is_active() and not self._transport.closed
 
     async def close(self) -> None:
         """Ends the renewals and deletes the key, unless another client has written it since."""
         if self._is_active():
-            await self._transport.runtime.shield(self._stop_and_delete(self._ttl))
+            try:
+                await self._transport.runtime.shield(self._stop_and_delete(self._ttl))
+            finally:
+                self._lost.set()
 
     async def _open(self) -> None:
-        retry = Retry(self._timeout, self._attempt_timeout)
-        self._written_at = await self._put(self._value, retry, None)
+        self._written_at = await self._put(Retry(self._timeout, self._attempt_timeout), None)
         self._pid = os.getpid()
         self._transport.runtime.spawn(self._renew_until_closed(), "norikv-keep-alive")
 
@@ -129,28 +166,52 @@ class KeepAlive(_RenewedKey, Resource):
                 return
             try:
                 if self._is_active():
-                    retry = self._urgent_retry(min(self._ttl, self._timeout))
-                    self._written_at = await self._put(self._value, retry, None)
+                    await self._renew_or_create(self._urgent_retry(min(self._ttl, self._timeout)))
                 failures.record_progress()
                 continue
+            except ConflictError:
+                logger.warning("stopped renewing the key %r, because another client has written it",
+                               self._key)
+                self._stopped.set()
+                self._lost.set()
             except Error as error:
                 logger.warning("failed to renew the key %r: %s", self._key, error)
             finally:
                 self._mutex.release()
             await self._stopped.wait(failures.next_delay())
 
+    async def _renew_or_create(self, retry: Retry) -> None:
+        """Raises ConflictError if another client has written the key."""
+        try:
+            try:
+                self._written_at = await self._renew(retry)
+            except ConflictError:
+                self._written_at = await self._put(retry, ABSENT)
+        except ConflictError:
+            if not self._version_in_doubt:
+                raise
+            request = encode_get(self._key, "linearizable")
+            response = await self._transport.read("Get", request, pb.GetResponse, retry)
+            if entry := decode_get(request, response):
+                if entry.value != self._value:
+                    raise
+                # The put with the unknown outcome was applied. The next renewal is due at once.
+                self._version = entry.version
+        self._version_in_doubt = False
+
 
 class Lock(_RenewedKey):
     """A lock that is held within a `with` block. Create it with `Client.lock`. Several tasks or
     threads may use it."""
 
-    def __init__(self, transport: Transport, key: Data, ttl: float, timeout: float,
-                 attempt_timeout: float, wait: float | None) -> None:
-        super().__init__(transport, key, ttl, timeout, attempt_timeout)
+    def __init__(self, transport: Transport, key: Data, value: Data | None, ttl: float,
+                 timeout: float, attempt_timeout: float, wait: float | None) -> None:
+        super().__init__(transport, key, b"" if value is None else value, ttl, timeout,
+                         attempt_timeout)
         if ttl < 1:
             raise ValueError("the ttl of a lock must be at least one second")
         self._wait = math.inf if wait is None else wait
-        self._lost = transport.runtime.flag()
+        self._has_default_value = value is None
         self._fencing_token = ""
 
     @property
@@ -168,26 +229,21 @@ class Lock(_RenewedKey):
             self._lost.set()
         return not self._lost.is_set()
 
-    async def wait_lost(self, timeout: float | None = None) -> bool:
-        """Waits until the lock has been lost or released. Returns False after the timeout."""
-        deadline = math.inf if timeout is None else _clock.now() + timeout
-        while self.held and (remaining := deadline - _clock.now()) > 0:
-            await self._lost.wait(min(remaining, self._remaining_lease(), _MAX_SLEEP))
-        return not self.held
-
     async def txn(self, ops: Iterable[Write | Check]) -> Commit:
         """Runs a transaction that commits only if the lock is held, and renews the lock.
 
         The keys must have the same hash tag as the lock. Raises LockLostError, without writing
         anything, if the lock has been lost. Other errors are the same as for `Client.txn`, except
         that transient failures are retried for as long as the lock is held. The transaction
-        continues if the caller is canceled, because the next renewal needs its version.
+        continues if the caller is canceled, because the next renewal may need its version.
         """
         return await self._transport.runtime.shield(self._commit(list(ops)))
 
     async def __aenter__(self) -> Self:
         if self._pid is not None:
             raise RuntimeError("a Lock can be entered only once; call Client.lock again")
+        if self._has_default_value:
+            self._value = f"{socket.gethostname()}:{os.getpid()}".encode()
         await self._acquire()
         self._pid = os.getpid()
         self._transport.runtime.spawn(self._renew_while_held(), "norikv-lock")
@@ -208,7 +264,9 @@ class Lock(_RenewedKey):
         wait_end = started_at + self._wait
         # A short wait must not fail on a free lock only because the first endpoint is silent.
         write_end = max(wait_end, started_at + self._attempt_timeout)
-        failure = await self._wait_in_queue(wait_end, write_end)
+        failure = await wait_for_lock(self._transport, self._key,
+                                      lambda: self._try_to_create(wait_end, write_end),
+                                      Retry(wait_end - _clock.now(), self._attempt_timeout))
         if isinstance(failure, UnavailableError) and _clock.now() < write_end:
             failure = await self._try_to_create(wait_end, write_end)
         if isinstance(failure, ConflictError):
@@ -218,46 +276,16 @@ class Lock(_RenewedKey):
             raise UnavailableError(
                 failure.code, f"failed to acquire the lock {self._key!r}: {failure.message}")
 
-    async def _wait_in_queue(self, wait_end: float, write_end: float) -> Error | None:
-        """Returns None if the lock has been acquired. At the end of the wait, returns a
-        ConflictError or an UnavailableError, depending on the latest event."""
-        unknown = UnavailableError(StatusCode.DEADLINE_EXCEEDED, "its state is unknown")
-        latest: Error | None = unknown
-        request = pb.WaitForLockRequest(key=self._key, heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS)
-        retry = Retry(wait_end - _clock.now(), self._attempt_timeout)
-        queue = Subscription(self._transport, "WaitForLock", request, retry)
-        with contextlib.closing(queue):
-            while latest:
-                try:
-                    if (message := await queue.receive()) is None:
-                        break
-                except Error as error:
-                    latest = UnavailableError(error.code, error.message)
-                    await queue.back_off(error)
-                    continue
-                state = pb.WaitForLockResponse.FromString(message).state
-                if state == pb.WaitForLockResponse.TURN:
-                    latest = await self._try_to_create(wait_end, write_end)
-                    if isinstance(latest, UnavailableError):
-                        # The messages that arrived during the outage are out of date.
-                        queue.drop_stream()
-                elif state == pb.WaitForLockResponse.QUEUED:
-                    latest = ConflictError(StatusCode.ALREADY_EXISTS, "the lock is not free")
-                    retry.record_progress()
-                else:
-                    latest = unknown
-        return latest
-
     async def _try_to_create(self, wait_end: float, write_end: float) -> Error | None:
         """Returns None if the lock has been acquired, or else the conflict or transient error."""
         retry = Retry(min(write_end - _clock.now(), self._timeout), self._attempt_timeout)
         retry.complete_attempts_until = min(wait_end, retry.deadline)
         try:
-            self._written_at = await self._put(_holder(), retry, ABSENT)
+            self._written_at = await self._put(retry, ABSENT)
             self._fencing_token = f"{self._version.term:020}.{self._version.index:020}"
             if self._remaining_lease() < self._ttl / 2:
                 retry = Retry(min(_LEASE * self._ttl, self._attempt_timeout), self._attempt_timeout)
-                self._written_at = await self._put(_holder(), retry, self._version)
+                self._written_at = await self._renew(retry)
         except Error as error:
             if isinstance(error, ConflictError) or is_transient(error):
                 return error
@@ -269,7 +297,7 @@ class Lock(_RenewedKey):
         while await self._sleep_until_due(_LOCK_RENEWAL_INTERVAL):
             try:
                 async with self._renewal() as retry:
-                    await self._put(_holder(), retry, self._version)
+                    await self._renew(retry)
             except Error as error:
                 if isinstance(error, ConflictError):
                     self._lost.set()
@@ -295,12 +323,15 @@ class Lock(_RenewedKey):
             self._mutex.release()
 
     async def _commit(self, ops: list[Write | Check]) -> Commit:
-        """Writes the key in one transaction with `ops`."""
+        """Renews the key in one transaction with `ops`."""
         try:
             async with self._renewal() as retry:
-                renewal = Put(self._key, _holder(), ttl=self._ttl, if_match=self._version)
+                renewal: Write = Touch(self._key, self._ttl, if_match=self._version)
+                if not self._transport.has_touch:
+                    renewal = Put(self._key, self._value, ttl=self._ttl, if_match=self._version)
                 result = await commit(self._transport, [*ops, renewal], retry)
-                self._version = result.version
+                if isinstance(renewal, Put):
+                    self._version = result.version
             return Commit(result.version, result.results[:-1])
         except TxnConflictError as error:
             if len(ops) not in error.conflicts:
@@ -320,7 +351,3 @@ class Lock(_RenewedKey):
         inherited = self._pid not in (None, os.getpid())
         state = "stays with the parent process after a fork" if inherited else "is no longer held"
         return LockLostError(StatusCode.ABORTED, f"the lock {self._key!r} {state}")
-
-
-def _holder() -> str:
-    return f"{socket.gethostname()}:{os.getpid()}"

@@ -5,7 +5,7 @@ import numbers
 from dataclasses import KW_ONLY, dataclass
 
 from . import kv_pb2 as pb
-from ._values import Consistency, Data, Version
+from ._values import ABSENT, Consistency, Data, Version
 
 
 @dataclass(frozen=True)
@@ -49,6 +49,16 @@ class Increment:
 
 
 @dataclass(frozen=True)
+class Touch:
+    """Changes the TTL of a key. See `Client.touch`. It requires the cluster version 0.11."""
+
+    key: Data
+    ttl: float | None
+    _: KW_ONLY
+    if_match: Version | None = None
+
+
+@dataclass(frozen=True)
 class Check:
     """Requires a key to have the version `if_match`, or to exist if no version is given."""
 
@@ -57,7 +67,7 @@ class Check:
     if_match: Version | None = None
 
 
-Write = Put | Delete | Increment
+Write = Put | Delete | Increment | Touch
 
 
 def encode_data(data: Data) -> bytes:
@@ -114,6 +124,13 @@ def encode_increment(key: Data, delta: int, ttl: float | None) -> pb.IncrementRe
     return pb.IncrementRequest(key=encode_data(key), delta=delta, ttl_ms=encode_ttl(ttl))
 
 
+def encode_touch(key: Data, ttl: float | None, if_match: Version | None) -> pb.TouchRequest:
+    if if_match == ABSENT:
+        raise ValueError("if_match cannot be ABSENT, because a touch never creates a key")
+    return pb.TouchRequest(key=encode_data(key), ttl_ms=encode_ttl(ttl),
+                           if_match=encode_version(if_match))
+
+
 def encode_op(op: Get | Write | Check) -> pb.Op:
     match op:
         case Get():
@@ -124,6 +141,8 @@ def encode_op(op: Get | Write | Check) -> pb.Op:
             return pb.Op(delete=encode_delete(op.key, op.if_match))
         case Increment():
             return pb.Op(increment=encode_increment(op.key, op.delta, op.ttl))
+        case Touch():
+            return pb.Op(touch=encode_touch(op.key, op.ttl, op.if_match))
         case Check():
             return pb.Op(check=pb.CheckRequest(key=encode_data(op.key),
                                                if_match=encode_version(op.if_match)))

@@ -9,7 +9,7 @@ from . import _clock
 from ._errors import Error, UnavailableError
 
 _MIN_BACKOFF = 0.02
-_MAX_BACKOFF = 1.0
+MAX_BACKOFF = 1.0
 
 
 class Retry:
@@ -53,7 +53,7 @@ class Retry:
     def next_delay(self) -> float:
         """Returns the time to wait before the next attempt, or until the deadline."""
         delay = random.uniform(self._backoff / 2, self._backoff)
-        self._backoff = min(2 * self._backoff, _MAX_BACKOFF)
+        self._backoff = min(2 * self._backoff, MAX_BACKOFF)
         self._retried_at = _clock.now() + delay
         return max(min(delay, self.remaining()), 0)
 
@@ -65,7 +65,7 @@ class Retry:
     def record_progress(self) -> None:
         """Forgets the earlier failures of a stream that works again."""
         # A stream that fails soon after each success must still back off.
-        if _clock.now() - self._retried_at > _MAX_BACKOFF:
+        if _clock.now() - self._retried_at > MAX_BACKOFF:
             self._backoff = _MIN_BACKOFF
         self.silences = 0
 

@@ -13,6 +13,8 @@ import grpc
 T = TypeVar("T")
 Options = Sequence[tuple[str, int | str]]
 Metadata = tuple[tuple[str, str], ...]
+# Waits for the next message of a bidirectional call, and returns None after the last one.
+Requests = Callable[[], Coroutine[Any, Any, bytes | None]]
 
 
 class Call(Protocol):
@@ -33,8 +35,8 @@ class Channel(Protocol):
     async def call(self, path: str, request: bytes, timeout: float) -> bytes:
         """Returns the response of a unary call, or raises Error."""
 
-    def stream(self, path: str, request: bytes) -> Call:
-        """Starts a call without a deadline."""
+    def stream(self, path: str, request: bytes | Requests) -> Call:
+        """Starts a call without a deadline. Its requests are sent in the background."""
 
     async def close(self) -> None:
         """Cancels all calls and disconnects."""
@@ -51,6 +53,16 @@ class Flag(Protocol):
         """Returns whether the flag was set within the timeout."""
 
 
+class Signal(Protocol):
+    """Wakes up one waiter. It is cheaper than a flag, and each wait resets it."""
+
+    def notify(self) -> None:
+        """Ends the wait that is in progress, or else the next one."""
+
+    async def wait(self, timeout: float) -> object:
+        """Waits for a notification or the timeout, which may be infinite."""
+
+
 class Mutex(Protocol):
     """A mutex that can be held across an `await`."""
 
@@ -63,10 +75,15 @@ class Mutex(Protocol):
 class Runtime(Protocol):
     """Creates the primitives for one client, and owns its background work."""
 
+    # The number of concurrent calls from which the pipeline is cheaper than unary calls.
+    min_pipelined_calls: int
+
     def channel(self, endpoint: str, credentials: grpc.ChannelCredentials | None, options: Options,
                 metadata: Metadata) -> Channel: ...
 
     def flag(self) -> Flag: ...
+
+    def signal(self) -> Signal: ...
 
     def mutex(self) -> Mutex: ...
 

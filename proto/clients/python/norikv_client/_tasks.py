@@ -7,15 +7,18 @@ where they do not keep the original exception as their context.
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 import grpc
 
-from ._errors import Error, canceled_error, status_error
-from ._runtime import Metadata, Options
+from ._errors import canceled_error, status_error
+from ._runtime import Metadata, Options, Requests
 
 T = TypeVar("T")
+
+_TICKS_PER_SECOND = 100
 
 
 class Channel:
@@ -44,9 +47,13 @@ class Channel:
             error = canceled_error("channel")
         raise error
 
-    def stream(self, path: str, request: bytes) -> "Call":
-        return Call(self._runtime,
-                    self._channel.unary_stream(path)(request, metadata=self._metadata))
+    def stream(self, path: str, request: bytes | Requests) -> "Call":
+        if self.closed:
+            return Call(None)
+        if isinstance(request, bytes):
+            return Call(self._channel.unary_stream(path)(request, metadata=self._metadata))
+        call = self._channel.stream_stream(path)(metadata=self._metadata)
+        return Call(call, self._runtime.start(_write_requests(call, request)))
 
     async def close(self) -> None:
         if not self.closed:
@@ -55,36 +62,29 @@ class Channel:
 
 
 class Call:
-    def __init__(self, runtime: "TaskRuntime", call: grpc.aio.UnaryStreamCall) -> None:
-        self._runtime = runtime
+    def __init__(self, call: Any, writer: asyncio.Task[None] | None = None) -> None:
+        # This is None if the call has been canceled or the channel was already closed.
         self._call = call
-        # gRPC cancels the whole call when a read is canceled. Each read therefore has its own task,
-        # which the next read continues to await.
-        self._reading: asyncio.Task[bytes | Error | None] | None = None
+        self._writer = writer
 
     async def read(self) -> bytes | None:
-        self._reading = self._reading or self._runtime.start(self._read())
-        message = await _result(self._reading)
-        self._reading = None
-        if isinstance(message, Error):
-            raise message
-        return message
+        error = None
+        try:
+            if self._call is not None:
+                message = await self._call.read()
+                return message if isinstance(message, bytes) else None
+        except grpc.RpcError as status:
+            error = status_error(status.code(), status.details() or "")
+        except asyncio.CancelledError:
+            # Canceling either the call or the task that reads it ends both.
+            pass
+        raise error or canceled_error("stream")
 
     def cancel(self) -> None:
-        if self._call is not None:
-            self._call.cancel()
-        self._call = None
-
-    async def _read(self) -> bytes | Error | None:
-        if self._call is None:
-            return canceled_error("stream")
-        try:
-            message = await self._call.read()
-        except grpc.RpcError as status:
-            return status_error(status.code(), status.details() or "")
-        except asyncio.CancelledError:
-            return canceled_error("stream")
-        return message if isinstance(message, bytes) else None
+        for each in (self._call, self._writer):
+            if each is not None:
+                each.cancel()
+        self._call = self._writer = None
 
 
 class Flag:
@@ -101,6 +101,58 @@ class Flag:
         return self.is_set() or await _within(timeout, self._event.wait())
 
 
+class Signal:
+    __slots__ = ("_timers", "_notified", "_future")
+
+    def __init__(self, timers: dict[int, "_Timer"]) -> None:
+        self._timers = timers
+        self._notified = False
+        self._future: asyncio.Future[None] | None = None
+
+    def notify(self) -> None:
+        self._notified = True
+        if self._future and not self._future.done():
+            self._future.set_result(None)
+
+    async def wait(self, timeout: float) -> None:
+        if not self._notified:
+            loop = asyncio.get_running_loop()
+            self._future = loop.create_future()
+            if timeout == math.inf:
+                await self._future
+            else:
+                tick = math.ceil((loop.time() + timeout) * _TICKS_PER_SECOND)
+                timer = self._timers.get(tick) or _Timer(self._timers, tick)
+                timer.signals.add(self)
+                try:
+                    await self._future
+                finally:
+                    timer.signals.remove(self)
+                    if not timer.signals:
+                        timer.end()
+        self._notified = False
+
+
+class _Timer:
+    """Ends all waits that time out in the same tick. A timer for each wait would be a large part of
+    the cost of a pipelined call."""
+
+    def __init__(self, timers: dict[int, "_Timer"], tick: int) -> None:
+        self.signals: set[Signal] = set()
+        self._timers = timers
+        self._tick = tick
+        self._handle = asyncio.get_running_loop().call_at(tick / _TICKS_PER_SECOND, self.end)
+        timers[tick] = self
+
+    def end(self) -> None:
+        """Wakes up the waiters. A later wait for the same tick gets a new timer."""
+        if self._timers.get(self._tick) is self:
+            del self._timers[self._tick]
+        self._handle.cancel()
+        for signal in self.signals:
+            signal.notify()
+
+
 class Mutex:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -113,8 +165,11 @@ class Mutex:
 
 
 class TaskRuntime:
+    min_pipelined_calls = 1
+
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._timers: dict[int, _Timer] = {}
 
     def channel(self, endpoint: str, credentials: grpc.ChannelCredentials | None, options: Options,
                 metadata: Metadata) -> Channel:
@@ -123,6 +178,9 @@ class TaskRuntime:
 
     def flag(self) -> Flag:
         return Flag()
+
+    def signal(self) -> Signal:
+        return Signal(self._timers)
 
     def mutex(self) -> Mutex:
         return Mutex()
@@ -145,7 +203,11 @@ class TaskRuntime:
         return task
 
     async def shield(self, work: Coroutine[Any, Any, T]) -> T:
-        return await _result(self.start(work))
+        # Canceling either the caller or the task does not cancel the other.
+        await asyncio.wait([task := self.start(work)])
+        if task.cancelled():
+            raise canceled_error("client")
+        return task.result()
 
     async def run_blocking(self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
@@ -157,12 +219,11 @@ class TaskRuntime:
             await asyncio.wait(self._tasks)
 
 
-async def _result(task: asyncio.Task[T]) -> T:
-    """Awaits a task. Canceling either the caller or the task does not cancel the other."""
-    await asyncio.wait([task])
-    if task.cancelled():
-        raise canceled_error("client")
-    return task.result()
+async def _write_requests(call: grpc.aio.StreamStreamCall, requests: Requests) -> None:
+    # The reader of the call reports its failure.
+    with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
+        while (request := await requests()) is not None:
+            await call.write(request)
 
 
 async def _within(timeout: float, work: Awaitable[bool]) -> bool:

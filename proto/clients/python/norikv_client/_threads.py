@@ -1,5 +1,6 @@
 """The runtime of the synchronous client. Its coroutines block, and never suspend."""
 
+import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -9,7 +10,7 @@ import grpc
 
 from . import _fork
 from ._errors import canceled_error, status_error
-from ._runtime import Metadata, Options
+from ._runtime import Metadata, Options, Requests
 
 T = TypeVar("T")
 
@@ -48,10 +49,16 @@ class Channel:
         finally:
             _fork.callers.discard(thread)
 
-    def stream(self, path: str, request: bytes) -> "Call":
+    def stream(self, path: str, request: bytes | Requests) -> "Call":
         with _fork.mutex:
-            return Call(None if self.closed
-                        else self._channel.unary_stream(path)(request, metadata=self._metadata))
+            if self.closed:
+                return Call(None)
+            if isinstance(request, bytes):
+                return Call(self._channel.unary_stream(path)(request, metadata=self._metadata))
+            # gRPC starts a thread that consumes the iterator.
+            requests: Requests = request
+            return Call(self._channel.stream_stream(path)(iter(lambda: run(requests()), None),
+                                                          metadata=self._metadata))
 
     async def close(self) -> None:
         self.disconnect()
@@ -66,6 +73,7 @@ class Call:
     def __init__(self, call: Any) -> None:
         # This is None if the channel was already closed.
         self._call = call
+        self._pid = os.getpid()
 
     async def read(self) -> bytes | None:
         try:
@@ -79,7 +87,7 @@ class Call:
         raise canceled_error("channel")
 
     def cancel(self) -> None:
-        if self._call is not None:
+        if self._call is not None and self._pid == os.getpid():
             self._call.cancel()
 
 
@@ -94,7 +102,27 @@ class Flag:
         return self._event.is_set()
 
     async def wait(self, timeout: float) -> bool:
-        return self._event.wait(timeout)
+        return self._event.wait(min(timeout, threading.TIMEOUT_MAX))
+
+
+class Signal:
+    __slots__ = ("_lock",)
+
+    def __init__(self) -> None:
+        # The lock is free while a notification is pending.
+        self._lock = threading.Lock()
+        self._lock.acquire()
+
+    def notify(self) -> None:
+        try:
+            if self._lock.locked():
+                self._lock.release()
+        except RuntimeError:
+            # Another thread has just notified the waiter.
+            pass
+
+    async def wait(self, timeout: float) -> None:
+        self._lock.acquire(timeout=max(timeout, 0) if timeout < threading.TIMEOUT_MAX else -1)
 
 
 class Mutex:
@@ -109,6 +137,9 @@ class Mutex:
 
 
 class ThreadRuntime:
+    # A unary call runs on the caller's thread, whereas a message passes through three others.
+    min_pipelined_calls = 2
+
     def channel(self, endpoint: str, credentials: grpc.ChannelCredentials | None, options: Options,
                 metadata: Metadata) -> Channel:
         return Channel(grpc.insecure_channel(endpoint, options) if credentials is None
@@ -116,6 +147,9 @@ class ThreadRuntime:
 
     def flag(self) -> Flag:
         return Flag()
+
+    def signal(self) -> Signal:
+        return Signal()
 
     def mutex(self) -> Mutex:
         return Mutex()

@@ -1,27 +1,28 @@
-"""Failover between endpoints, and the retries of calls and streams."""
+"""Failover between endpoints, and the retries of calls."""
 
 import math
 import os
 import re
+import secrets
 import time
 import weakref
 from collections.abc import Sequence
-from typing import TypeVar
 
 from google.protobuf.message import Message
 from grpc import StatusCode
 
 from . import _clock, _fork
 from . import kv_pb2 as pb
-from ._connection import CONNECT_TIMEOUT, SILENCE_LIMIT, Connection, Stream
+from ._connection import CONNECT_TIMEOUT, Connection, Response
 from ._errors import Error, TLSError, UnavailableError, is_transient
 from ._retry import Retry
 from ._retry_window import Reading, RetryWindow
 from ._runtime import Flag, Runtime
+from ._stream import SILENCE_LIMIT
 from ._tls import TLS, check_credentials, diagnose, load_credentials
 
-Response = TypeVar("Response", bound=Message)
-WriteRequest = pb.PutRequest | pb.DeleteRequest | pb.IncrementRequest | pb.TxnRequest
+WriteRequest = (pb.PutRequest | pb.DeleteRequest | pb.IncrementRequest | pb.TouchRequest
+                | pb.TxnRequest)
 
 # The number of seconds for which all calls share the result of a TLS diagnosis.
 _DIAGNOSIS_LIFETIME = 1.0
@@ -44,7 +45,9 @@ class Transport:
         self._endpoints = endpoints
         self._tls = tls
         self._metadata = () if token is None else (("authorization", f"Bearer {token.strip()}"),)
+        # The current endpoint, and the process that has chosen it.
         self._position = 0
+        self._pid: int | None = None
         self._current: Connection | None = None
         # A connection that has been replaced remains open while calls still use it.
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
@@ -60,6 +63,12 @@ class Transport:
             await connection.close()
         await self.runtime.close()
 
+    @property
+    def has_touch(self) -> bool | None:
+        """Whether the cluster supports Touch, or None if that is not known yet."""
+        current = self._current
+        return current.has_pipeline if current else None
+
     def connection(self) -> Connection:
         """Returns the current connection, or opens a new one. Raises Error."""
         current = self._current
@@ -69,7 +78,11 @@ class Transport:
             if self.closed:
                 raise Error(StatusCode.CANCELLED, "the client is closed")
             _fork.claim_grpc()
-            if self._current and self._current.failed:
+            if self._pid != os.getpid():
+                # The application may have given `random` the same seed in all of its processes.
+                self._position, self._pid = secrets.randbelow(len(self._endpoints)), os.getpid()
+                self._current = None
+            elif self._current and self._current.failed:
                 self._position = (self._position + 1) % len(self._endpoints)
                 self._current = None
             if self._current is None or self._current.closed:
@@ -83,9 +96,7 @@ class Transport:
         payload = request.SerializeToString()
         while True:
             try:
-                response: Response = response_type.FromString(
-                    await self.connection().call(method, payload, retry))
-                return response
+                return await self.connection().call(method, payload, response_type, retry)
             except UnavailableError as error:
                 if not await self.back_off(retry, error):
                     raise retry.timeout_error() from None
@@ -98,13 +109,27 @@ class Transport:
         while True:
             try:
                 request.retry_until_ms = await self.open_window(window, retry)
-                response: Response = response_type.FromString(
-                    await self.connection().call(method, request.SerializeToString(), retry))
-                return response
+                return await self.connection().call(method, request.SerializeToString(),
+                                                    response_type, retry)
             except UnavailableError as error:
                 self.record_write_errors(window, [error])
                 if not await self.back_off(retry, error):
                     raise retry.timeout_error() from None
+
+    async def touch(self, request: pb.TouchRequest, retry: Retry, *,
+                    repeatable: bool) -> pb.TouchResponse | None:
+        """Returns None if the cluster does not support Touch. A request that is harmless to repeat
+        has no idempotency key."""
+        if self.has_touch is False:
+            return None
+        try:
+            if repeatable:
+                return await self.read("Touch", request, pb.TouchResponse, retry)
+            return await self.write("Touch", request, pb.TouchResponse, retry)
+        except Error as error:
+            if error.code != StatusCode.UNIMPLEMENTED or is_transient(error):
+                raise
+        return None
 
     async def open_window(self, window: RetryWindow, retry: Retry) -> int:
         """Returns `retry_until_ms` for the next attempt, or raises UnavailableError."""
@@ -113,8 +138,8 @@ class Transport:
         reading = self._cluster_time
         if reading is None or not reading.is_current():
             try:
-                response = await self.connection().call("GetTime", b"", retry)
-                reading = Reading(pb.GetTimeResponse.FromString(response))
+                reading = Reading(
+                    await self.connection().call("GetTime", b"", pb.GetTimeResponse, retry))
             except UnavailableError:
                 raise
             except Error:
@@ -172,58 +197,6 @@ class Transport:
             raise TLSError(StatusCode.UNAVAILABLE, self._diagnosis) from None
         # The next diagnosis follows another round of attempts.
         retry.tried = retry.refused = frozenset()
-
-
-class Subscription:
-    """A sequence of streams, each of which replaces one that has failed. The owner may change the
-    request between streams. One thread may receive, and any thread may close it."""
-
-    def __init__(self, transport: Transport, method: str, request: Message, retry: Retry) -> None:
-        self.retry = retry
-        self._transport = transport
-        self._method = method
-        self._request = request
-        self._stream: Stream | None = None
-        self._closed = transport.runtime.flag()
-
-    async def receive(self) -> bytes | None:
-        """Returns the next message, or None after the deadline or `close`. If the stream fails,
-        raises Error, and the next call opens a new stream."""
-        try:
-            if self._stream is None and not self._has_ended():
-                self._stream = self._transport.connection().stream(
-                    self._method, self._request.SerializeToString(), self.retry)
-            if self._stream and not self._has_ended():
-                return await self._stream.read()
-        except Error:
-            self.drop_stream()
-            if not self._has_ended():
-                raise
-        self.drop_stream()
-        return None
-
-    async def back_off(self, error: Error) -> None:
-        """Waits until the next stream is due, or raises the error if it would only recur."""
-        if error.code in (StatusCode.RESOURCE_EXHAUSTED, StatusCode.OUT_OF_RANGE):
-            error = UnavailableError(error.code, error.message)
-        await self._transport.back_off(self.retry, error, self._closed)
-
-    def drop_stream(self) -> None:
-        stream, self._stream = self._stream, None
-        if stream:
-            stream.close()
-
-    def close(self) -> None:
-        self._closed.set()
-        if stream := self._stream:
-            stream.close()
-
-    @property
-    def closed(self) -> bool:
-        return self._closed.is_set()
-
-    def _has_ended(self) -> bool:
-        return self.closed or self.retry.remaining() <= 0
 
 
 def new_idempotency_key() -> str:

@@ -89,4 +89,6 @@ def decode_result(op: pb.Op, result: pb.OpResult) -> Result:
             return result.delete.tombstoned
         case "increment":
             return decode_counter(result.increment)
+        case "touch":
+            return bool(result.touch.HasField("version"))
     return None

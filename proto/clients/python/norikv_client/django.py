@@ -8,7 +8,6 @@
 
 import contextlib
 import hashlib
-import itertools
 import pickle
 import random
 import time
@@ -22,6 +21,7 @@ from grpc import StatusCode
 
 from . import (ABSENT, BatchError, Check, Client, ConflictError, Counter, Delete, Entry, Error, Get,
                Increment, Put, Result, UnavailableError)
+from ._errors import first_error
 
 _MAX_KEY_BYTES = 1024
 _INT64 = range(-2**63, 2**63)
@@ -125,7 +125,7 @@ class NoriKVCache(BaseCache):
             failed = [key for key, result in zip(keys.values(), error.results)
                       if isinstance(result, Error)]
             if len(failed) == len(keys):
-                raise _first_error(error) from None
+                raise first_error(error) from None
             return failed
         return []
 
@@ -134,9 +134,7 @@ class NoriKVCache(BaseCache):
 
     def clear(self) -> None:
         """Deletes the entries that have this cache's KEY_PREFIX."""
-        entries = self.client.scan(self._namespace, keys_only=True)
-        while ops := [Delete(entry.key) for entry in itertools.islice(entries, 1000)]:
-            self._batch(ops)
+        self.client.delete_prefix(self._namespace)
 
     # Django's defaults for these methods make several calls, so `aincr` would not be atomic.
 
@@ -156,7 +154,7 @@ class NoriKVCache(BaseCache):
         try:
             return self.client.batch(ops)
         except BatchError as error:
-            raise _first_error(error) from None
+            raise first_error(error) from None
 
     def _key(self, key: str, version: int | None) -> bytes:
         name = str(self.make_key(key, version)).encode(errors="surrogatepass")
@@ -172,11 +170,6 @@ class NoriKVCache(BaseCache):
         """Returns None if the entry never expires, or 0 if it expires immediately."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None else max(float(seconds), 0)
-
-
-def _first_error(error: BatchError) -> Error:
-    """Returns the error that a method for a single key would raise, such as UnavailableError."""
-    return next(result for result in error.results if isinstance(result, Error))
 
 
 def _encode(value: Any) -> bytes:

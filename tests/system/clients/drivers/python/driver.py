@@ -20,7 +20,8 @@ ASYNCIO = "--asyncio" in sys.argv
 ERROR_TYPES = ((norikv.TLSError, "tls"), (norikv.AwaitingRestoreError, "other"),
                (norikv.UnavailableError, "unavailable"), (norikv.ConflictError, "conflict"),
                (norikv.LockHeldError, "lock_held"), (norikv.LockLostError, "lock_lost"),
-               (ValueError, "invalid"), (asyncio.CancelledError, "canceled"))
+               (norikv.SnapshotLostError, "snapshot_lost"), (ValueError, "invalid"),
+               (asyncio.CancelledError, "canceled"))
 ERROR_CODES = {StatusCode.UNAUTHENTICATED: "unauthenticated", StatusCode.CANCELLED: "canceled",
                StatusCode.PERMISSION_DENIED: "permission_denied",
                StatusCode.INVALID_ARGUMENT: "invalid"}
@@ -127,6 +128,8 @@ class Driver:
                 return await call(getattr(kv, op), **arguments(command))
             case "touch":
                 return {"existed": await call(kv.touch, **arguments(command))}
+            case "count" | "delete_prefix":
+                return {"count": await call(getattr(kv, op), **arguments(command))}
             case "batch":
                 try:
                     results = await call(kv.batch, operations(command))
@@ -158,7 +161,7 @@ class Driver:
                 return {"token": lock.fencing_token}
             case "lock_check":
                 return {"held": handle.held}
-            case "lock_wait_lost":
+            case "lock_wait_lost" | "keep_alive_wait_lost":
                 await call(handle.wait_lost)
             case "unlock":
                 await call(handle.__aexit__ if ASYNCIO else handle.__exit__, None, None, None)
@@ -175,7 +178,7 @@ class Driver:
 
 
 async def main():
-    asyncio.get_running_loop().set_default_executor(concurrent.futures.ThreadPoolExecutor(256))
+    asyncio.get_running_loop().set_default_executor(concurrent.futures.ThreadPoolExecutor(4096))
     driver = Driver()
     while line := await asyncio.to_thread(sys.stdin.readline):
         command = json.loads(line)
