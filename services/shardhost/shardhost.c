@@ -111,14 +111,28 @@ static void handle_registry_change(struct host *host)
     group_review_wake_now(host);
 }
 
+static void handle_replica_closing(struct replica *replica)
+{
+    verification_forget(replica);
+    scan_snapshots_release(replica);
+}
+
+static void handle_recorded_change(struct replica *replica, const struct kv_change *change)
+{
+    if (change->type == KV_CHANGE_RESET) {
+        scan_snapshots_release(replica);
+    }
+    watch_poll_observe(replica, change);
+}
+
 static const struct host_hooks hooks = {
     .leadership_changed = group_review_leadership_changed,
     .repair_needed = group_review_wake,
     .stopped_serving = compaction_clear_disk_full,
-    .replica_closing = verification_forget,
+    .replica_closing = handle_replica_closing,
     .entries_applied = expiration_schedule,
     .data_hashed = verification_review,
-    .change_recorded = watch_poll_observe,
+    .change_recorded = handle_recorded_change,
     .store_activated = replica_repair_await_store,
     .registry_changed = handle_registry_change,
 };

@@ -39,7 +39,7 @@ struct host_hooks {
     void (*data_hashed)(struct replica *replica);
 
     /* A change of a data shard was recorded in the change history. */
-    void (*change_recorded)(const struct replica *replica, const struct kv_change *change);
+    void (*change_recorded)(struct replica *replica, const struct kv_change *change);
 
     /* The cluster registry lists a new active store. */
     void (*store_activated)(struct host *host);

@@ -12,7 +12,6 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/change_history.h"
-#include "services/shardhost/replica/scan_snapshots.h"
 
 struct replica *replica_new(struct host *host, uint32_t shard)
 {
@@ -63,7 +62,6 @@ void replica_free(struct replica *replica)
 {
     struct host *host = replica->host;
     host->hooks->replica_closing(replica);
-    scan_snapshots_release(replica);
     NK_ASSERT(replica->compaction.running_count == 0 && replica->readers.count == 0);
     replica_expire_requests(replica, UINT64_MAX);
     work_queues_detach(replica);
@@ -109,9 +107,6 @@ static void record_change(void *ctx, const struct kv_change *change)
         nk_counter_add(&host->metrics.expired_keys, 1);
     } else {
         replica->apply.last_write = change->version;
-    }
-    if (change->type == KV_CHANGE_RESET) {
-        scan_snapshots_release(replica);
     }
     host->hooks->change_recorded(replica, change);
 }

@@ -93,7 +93,7 @@ static const struct {
     {JSON({"check":{"keys":"a"}}),
      "ops[0].check: unknown field \"keys\"; the valid fields are key, key_base64, if_match"},
     {JSON({"get":{},"put":{}}),
-     "ops[0]: expected exactly one of the fields get, put, delete, increment, check"},
+     "ops[0]: expected exactly one of the fields get, put, delete, increment, check, touch"},
     {JSON([]), "ops[0]: expected an object"},
     {JSON({"get":{"key":"a","key":"b"}}),
      "invalid JSON at column 31: duplicate object key near '\"key\"'"},

@@ -40,11 +40,11 @@ Test(http_json_request, maps_every_scan_parameter)
     cr_expect_str_eq(
         parse("/kv",
               "prefix=a+%2B&start=%00&end=%ff&limit=4294967295&page_token=_-8&reverse=1&"
-              "keys_only=false&consistency=strong&segment=1&total_segments=2",
+              "keys_only=false&consistency=strong&segment=1&total_segments=2&prefer_snapshot=true",
               NULL, ""),
         "{\"range\":{\"prefix\":\"a +\",\"start\":\"\\u0000\",\"end_base64\":\"/w==\"},"
         "\"limit\":4294967295,\"page_token\":\"_-8\",\"reverse\":true,\"keys_only\":false,"
-        "\"consistency\":\"strong\",\"segment\":1,\"total_segments\":2}",
+        "\"consistency\":\"strong\",\"segment\":1,\"total_segments\":2,\"prefer_snapshot\":true}",
         "%s", result);
 }
 
