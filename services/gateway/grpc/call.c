@@ -448,6 +448,9 @@ static void reauthorize_call(struct gateway *gateway, struct frontend_call *call
         if (gateway_identify(gateway, &call->caller) && connection != NULL) {
             connection->caller = call->caller;
         }
+        if (call->method->op == GATEWAY_OP_NONE) {
+            gateway_caller_forget_proof(&call->caller);
+        }
     } else if (err != NK_UNAVAILABLE) {
         call->state = FRONTEND_CALL_REVOKED;
         if (call->revoked != NULL) {

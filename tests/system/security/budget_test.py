@@ -28,6 +28,7 @@ OTHER_HOST = "127.0.0.2"
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 SERVING = b"\x08\1"
 OVERLOADED = "RESOURCE_EXHAUSTED OVERLOADED"
+PROOF_LIFETIME_S = 300
 
 # The budget is about 55 MiB, which holds 2,600 Watch calls.
 SMALL_MEMORY = settings(memory__limit_bytes="256MiB")
@@ -522,6 +523,15 @@ class Revocation(BudgetTest):
         self.root.call("Admin/RemoveUser", name="greedy")
         self.assertEqual(removed.call.code(), grpc.StatusCode.UNAUTHENTICATED)
         self.assertTrue(other.run({"get": KEY})[0].HasField("get"))
+
+    def test_a_proof_of_the_secret_expires_on_a_pipeline_after_the_users_have_changed(self):
+        proof = Connection(self, self.keys.proof(PROOF_LIFETIME_S - 8))
+        pipeline, removed = proof.pipeline(), self.connect("greedy").pipeline()
+        self.root.call("Admin/RemoveUser", name="greedy")
+        removed.call.code()
+        harness.wait_for(lambda: proof.start("Kv/Get", **KEY).exception(), "the proof to expire")
+        self.assertEqual(pipeline.run({"put": KEY})[0].error.code,
+                         grpc.StatusCode.UNAUTHENTICATED.value[0])
 
     def test_a_multi_watch_without_watches_ends_with_its_credentials(self):
         def open_stream(name):
