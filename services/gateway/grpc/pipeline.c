@@ -171,7 +171,15 @@ static void call_done(struct gateway_request *request)
     }
     if (request->err == NK_OK) {
         pipeline_write_response(&call->result, &call->header, request->response);
-    } else {
+    }
+
+    /* gRPC clients fail the whole stream if a message exceeds their default limit. */
+    if (call->result.size > NK_RESPONSE_BYTES_MAX) {
+        nk_buf_deinit(&call->result);
+        gateway_request_set_error(request, NK_RESPONSE_FULL,
+                                  "the result exceeds 4 MiB; read fewer keys in one transaction");
+    }
+    if (request->err != NK_OK) {
         pipeline_write_error(&call->result, call->header.id, gateway_status_of(request->err)->grpc,
                              request->text);
     }

@@ -94,6 +94,16 @@ class OneNode(harness.NodeTest):
                  for result in kv.PipelineResponse.FromString(message).results]
         self.assertLessEqual(order.index(100), 2, order)
 
+    def test_no_message_exceeds_the_default_limit_of_grpc(self):
+        names = [b"{large}%d" % number for number in range(4)]
+        txn = {"ops": [get(name) for name in names]}
+        for name, size in zip(names, (MIB, MIB, MIB, MIB - 5000)):
+            self.client.put(key=name, value=bytes(size))
+        spare = 4 * MIB - self.client.txn(**txn).ByteSize()
+        self.client.put(key=names[3], value=bytes(MIB - 5000 + spare - 4))
+        self.assertGreater(self.client.txn(**txn).ByteSize(), 4 * MIB - 10)
+        self.assertEqual(outcome_of(*self.pipeline.run({"txn": txn})), "RESOURCE_EXHAUSTED")
+
     def test_an_invalid_message_fails_the_stream_and_changes_nothing(self):
         call = kv.PipelineCall(**put(b"untouched")).SerializeToString()
         valid = b"\x0a%c%s" % (len(call), call)
