@@ -57,12 +57,26 @@ static void reset_counts(struct tier2 *tier2)
     *clients_counts(tier2) = (struct clients_counts){.since_us = tier2->world->now_us};
 }
 
-/* Checks that the degraded node transfers the leadership of its shards and that the cluster then
- * remains stable. */
+/* Waits for a node whose disk is being filled to transfer its leaders. The node counts obsolete log
+ * segments as free space, so its disk may become full only after some seconds. */
+static void wait_for_transfers_from_full_disk(struct tier2 *tier2,
+                                              const struct sim_process *degraded)
+{
+    uint64_t available_us = 0;
+    for (uint64_t us = 0; us < LEADER_TRANSFER_US; us += REFILL_US) {
+        run_for(tier2, REFILL_US);
+        available_us += nk_health_status(degraded->context.health) == NK_DEGRADED ? 0 : REFILL_US;
+    }
+    if (!tier2->world->failed && tier2_leads_any_shard(degraded, TIER2_SHARDS + 1)) {
+        run_for(tier2, available_us);
+    }
+}
+
+/* Checks that the degraded node has transferred the leadership of its shards and that the cluster
+ * then remains stable. */
 static void expect_leaders_moved(struct tier2 *tier2, const struct sim_process *degraded,
                                  const char *symptom)
 {
-    run_for(tier2, LEADER_TRANSFER_US);
     size_t changes = tier2_count_leader_changes(tier2);
     if (!tier2->world->failed && tier2_leads_any_shard(degraded, TIER2_SHARDS + 1)) {
         sim_fail(tier2->world, SIM_CHECK_DEGRADED, "%s is still a leader although it %s",
@@ -142,11 +156,13 @@ void tier2_run_disk_fault(struct tier2 *tier2)
     switch (nk_prng_below(&tier2->world->prng_faults, 5)) {
     case 0:
         tier2->nodes[degraded->node->number].stays_full = true;
+        wait_for_transfers_from_full_disk(tier2, degraded);
         expect_leaders_moved(tier2, degraded, "has a full disk");
         break;
     case 1:
         degraded->node->log_sync_us =
             nk_prng_between(&tier2->world->prng_faults, 400, 900) * NK_US_PER_MS;
+        run_for(tier2, LEADER_TRANSFER_US);
         expect_leaders_moved(tier2, degraded, "has a slow disk");
         break;
     case 2:
@@ -154,6 +170,7 @@ void tier2_run_disk_fault(struct tier2 *tier2)
         break;
     case 3:
         sim_process_pause(degraded, PAUSE_US);
+        run_for(tier2, LEADER_TRANSFER_US);
         expect_leaders_moved(tier2, degraded, "was paused");
         break;
     default:
