@@ -324,10 +324,13 @@ static void retain_snapshot(struct scan_shards *set)
 
 bool scan_shards_release(struct scan_shards *set, struct kv_scan *merge, enum nk_err err)
 {
-    bool retains = err == NK_OK && set->options.snapshot_use == SCAN_SNAPSHOT_RETAIN &&
-                   kv_scan_page(merge).last_key.size > 0;
+    enum scan_snapshot_use use = err == NK_OK ? set->options.snapshot_use : SCAN_SNAPSHOT_NONE;
+    bool retains = use == SCAN_SNAPSHOT_RETAIN && kv_scan_page(merge).last_key.size > 0;
     if (retains && !needs_clock_command(set, &set->shards[0], retains)) {
         retain_snapshot(set);
+    } else if (use == SCAN_SNAPSHOT_RESUME && set->shards[0].source != NULL &&
+               kv_scan_page(merge).last_key.size == 0) {
+        scan_snapshots_finish(set->host->by_shard[set->shards[0].id], set->options.point);
     }
     kv_scan_release(merge);
     bool valid = err == NK_OK;

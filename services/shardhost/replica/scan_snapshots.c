@@ -3,7 +3,8 @@
  * to the first of them: once for the host, and once for each user.
  *
  * If the host exceeds the limit of a resource, the user that has the most of it loses its least
- * recently used snapshot among those that retain the resource. */
+ * recently used snapshot among those that retain the resource. Snapshots with an active scan are
+ * evicted last. */
 
 #include "services/shardhost/replica/scan_snapshots.h"
 
@@ -37,6 +38,9 @@ struct scan_snapshot {
     uint64_t id;
     struct lsm_snapshot *tree;
     uint64_t used_us;
+
+    /* Whether a scan has continued beyond its first page, and has not finished. */
+    bool has_active_scan;
 
     /* The bounds of the points that have been issued. They prevent a forged point from revealing
      * values that were overwritten or had expired before the user's first scan. */
@@ -156,13 +160,20 @@ void scan_snapshots_release(struct replica *replica)
     }
 }
 
+static bool is_evicted_before(const struct scan_snapshot *a, const struct scan_snapshot *b,
+                              enum resource resource)
+{
+    return a->user == b->user ? b->has_active_scan && !a->has_active_scan
+                              : a->user->usage[resource] > b->user->usage[resource];
+}
+
 /* Evicts one snapshot. The usage of `resource` must not be 0. */
 static void evict_snapshot(struct host *host, enum resource resource)
 {
     struct scan_snapshot *victim = NULL;
     NK_LIST_FOR_EACH (struct scan_snapshot, snapshot, &host->scan_snapshots->all, link) {
         if (snapshot->retains[resource] &&
-            (victim == NULL || snapshot->user->usage[resource] > victim->user->usage[resource])) {
+            (victim == NULL || is_evicted_before(snapshot, victim, resource))) {
             victim = snapshot;
         }
     }
@@ -311,10 +322,18 @@ struct lsm_snapshot *scan_snapshots_acquire(struct replica *replica, uint64_t us
             point.index >= snapshot->index_min && point.index <= snapshot->index_max &&
             point.now_ms >= snapshot->time_ms_min && point.applied_ms <= point.now_ms) {
             mark_used(snapshot);
+            snapshot->has_active_scan = true;
             return lsm_snapshot_copy(snapshot->tree, point.index);
         }
     }
     return NULL;
+}
+
+void scan_snapshots_finish(struct replica *replica, struct scan_point point)
+{
+    NK_LIST_FOR_EACH (struct scan_snapshot, snapshot, &replica->scan_snapshots.list, replica_link) {
+        snapshot->has_active_scan &= snapshot->id != point.id;
+    }
 }
 
 /* ---- Open and close ---- */

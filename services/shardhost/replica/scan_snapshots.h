@@ -43,6 +43,10 @@ struct scan_point scan_snapshots_retain(struct replica *replica, uint64_t user,
 struct lsm_snapshot *scan_snapshots_acquire(struct replica *replica, uint64_t user,
                                             struct scan_point point);
 
+/* Notes that a scan has read its last page. The snapshot remains, because the page may be retried,
+ * but it is evicted early unless another scan continues. */
+void scan_snapshots_finish(struct replica *replica, struct scan_point point);
+
 /* Releases all snapshots of a replica. Pages that are being read are not affected. */
 void scan_snapshots_release(struct replica *replica);
 

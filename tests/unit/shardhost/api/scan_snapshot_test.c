@@ -25,6 +25,7 @@ struct listing {
 
     /* These fields describe the last page. */
     bool is_snapshot;
+    bool has_more;
     uint64_t ttl_ms;
     uint8_t snapshot[32];
     size_t snapshot_size;
@@ -63,6 +64,7 @@ static const char *receive_page(struct test_host *host, struct listing *listing,
         (const void *)nk_unpack(&norikv__internal__v1__shard_scan_response__descriptor,
                                 nk_bytes_of_binary(reply->response), &host->fake.unpacked);
     listing->is_snapshot = response->is_snapshot;
+    listing->has_more = response->last_key.len > 0;
     if (response->snapshot.len > 0) {
         cr_assert_eq(response->snapshot.len, sizeof listing->snapshot);
         cr_expect_str_eq(response->snapshot_node, host->fake.config.node_id);
@@ -372,6 +374,23 @@ Test(shardhost_scan_snapshot, a_greedy_user_loses_only_its_own_snapshots)
     cr_expect_str_eq(next_page(&greedy[1]), "lost");
     cr_expect_str_eq(next_page(&harmless), "b=1");
     cr_expect_str_eq(next_page(&modest), "b=1");
+}
+
+Test(shardhost_scan_snapshot, abandoned_and_finished_scans_do_not_evict_a_paused_scan)
+{
+    struct listing paused = begin_listing(TEST_HOST_SHARD, 1);
+    cr_expect_str_eq(next_page(&paused), "b=1");
+    flush(TEST_HOST_SHARD);
+    limit_memory(5 * metric("snapshot_memory_bytes"));
+    for (size_t i = 0; i < 24; i++) {
+        struct listing other = begin_listing(TEST_HOST_SHARD, 1);
+        while (i % 2 == 0 && other.has_more) {
+            cr_assert_str_neq(next_page(&other), "lost");
+        }
+        flush(TEST_HOST_SHARD);
+    }
+    cr_expect_gt(metric("snapshots_evicted_total"), 12);
+    cr_expect_str_eq(next_page(&paused), "c=1");
 }
 
 Test(shardhost_scan_snapshot, a_shared_memtable_counts_once_until_its_last_snapshot_is_released)
