@@ -97,8 +97,8 @@ uint64_t apply_next_us(const struct host *host)
 
 /* Returns whether a replica must stop applying entries until compaction has caught up. A follower
  * can apply backpressure only here, and its leader slows down once the follower rejects further
- * entries. A leader applies backpressure before proposing, according to the size of the entries, so
- * it stops here only while touches write far more than that size. */
+ * entries. A leader applies backpressure before proposing. It stops here only after touches, whose
+ * values may have grown since they were proposed. */
 static bool compaction_is_behind(struct replica *replica)
 {
     const struct host *host = replica->host;
@@ -134,6 +134,7 @@ static void apply_batch(struct replica *replica)
     }
     if (done > 0) {
         replica->apply.rewrote_values = rewritten_bytes > BATCH_BYTES_MAX / 2;
+        replica->log.rewrite_bytes -= nk_min_size(replica->log.rewrite_bytes, rewritten_bytes);
     }
     if (err == NK_WOULD_BLOCK) {
         start_prefetch(replica, &entries[done + 1],

@@ -17,8 +17,17 @@ enum nk_err replica_propose(const struct request *write, enum kv_op op,
                             const struct kv_stamp *stamp)
 {
     struct host *host = write->replica->host;
+    struct replica_log *log = &write->replica->log;
+    size_t rewrite_bytes = kv_checked_rewrite_bytes(write->replica->kv);
     raft_index index;
     enum nk_err err = propose_command(write->replica, op, stamp, write->bytes, &index);
+    if (err == NK_OK && rewrite_bytes > 0) {
+        /* A touch is subject to the backpressure that a put of its value would be. */
+        log->rewrite_bytes += rewrite_bytes;
+        log->rewrite_index = index;
+        replica_set_entry_bytes(write->replica, log->entry_bytes + rewrite_bytes,
+                                log->retained_bytes);
+    }
     if (err == NK_OK) {
         /* The entry cannot have been applied yet, because it must first go through a group
          * commit. */

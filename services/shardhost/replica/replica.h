@@ -69,6 +69,11 @@ struct replica_log {
     size_t entry_bytes;
     size_t retained_bytes;
 
+    /* The part of `entry_bytes` that stands for the values that this leader's unapplied touches
+     * will rewrite, and the index of the last such touch. */
+    size_t rewrite_bytes;
+    raft_index rewrite_index;
+
     /* The index of the CLOCK command in progress, or 0. */
     raft_index clock_index;
 
@@ -571,8 +576,9 @@ uint32_t replica_replication_factor(const struct replica *replica);
 
 /* ---- Proposals (propose.c) ---- */
 
-/* Proposes a write. The response is sent when the entry has been applied. Returns NK_NOT_LEADER, or
- * NK_BUSY if the shard has too many unapplied entries. A failed call has no effect. */
+/* Proposes a write that kv_request_check or kv_prefetch has just accepted. The response is sent
+ * when the entry has been applied. Returns NK_NOT_LEADER, or NK_BUSY if the shard has too many
+ * unapplied entries. A failed call has no effect. */
 NK_MUST_CHECK enum nk_err replica_propose(const struct request *write, enum kv_op op,
                                           const struct kv_stamp *stamp);
 

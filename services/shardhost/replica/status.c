@@ -46,7 +46,11 @@ void replica_update_status(struct replica *replica)
     struct host *host = replica->host;
     struct raft_status status;
     raft_get_status_without_lease(replica->raft, &status);
-    replica_set_entry_bytes(replica, status.unapplied_bytes, status.retained_bytes);
+    if (status.role != RAFT_ROLE_LEADER || status.applied >= replica->log.rewrite_index) {
+        replica->log.rewrite_bytes = 0;
+    }
+    replica_set_entry_bytes(replica, status.unapplied_bytes + replica->log.rewrite_bytes,
+                            status.retained_bytes);
     const struct raft_entry *entry;
     work_queue_set(replica, WORK_APPLY,
                    !replica->apply.paused && !replica->installer.installing &&

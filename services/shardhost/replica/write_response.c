@@ -9,6 +9,7 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 
 /* The gRPC status codes of the failed operations of a transaction. */
+#define GRPC_INVALID_ARGUMENT    3
 #define GRPC_ALREADY_EXISTS      6
 #define GRPC_FAILED_PRECONDITION 9
 
@@ -187,8 +188,9 @@ void write_response_send_txn(const struct request *write, const struct kv_result
         if (op->status != KV_STATUS_OK) {
             describe_failure(op, storage[i].message);
             results[i]->message = storage[i].message;
-            results[i]->code =
-                op->status == KV_STATUS_EXISTS ? GRPC_ALREADY_EXISTS : GRPC_FAILED_PRECONDITION;
+            results[i]->code = op->status == KV_STATUS_EXISTS      ? GRPC_ALREADY_EXISTS
+                               : op->status == KV_STATUS_TOO_LARGE ? GRPC_INVALID_ARGUMENT
+                                                                   : GRPC_FAILED_PRECONDITION;
         }
     }
     send_reply(write, NK_OK, NULL, &response.base);

@@ -176,6 +176,11 @@ size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_
  * field, because the leader enforces it and derives the stamp from it. */
 uint64_t kv_checked_retry_until_ms(const struct kv *kv);
 
+/* Estimates the size of the values that the touches of the same request will rewrite, without
+ * reading from disk. A value that is not in memory counts with the maximum size. Commands that have
+ * not been applied are ignored. */
+size_t kv_checked_rewrite_bytes(struct kv *kv);
+
 /* The operations on a single key. The values are stored in sessions. */
 enum kv_key_op_type {
     KV_KEY_PUT = 1,

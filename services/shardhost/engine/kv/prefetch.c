@@ -41,6 +41,24 @@ enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *sta
     return out_keys->size > 0 ? NK_WOULD_BLOCK : NK_OK;
 }
 
+size_t kv_checked_rewrite_bytes(struct kv *kv)
+{
+    size_t bytes = 0;
+    struct nk_buf value = {0};
+    for (size_t i = 0; i < kv->checked_op_count && bytes < KV_TOUCHED_BYTES_MAX; i++) {
+        if (kv->checked_ops[i].type != KV_KEY_TOUCH) {
+            continue;
+        }
+        struct kv_key key;
+        struct lsm_entry entry;
+        kv_key_make(&key, KV_SPACE_USER, kv->checked_ops[i].key);
+        enum nk_err err = lsm_get(kv->db, kv_key_bytes(&key), LSM_MEMORY, &entry, &value);
+        bytes += err == NK_OK ? value.size : err == NK_NOT_FOUND ? 0 : NK_VALUE_BYTES_MAX;
+    }
+    nk_buf_deinit(&value);
+    return nk_min_size(bytes, KV_TOUCHED_BYTES_MAX);
+}
+
 void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *out_keys)
 {
     struct kv_command command;

@@ -685,7 +685,31 @@ Test(shardhost_writes, a_full_disk_accepts_the_writes_that_store_no_value)
     test_host_close(&node);
 }
 
-/* The entries are so small that all of them are proposed at once. */
+Test(shardhost_writes, touches_of_a_large_value_are_throttled_before_they_are_proposed)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct replica *replica = ((struct host *)node.role)->by_shard[node.shard];
+    uint64_t id = test_host_send_put(&node, "a", test_host_large_value());
+    test_host_settle(&node);
+    Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
+    touch.key = test_host_key(&node, "a");
+    size_t count = 2 * REPLICA_ENTRY_BYTES_MAX / strlen(test_host_large_value());
+    for (touch.ttl_ms = 3600000; touch.ttl_ms < 3600000 + count; touch.ttl_ms++) {
+        id = test_host_send_message(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH,
+                                    &touch.base);
+    }
+    cr_expect_not(nk_list_empty(&replica->requests.deferred));
+    for (size_t i = 0; i < 2000 && test_host_reply(&node, id) == NULL; i++) {
+        test_host_settle(&node);
+        fake_env_advance(&node.fake, 1);
+    }
+    cr_expect_eq(test_host_err(&node, id), NK_OK);
+    cr_expect_eq(replica->log.entry_bytes, 0);
+    test_host_close(&node);
+}
+
+/* The put has not been applied when the touches arrive, so all of them are proposed at once. */
 Test(shardhost_writes, touches_of_a_large_value_stay_within_the_memtable_budget)
 {
     struct test_host node;
@@ -695,8 +719,6 @@ Test(shardhost_writes, touches_of_a_large_value_stay_within_the_memtable_budget)
     test_host_restart_cold(&node);
     struct host *host = node.role;
     uint64_t id = test_host_send_put(&node, "a", test_host_large_value());
-    test_host_settle(&node);
-    cr_assert_eq(test_host_err(&node, id), NK_OK);
     Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
     touch.key = test_host_key(&node, "a");
     for (touch.ttl_ms = 3600000; touch.ttl_ms < 3600040; touch.ttl_ms++) {
