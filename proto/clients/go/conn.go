@@ -310,6 +310,10 @@ func (cn *conn) monitor() {
 		if cn.patient.Load() > 0 {
 			limit = cn.client.attemptTimeout + silenceLimit
 		}
+		// If the whole connection is quiet, another probe on it would only delay the failover.
+		if silence < silenceLimit/2 {
+			cn.tickProbe(limit)
+		}
 	}
 	cn.silent.Store(true)
 	cn.failover()

@@ -23,7 +23,7 @@ type KeepAlive struct {
 	done        chan struct{}
 
 	// Only the renewing goroutine uses these fields until done is closed. If uncertain is set, a put
-	// had an unknown outcome, and may have changed the version.
+	// has failed without a conflict, and may have changed the version.
 	version   Version
 	uncertain bool
 
@@ -79,7 +79,9 @@ func (k *KeepAlive) run(running, writing context.Context, sent time.Duration) {
 func (k *KeepAlive) renew(r *call) error {
 	for {
 		err := r.extend(k.key, k.ttl, k.version)
-		if isUnimplemented(err) {
+		if err == nil {
+			k.uncertain = false
+		} else if isUnimplemented(err) {
 			err = k.put(r, k.version)
 		}
 		if errors.Is(err, ErrConflict) {

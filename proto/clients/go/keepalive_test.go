@@ -30,16 +30,21 @@ func newRegister(g *gateway, hasTouch bool) *register {
 	unary(g, "Get", func(*pb.GetRequest) (any, error) {
 		return &pb.GetResponse{Value: []byte(r.value), Version: &pb.Version{Index: r.version}}, nil
 	})
+	// applied maps idempotency keys to versions, because an attempt can time out on a busy machine.
+	applied := map[string]uint64{}
 	unary(g, "Put", func(request *pb.PutRequest) (any, error) {
-		err := compare(request.IfMatch)
-		if err == nil {
-			r.writes++
-			r.value, r.version = string(request.Value), r.writes
+		var err error
+		if applied[request.IdempotencyKey] == 0 {
+			if err = compare(request.IfMatch); err == nil {
+				r.writes++
+				r.value, r.version = string(request.Value), r.writes
+				applied[request.IdempotencyKey] = r.version
+			}
 		}
 		if r.loseResponses && r.version != 0 {
 			err = status.Error(codes.DeadlineExceeded, "COMMIT_TIMEOUT")
 		}
-		return &pb.PutResponse{Version: &pb.Version{Index: r.version}}, err
+		return &pb.PutResponse{Version: &pb.Version{Index: applied[request.IdempotencyKey]}}, err
 	})
 	unary(g, "Delete", func(request *pb.DeleteRequest) (any, error) {
 		err := compare(request.IfMatch)
@@ -72,11 +77,11 @@ func TestKeepAlive(t *testing.T) {
 
 			// The key is created again, and the helper recognizes that write despite the lost response.
 			locked(func() { r.value, r.version, r.loseResponses = "", 0, true })
-			eventually(t, func() bool { return locked(func() {}) == "old" && k.Err() != nil })
-			check(t, k.Err(), ErrUnavailable)
+			eventually(t, func() bool { err = k.Err(); return locked(func() {}) == "old" && err != nil })
+			check(t, err, ErrUnavailable)
 			locked(func() { r.loseResponses = false })
-			eventually(t, func() bool { return !isTransient(k.Err()) })
-			check(t, k.Err(), nil)
+			eventually(t, func() bool { err = k.Err(); return !isTransient(err) })
+			check(t, err, nil)
 
 			_, err = c.Put(ctx, "a", []byte("new"))
 			check(t, err, nil)
@@ -85,8 +90,21 @@ func TestKeepAlive(t *testing.T) {
 			check(t, k.Close(ctx), nil)
 			equal(t, locked(func() {}), "new")
 			if name == "current" {
-				equal(t, r.writes, 3)
+				locked(func() { equal(t, r.writes, 3) })
 			}
 		})
 	}
+}
+
+func TestKeepAliveDoesNotAdoptAnEqualValueAfterARenewal(t *testing.T) {
+	g := newGateway(t)
+	newRegister(g, true)
+	c := newClient(t, g)
+	k := &KeepAlive{client: c, key: "a", value: []byte("same"), ttl: time.Hour}
+	check(t, k.put(c.newCall(ctx), Version{}), nil)
+	k.uncertain = true
+	check(t, k.renew(c.newCall(ctx)), nil)
+	_, err := c.Put(ctx, "a", k.value)
+	check(t, err, nil)
+	check(t, k.renew(c.newCall(ctx)), ErrConflict)
 }

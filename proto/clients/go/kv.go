@@ -84,6 +84,7 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64, opts ..
 // Touch gives an existing key a new TTL, or removes its TTL if ttl is 0, and reports whether the
 // key existed. The key keeps its value and its version, and watches receive no event. Until the
 // cluster version is 0.11, Touch rewrites the key instead, but never overwrites a concurrent write.
+// For a conditional touch, pass [OpTouch] with [IfMatch] to [Client.Txn].
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool, error) {
 	op := OpTouch(key, ttl)
 	if op.err != nil {
@@ -197,8 +198,8 @@ func decodeTxn(ops []Op, response *pb.TxnResponse) ([]Result, error) {
 
 var errResultCount = errors.New("norikv: the response has the wrong number of results")
 
-// txnError describes a transaction that did not succeed. A failed increment is not a conflict,
-// because a caller that retries conflicts would loop forever.
+// txnError describes a transaction that did not succeed. Only a failed condition is a conflict. After
+// a failed increment or an exceeded limit, a caller that retries conflicts would loop forever.
 func txnError(ops []Op, response *pb.TxnResponse) error {
 	e := &Error{Code: codes.FailedPrecondition, Conflicts: map[int]Version{}}
 	var messages []string
@@ -207,9 +208,16 @@ func txnError(ops []Op, response *pb.TxnResponse) error {
 			continue
 		}
 		messages = append(messages, fmt.Sprintf("ops[%d]: %s", i, result.Message))
-		if ops[i].kind != kindIncrement {
+		switch code := codes.Code(result.Code); {
+		case ops[i].kind == kindIncrement:
+		case code == codes.FailedPrecondition, code == codes.AlreadyExists:
 			e.kind, e.Conflicts[i] = ErrConflict, decodeVersion(result.CurrentVersion)
+		default:
+			e.Code = code
 		}
+	}
+	if len(e.Conflicts) > 0 {
+		e.Code = codes.FailedPrecondition
 	}
 	e.Message = strings.Join(messages, "; ")
 	return e

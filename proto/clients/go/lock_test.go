@@ -154,6 +154,29 @@ func TestWaitersShareOnePlaceAndAcquireInOrder(t *testing.T) {
 	}
 }
 
+func TestInconclusiveProbeIsRepeatedBeforeALockWait(t *testing.T) {
+	for name, end := range map[string]error{
+		"overloaded": status.Error(codes.ResourceExhausted, "OVERLOADED"),
+		"proxy":      status.Error(codes.Unavailable, "502 Bad Gateway"),
+		"reset":      status.Error(codes.Internal, "reset by a proxy"),
+		"silent":     nil,
+	} {
+		t.Run(name, func(t *testing.T) {
+			g, end := newGateway(t), end
+			g.set("Pipeline", func(s grpc.ServerStream) error {
+				g.set("Pipeline", g.servePipeline)
+				if end == nil {
+					<-s.Context().Done()
+				}
+				return end
+			})
+			c := newClient(t, g)
+			check(t, receive(t, start(func() (*Lock, error) { return c.Lock(ctx, "a") })), nil)
+			equal(t, g.count("WaitForLock"), 0)
+		})
+	}
+}
+
 func TestPermanentFailureEndsAllWaiters(t *testing.T) {
 	g, deny := newGateway(t), make(chan bool)
 	g.set("WaitForLock", func(grpc.ServerStream) error {
@@ -174,26 +197,28 @@ func TestGuardedTxn(t *testing.T) {
 	g := newGateway(t)
 	l, err := newClient(t, g).Lock(ctx, "{a}lock", WithTTL(time.Hour))
 	check(t, err, nil)
-	txn := func(failed int) ([]Result, error) {
+	txn := func(failed int, code codes.Code) ([]Result, error) {
 		unary(g, "Txn", func(r *pb.TxnRequest) (any, error) {
 			if guard := r.Ops[1].GetCheck(); string(guard.GetKey()) != "{a}lock" || guard.IfMatch.GetIndex() != 1 {
 				t.Errorf("got guard %v", guard)
 			}
 			response := &pb.TxnResponse{Succeeded: failed < 0, Results: []*pb.OpResult{{}, {}}}
 			if failed >= 0 {
-				response.Results[failed].Code = int32(codes.FailedPrecondition)
+				response.Results[failed].Code = int32(code)
 			}
 			return response, nil
 		})
 		return l.Txn(ctx, []Op{OpPut("{a}data", nil, IfAbsent())})
 	}
-	results, err := txn(-1)
+	results, err := txn(-1, codes.OK)
 	check(t, err, nil)
 	equal(t, len(results), 1)
-	_, err = txn(0)
+	_, err = txn(1, codes.InvalidArgument)
+	equal(t, status.Code(err), codes.InvalidArgument)
+	_, err = txn(0, codes.FailedPrecondition)
 	check(t, err, ErrConflict)
 	check(t, l.Err(), nil)
-	_, err = txn(1)
+	_, err = txn(1, codes.FailedPrecondition)
 	check(t, err, ErrLockLost)
 	check(t, l.Context().Err(), context.Canceled)
 	for i := 0; i < 20; i++ {

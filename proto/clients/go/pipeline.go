@@ -68,6 +68,10 @@ type pipeline struct {
 	probed chan struct{}
 	// end is set when the stream has ended.
 	end atomic.Pointer[pipelineEnd]
+	// silent is set if the stream was canceled because the gateway had not confirmed it in time.
+	silent atomic.Bool
+	// unconfirmedFor is how long the probe has taken so far. client.mu guards it.
+	unconfirmedFor time.Duration
 
 	// callers counts the goroutines in invoke, including those that have a result but have not run.
 	callers atomic.Int64
@@ -140,6 +144,22 @@ func (cn *conn) openPipelineLocked() *pipeline {
 func (p *pipeline) needsSuccessor() bool {
 	end := p.end.Load()
 	return end != nil && !time.Now().Before(end.reopen)
+}
+
+// tickProbe accounts for one tick of the monitor, and cancels the latest pipeline if it has been
+// unconfirmed for the limit. A proxy may have sent that stream to a frozen gateway.
+func (cn *conn) tickProbe(limit time.Duration) {
+	cn.client.mu.Lock()
+	defer cn.client.mu.Unlock()
+	p := cn.pipeline
+	select {
+	case <-p.probed:
+	default:
+		if p.unconfirmedFor += monitorInterval; p.unconfirmedFor >= limit {
+			p.silent.Store(true)
+			p.cancel()
+		}
+	}
 }
 
 // invoke makes one attempt that started at now. If sent is false, the request is unsuitable or the
@@ -254,6 +274,9 @@ func (p *pipeline) run(ctx context.Context) {
 	}
 
 	e := cn.classify(err)
+	if p.silent.Load() {
+		e = cn.silenceError()
+	}
 	end := &pipelineEnd{status: e, reopen: opened.Add(maxBackoff)}
 	if !confirmed && e.Code == codes.Unimplemented {
 		cn.generation.Store(legacyGateway)

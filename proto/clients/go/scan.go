@@ -37,7 +37,8 @@ type Scanner struct {
 
 // Scan returns a Scanner for the keys of a range, in bytewise order. Pages are fetched on demand, and
 // the client's timeout applies to each page. If the range lies within one hash tag, all pages are read
-// from one snapshot, and the scan fails with [ErrSnapshotLost] if that snapshot is lost. Scan accepts
+// from one snapshot, and the scan fails with [ErrSnapshotLost] if that snapshot is lost. Until the
+// cluster version is 0.11, the pages are read at different times; see [Scanner.IsSnapshot]. Scan accepts
 // [KeysOnly], [Reverse], [WithConsistency], [WithPageSize], [WithSegment] and [WithoutSnapshot].
 func (c *Client) Scan(ctx context.Context, keys Range, opts ...Option) *Scanner {
 	var o options

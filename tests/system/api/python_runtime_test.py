@@ -420,6 +420,7 @@ class Pipelines(unittest.IsolatedAsyncioTestCase):
         self.messages, self.responses = queue.Queue(), queue.Queue()
         self.reading = threading.Event()
         self.reading.set()
+        self.sends_empty_responses = False
         self.unary_puts = []
         self.gateway = FakeGateway(
             self, Heartbeat=send_heartbeats, Pipeline=self.serve_pipeline, Put=self.serve_put,
@@ -441,6 +442,8 @@ class Pipelines(unittest.IsolatedAsyncioTestCase):
         threading.Thread(target=receive, daemon=True).start()
         yield pb.PipelineResponse()
         while context.is_active():
+            if self.sends_empty_responses:
+                yield pb.PipelineResponse()
             with contextlib.suppress(queue.Empty):
                 response = self.responses.get(timeout=0.05)
                 if isinstance(response, tuple):
@@ -449,7 +452,8 @@ class Pipelines(unittest.IsolatedAsyncioTestCase):
 
     async def confirm(self):
         """Sends a unary write, and waits until the pipeline has been confirmed."""
-        await self.kv.put("a", "")
+        # A small write would use the pipeline if the confirmation arrived during GetTime.
+        await self.kv.put("a", bytes(16 << 10))
         await self.kv._transport.connection().wait_for_probe(self.kv._retry())
 
     async def next_message(self):
@@ -501,6 +505,8 @@ class Pipelines(unittest.IsolatedAsyncioTestCase):
 
     async def test_calls_time_out_and_are_not_sent_while_the_stream_is_blocked(self):
         self.reading.clear()
+        # The client would replace a silent stream.
+        self.sends_empty_responses = True
         await self.confirm()
         kv, count = self.kv.with_timeout(0.5), 2000
         errors = await asyncio.gather(*(kv.put("a", bytes(15_000)) for _ in range(count)),
@@ -555,6 +561,35 @@ class GatewayFaults(unittest.IsolatedAsyncioTestCase):
         with Client(gateway.address) as kv:
             self.assertRaises(SnapshotLostError, list, kv.scan("{a}"))
         self.assertEqual(gateway.calls.count("Scan"), 1)
+
+    async def test_a_scan_reports_whether_it_is_a_snapshot(self):
+        for expected in (True, False):
+            page = pb.ScanResponse(items=[{"key": b"{a}"}] * 2, is_snapshot=expected)
+            address = FakeGateway(self, Scan=responding(page)).address
+            with Client(address) as kv, contextlib.closing(kv.scan("{a}")) as scan:
+                self.assertFalse(scan.is_snapshot)
+                self.assertEqual((next(scan).key, scan.is_snapshot), (b"{a}", expected))
+            async with aio.Client(address) as kv, contextlib.aclosing(kv.scan("{a}")) as scan:
+                self.assertEqual((len([_ async for _ in scan]), scan.is_snapshot), (2, expected))
+
+    def test_a_guarded_transaction_that_exceeds_a_limit_does_not_lose_the_lock(self):
+        too_large = {"code": grpc.StatusCode.INVALID_ARGUMENT.value[0]}
+        gateway = FakeGateway(
+            self, Heartbeat=send_heartbeats, GetTime=failing(grpc.StatusCode.UNIMPLEMENTED),
+            Put=responding(pb.PutResponse(version={"index": 1})),
+            Delete=responding(pb.DeleteResponse()),
+            Txn=responding(pb.TxnResponse(results=[too_large] * 2)))
+        with Client(gateway.address) as kv, kv.lock("a", ttl=3600, wait=0) as lock:
+            self.assertRaisesRegex(Error, "^INVALID_ARGUMENT", lock.txn, [Put("b", "")])
+            self.assertTrue(lock.held)
+
+    def test_an_oversized_key_is_not_sent_on_the_shared_stream(self):
+        gateway = FakeGateway(self, Heartbeat=send_heartbeats,
+                              Pipeline=responding(pb.PipelineResponse()))
+        with Client(gateway.address) as kv:
+            self.assertRaisesRegex(Error, "^INVALID_ARGUMENT", kv.watch, bytes(3 << 20))
+            self.assertRaisesRegex(Error, "^INVALID_ARGUMENT", kv.lock(bytes(3 << 20)).__enter__)
+        self.assertNotIn("MultiWatch", gateway.calls)
 
     def test_one_watch_requests_heartbeats_and_detects_a_silent_stream(self):
         def serve(context, requests):

@@ -8,7 +8,7 @@ import {touch} from "./touch";
 import {Transport} from "./transport";
 import type {
   BatchOp, CallOptions, ClientOptions, Commit, Condition, Counter, Data, Entry, KeepAliveOptions,
-  KeyRange, Lifetime, LockOptions, PutOptions, ReadOptions, Results, ScanOptions, TxnOp,
+  KeyRange, Lifetime, LockOptions, PutOptions, ReadOptions, Results, Scan, ScanOptions, TxnOp,
   WatchOptions, WriteOptions,
 } from "./types";
 import type {Version} from "./version";
@@ -119,20 +119,20 @@ export class Client {
    * applies to each page.
    *
    * A range within one hash tag is read from one snapshot, and the scan throws SnapshotLostError if
-   * that snapshot is lost. The pages of any other range are read at different times.
+   * that snapshot is lost. The pages of any other range, and all pages until the cluster version is
+   * 0.11, are read at different times. The property `isSnapshot` of the result shows which applies.
    */
-  async *scan(range: KeyRange = {}, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
-    checkOptions("scan", options);
-    for await (const items of this.#readPages(range, options)) {
-      yield* items.map(protocol.decodeEntry);
-    }
+  scan(range: KeyRange = {}, options: ScanOptions = {}): Scan {
+    const entries = this.#readEntries(range, options, value => scan.isSnapshot = value);
+    const scan: Scan & {isSnapshot: boolean} = Object.assign(entries, {isSnapshot: false});
+    return scan;
   }
 
   /** Counts the keys of a range by scanning them, with the guarantees and errors of `scan`. */
   async count(range: KeyRange = {}, options: ReadOptions = {}): Promise<number> {
     checkOptions("count", options);
     let count = 0;
-    for await (const items of this.#readPages(range, {...options, keysOnly: true})) {
+    for await (const {items} of this.#readPages(range, {...options, keysOnly: true})) {
       count += items.length;
     }
     return count;
@@ -149,7 +149,7 @@ export class Client {
     }
     const scanOptions = {...options, keysOnly: true, snapshot: false};
     let count = 0;
-    for await (const items of this.#readPages({prefix}, scanOptions)) {
+    for await (const {items} of this.#readPages({prefix}, scanOptions)) {
       const ops = items.map(({key}) => ({type: "delete", key} as const));
       // The positions in a BatchError would mean nothing to the caller.
       const existed = await this.batch(ops, options).catch(error => {
@@ -199,6 +199,15 @@ export class Client {
     this.close();
   }
 
+  async *#readEntries(range: KeyRange, options: ScanOptions,
+                      onPage: (isSnapshot: boolean) => void): AsyncGenerator<Entry, void> {
+    checkOptions("scan", options);
+    for await (const {items, isSnapshot} of this.#readPages(range, options)) {
+      onPage(isSnapshot);
+      yield* items.map(protocol.decodeEntry);
+    }
+  }
+
   async *#readPages(range: KeyRange, options: ScanOptions) {
     const {reverse, keysOnly, consistency, pageSize: limit, segment, totalSegments} = options;
     const request: protocol.Request<"Scan"> = {
@@ -207,7 +216,7 @@ export class Client {
     };
     do {
       const page = await this.#transport.send("Scan", request, options);
-      yield page.items;
+      yield page;
       request.pageToken = page.nextPageToken;
     } while (request.pageToken.length);
   }

@@ -2,7 +2,7 @@ import * as grpc from "@grpc/grpc-js";
 
 import {connectionError, openChannel} from "./channel";
 import {
-  ConnectionError, isTransient, isTransientCode, statusError, type NoriKVError,
+  ConnectionError, isTransient, isTransientCode, statusError, UnavailableError, type NoriKVError,
 } from "./errors";
 import {MultiWatch} from "./multi-watch";
 import {Pipeline, type Caller} from "./pipeline";
@@ -16,6 +16,9 @@ import type {TlsOptions} from "./types";
 const SILENCE_LIMIT_MS = 2000;
 const IDLE_LIMIT_MS = 10_000;
 const TICK_MS = 100;
+
+/** This is far above the size of any valid request for a watch or a lock wait. */
+const MAX_SUBSCRIPTION_BYTES = 1 << 20;
 
 /** The properties of a call that affect its current attempt. They can change during a stream. */
 export interface Attempt {
@@ -59,9 +62,12 @@ export class Connection {
   #features: "unknown" | "present" | "absent" = "unknown";
   // The value of performance.now() before which a rejected pipeline is not opened again.
   #pipelineDueAt = 0;
+  #pipelineOpenedAt = 0;
+  // Why the latest pipeline was not confirmed, if the cause may be temporary.
+  #probeFailure: NoriKVError | undefined;
   #multiWatch: MultiWatch | undefined;
-  // The lock waits that start when the features are known, and the times of their arrival.
-  readonly #deferredWaits = new Map<LockSubscription, {key: Buffer; since: number}>();
+  // The lock waits that start when the pipeline has been confirmed or has ended, and their keys.
+  readonly #deferredWaits = new Map<LockSubscription, Buffer>();
   // The lock waits that have their own streams, and the times of their latest messages.
   readonly #separateWaits = new Map<LockSubscription, number>();
 
@@ -125,6 +131,7 @@ export class Connection {
   }
 
   watch(request: Request<"Watch">, attempt: Attempt): WatchSubscription {
+    checkSubscriptionSize(methods.Watch.requestSerialize(request).length);
     this.#prepareStreams();
     const watch: WatchSubscription =
       new WatchSubscription(this.endpoint, attempt, () => this.#unregister(watch));
@@ -135,13 +142,14 @@ export class Connection {
 
   /** Joins the gateway's queue for a lock. */
   waitForLock(key: Buffer, attempt: Attempt): LockSubscription {
+    checkSubscriptionSize(key.length);
     this.#prepareStreams();
     const wait: LockSubscription =
       new Subscription(this.endpoint, attempt, () => this.#unregister(wait));
     this.#register(wait);
     if (this.#features === "unknown" && this.#pipeline) {
       // After a failover, separate streams for many locks would use all streams of the connection.
-      this.#deferredWaits.set(wait, {key, since: this.#now});
+      this.#deferredWaits.set(wait, key);
       wait.detach = () => this.#deferredWaits.delete(wait);
     } else {
       this.#startLockWait(wait, key);
@@ -225,6 +233,7 @@ export class Connection {
 
   #openPipeline(): Pipeline {
     let confirmed = false;
+    this.#pipelineOpenedAt = this.#now;
     return new Pipeline(this.#openDuplexStream("Pipeline"), SILENCE_LIMIT_MS, {
       onMessage: () => {
         this.#recordMessage();
@@ -235,12 +244,16 @@ export class Connection {
         }
       },
       // The next call opens another pipeline, so a client also notices an upgrade of the cluster.
-      onEnd: code => {
+      onEnd: status => {
         this.#pipeline = undefined;
         this.#pipelineDueAt = confirmed ? 0 : performance.now() + MAX_BACKOFF_MS;
-        if (code === grpc.status.UNIMPLEMENTED) {
+        if (status.code === grpc.status.UNIMPLEMENTED) {
           this.#features = "absent";
         }
+        const error = this.#toError(status);
+        this.#probeFailure = error.code === "RESOURCE_EXHAUSTED"
+          ? new UnavailableError(error.code, error.message)
+          : isTransient(error) ? error : undefined;
         this.#startDeferredWaits();
       },
     });
@@ -258,19 +271,25 @@ export class Connection {
     return this.#multiWatch;
   }
 
-  /** Starts the deferred lock waits that arrived no later than `until`. */
-  #startDeferredWaits(until = Infinity): void {
-    for (const [wait, {key, since}] of this.#deferredWaits) {
-      if (since <= until) {
-        this.#deferredWaits.delete(wait);
-        this.#startLockWait(wait, key);
-      }
+  #startDeferredWaits(): void {
+    for (const [wait, key] of this.#deferredWaits) {
+      this.#deferredWaits.delete(wait);
+      this.#startLockWait(wait, key);
     }
   }
 
   #startLockWait(wait: LockSubscription, key: Buffer): void {
     if (this.#features === "present") {
       this.#sharedStream().addLockWait(wait, key);
+      return;
+    }
+    const failure = this.#probeFailure;
+    if (this.#features === "unknown" && failure) {
+      // The owner backs off, and its next wait repeats the probe.
+      wait.fail(failure);
+      if (!(failure instanceof ConnectionError && failure.reason === "silent")) {
+        this.report(failure);
+      }
       return;
     }
     const request = {key, heartbeatIntervalMs: HEARTBEAT_INTERVAL_MS};
@@ -373,8 +392,19 @@ export class Connection {
     }
     this.#checkSilence();
     this.#checkStreamSilence();
-    // A gateway or a proxy that never responds to the pipeline must not block the lock waits.
-    this.#startDeferredWaits(this.#now - SILENCE_LIMIT_MS);
+    this.#checkProbeSilence();
+  }
+
+  /** Cancels a pipeline that is not confirmed. A proxy may have sent it to a frozen gateway. */
+  #checkProbeSilence(): void {
+    // If the whole connection is quiet, another probe on it would only delay the failover.
+    if (this.#pipeline?.opening && this.#now - this.#lastMessageAt < SILENCE_LIMIT_MS / 2
+        && this.#now - this.#pipelineOpenedAt > SILENCE_LIMIT_MS + this.#graceMs) {
+      this.#pipeline.close();
+      this.#pipeline = undefined;
+      this.#probeFailure = new ConnectionError(this.endpoint, "silent", "the pipeline is silent");
+      this.#startDeferredWaits();
+    }
   }
 
   #checkSilence(): void {
@@ -403,6 +433,13 @@ export class Connection {
         wait.fail(error());
       }
     }
+  }
+}
+
+/** A message that exceeds the gateway's limit would end the other subscriptions too. */
+function checkSubscriptionSize(bytes: number): void {
+  if (bytes > MAX_SUBSCRIPTION_BYTES) {
+    throw statusError("INVALID_ARGUMENT", "the key, the range or the resume token is too long");
   }
 }
 

@@ -45,7 +45,7 @@ export interface PipelineListener {
   /** Called for each message. The first one confirms that the gateway has accepted the stream. */
   onMessage(): void;
   /** Called at most once, when the pipeline stops accepting calls for a reason other than close. */
-  onEnd(code: number): void;
+  onEnd(status: Status): void;
 }
 
 /** The fields of a request whose size is not bounded. */
@@ -73,7 +73,7 @@ export class Pipeline {
   #lastId = 0;
   // Whether a message is being written, or the next one has been scheduled.
   #sending = false;
-  // When the first call was sent after the latest message had arrived.
+  // When the first call was queued or sent after the latest message had arrived.
   #awaitedSince = Infinity;
 
   constructor(private readonly stream: DuplexStream<"Pipeline">,
@@ -81,12 +81,17 @@ export class Pipeline {
               private readonly listener: PipelineListener) {
     stream.on("data", response => this.#receive(response));
     stream.on("status", (status: Status) => {
-      this.#stopAccepting(status.code);
+      this.#stopAccepting(status);
       for (const call of this.#calls.values()) {
         this.#remove(call);
         call.caller.interrupt(status);
       }
     });
+  }
+
+  /** Whether the gateway has yet to confirm the stream. */
+  get opening(): boolean {
+    return this.#state === "opening";
   }
 
   /**
@@ -101,9 +106,12 @@ export class Pipeline {
       return undefined;
     }
     const delayMs = Math.min(Math.max(1, Math.ceil(timeoutMs)), MAX_TIMER_MS);
+    const now = performance.now();
+    // Flow control can keep the call in the queue forever if the gateway is frozen.
+    this.#awaitedSince = Math.min(this.#awaitedSince, now);
     const call: PendingCall = {
       id: ++this.#lastId, field, request, bytes, caller,
-      deadline: performance.now() + delayMs,
+      deadline: now + delayMs,
       timer: setTimeout(() => this.#expire(call), delayMs),
     };
     this.#calls.set(call.id, call);
@@ -170,16 +178,16 @@ export class Pipeline {
   #expire(call: PendingCall): void {
     // A proxy can route this stream to a silent gateway, and the heartbeats to a healthy one.
     if (performance.now() - this.#awaitedSince > this.silenceLimitMs) {
-      this.#stopAccepting(status.DEADLINE_EXCEEDED);
+      this.#stopAccepting(TIMED_OUT);
     }
     call.caller.complete(TIMED_OUT);
     this.#remove(call);
   }
 
-  #stopAccepting(code: number): void {
+  #stopAccepting(reason: Status): void {
     if (this.#state !== "draining") {
       this.#state = "draining";
-      this.listener.onEnd(code);
+      this.listener.onEnd(reason);
     }
   }
 

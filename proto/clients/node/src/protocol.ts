@@ -210,10 +210,15 @@ export function decodeTxn(ops: EncodedOp[], {succeeded, results}: Response<"Txn"
   }
   const failed = [...results.entries()].filter(([, result]) => result.code);
   const message = failed.map(([i, result]) => `ops[${i}]: ${result.message}`).join("; ");
-  // A failed increment is not a conflict, because a caller that retries conflicts would then loop
-  // forever.
-  const conflicts = new Map(failed.filter(([i]) => ops[i].type !== "increment")
-                                  .map(([i, result]) => [i, decodeVersion(result.currentVersion)]));
-  throw conflicts.size ? new TxnConflictError(message, conflicts)
-                       : new NoriKVError("FAILED_PRECONDITION", message);
+  // Only a failed condition is a conflict. After a failed increment or an exceeded limit, a caller
+  // that retries conflicts would loop forever.
+  const conflicts = new Map<number, Version>();
+  let code: StatusCode = "FAILED_PRECONDITION";
+  for (const [i, result] of failed.filter(([i]) => ops[i].type !== "increment")) {
+    code = decodeCode(result.code);
+    if (code === "FAILED_PRECONDITION" || code === "ALREADY_EXISTS") {
+      conflicts.set(i, decodeVersion(result.currentVersion));
+    }
+  }
+  throw conflicts.size ? new TxnConflictError(message, conflicts) : new NoriKVError(code, message);
 }

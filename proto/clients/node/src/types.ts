@@ -91,6 +91,15 @@ export interface ScanOptions extends ReadOptions {
   snapshot?: boolean;
 }
 
+/** The keys of a range. Create it with `Client.scan`. */
+export interface Scan extends AsyncGenerator<Entry, void> {
+  /**
+   * Whether all pages so far were read from one snapshot. It is false before the first page, for a
+   * range that spans hash tags, and until the cluster version is 0.11.
+   */
+  readonly isSnapshot: boolean;
+}
+
 export interface WatchOptions extends CallOptions {
   /** Whether the first update is a reset with the existing keys. The default is true. */
   initialState?: boolean;

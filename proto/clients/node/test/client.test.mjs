@@ -38,6 +38,8 @@ test("invalid arguments are rejected before anything is sent", async t => {
   await assert.rejects(client.increment("a", 2n ** 63n), RangeError);
   await assert.rejects(client.scan("prefix").next(), TypeError);
   await assert.rejects(client.lock("a", {ttlMs: 20}), RangeError);
+  await assert.rejects(client.lock(Buffer.alloc(3 << 20)), {code: "INVALID_ARGUMENT"});
+  await assert.rejects(client.watch(Buffer.alloc(3 << 20)), {code: "INVALID_ARGUMENT"});
   await assert.rejects(client.batch([{type: "get", key: "a"}, {type: "delete", key: "a"}]),
                        {code: "INVALID_ARGUMENT"});
   assert.deepEqual(gateway.requests.Heartbeat, []);
@@ -163,6 +165,18 @@ test("a listing prefers a snapshot, and does not retry after its loss", async t 
   await client.scan({prefix: "{a}"}, {snapshot: false}).next();
   assert.deepEqual(gateway.requests.Scan.map(scan => scan.preferSnapshot),
                    [true, true, true, false]);
+});
+
+test("a scan reports whether it is a snapshot", async t => {
+  const client = connect(t, await startGateway(t, {
+    Scan: (_, number) => ({items: [{key: Buffer.from("{a}1")}], isSnapshot: number === 1}),
+  }));
+  for (const expected of [true, false]) {
+    const scan = client.scan({prefix: "{a}"});
+    assert.equal(scan.isSnapshot, false);
+    await scan.next();
+    assert.equal(scan.isSnapshot, expected);
+  }
 });
 
 test("count and deletePrefix cover all pages", async t => {

@@ -83,6 +83,14 @@ test("a guarded transaction distinguishes its own conflicts from the loss of the
   assert.equal(lock.signal.aborted, true);
 });
 
+test("a guarded transaction that exceeds a limit does not lose the lock", async t => {
+  const tooLarge = {code: status.INVALID_ARGUMENT, message: "too large"};
+  const {lock} = await acquireWithClock(t, {Txn: () => ({results: [tooLarge, tooLarge]})});
+  await assert.rejects(lock.txn([{type: "touch", key: "b", ttlMs: 1}]),
+                       {name: "NoriKVError", code: "INVALID_ARGUMENT"});
+  assert.equal(lock.held, true);
+});
+
 test("renewals and guarded transactions touch the key, so its version is constant", async t => {
   const {lock, gateway} = await acquireWithClock(t, {
     Pipeline: servePipeline,
@@ -105,7 +113,10 @@ for (const [name, handlers] of [["shared", {Pipeline: servePipeline}], ["separat
       ...handlers,
       Put: (request, number) => number === 1
         ? Promise.reject({...mismatch, details: mismatch.message}) : succeed(request, number),
-      WaitForLock: call => waits.push(call) && call.write({state: "QUEUED"}),
+      WaitForLock(call) {
+        const timer = setInterval(() => call.write({state: "QUEUED"}), 100).unref();
+        waits.push(call.on("cancelled", () => clearInterval(timer)));
+      },
     });
     const client = connect(t, gateway);
     const controller = new AbortController();
@@ -114,10 +125,12 @@ for (const [name, handlers] of [["shared", {Pipeline: servePipeline}], ["separat
     await until(() => waits.length);
     controller.abort();
     await assert.rejects(canceled, {name: "AbortError"});
-    await assert.rejects(client.lock("a", {waitMs: 300}), LockHeldError);
 
     // Neither the departure of the oldest waiter nor a conflict gives up the place in the queue.
     waits[0].write({state: "TURN"});
+    // The write proves that the client has received the state of the lock.
+    await until(() => gateway.requests.Put.length);
+    await assert.rejects(client.lock("a", {waitMs: 300}), LockHeldError);
     waits[0].write({state: "TURN"});
     await locks[0];
     await until(() => waits.length === 2);
@@ -137,6 +150,21 @@ test("the waits for many locks share a stream, even on a new connection", async 
   await Promise.all(Array.from({length: 50}, (_, i) => client.lock(`${i}`)));
   assert.equal(gateway.requests.MultiWatch.length, 1);
 });
+
+for (const end of [{code: status.RESOURCE_EXHAUSTED, details: "OVERLOADED"},
+                   {code: status.UNAVAILABLE, details: "502 Bad Gateway"},
+                   {code: status.INTERNAL, details: "reset by a proxy"}, undefined]) {
+  test(`a lock wait repeats an inconclusive probe: ${end?.details ?? "no response"}`, async t => {
+    const gateway = await startGateway(t, {
+      Pipeline: (call, number, dispatch) =>
+        number > 1 ? servePipeline(call, number, dispatch) : end && call.emit("error", end),
+      Put: succeed,
+      WaitForLock: call => call.write({state: "TURN"}),
+    });
+    await connect(t, gateway).lock("a");
+    assert.equal(gateway.requests.MultiWatch.length, 1);
+  });
+}
 
 test("the next waiter inherits a turn whose write is rejected", async t => {
   const client = connect(t, await startGateway(t, {

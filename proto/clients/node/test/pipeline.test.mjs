@@ -1,8 +1,10 @@
 import assert from "node:assert/strict";
+import {EventEmitter} from "node:events";
 import {test} from "node:test";
 import {setImmediate as nextIteration} from "node:timers/promises";
 
 import {ConflictError, UnavailableError} from "../dist/index.js";
+import {Pipeline} from "../dist/pipeline.js";
 import {
   connect, never, servePipeline, startGateway, status, until, untilPipelined,
 } from "./gateway.mjs";
@@ -110,6 +112,19 @@ test("a silent pipeline on a live connection is replaced", async t => {
   await untilPipelined(client, gateway);
   await until(() => streams[0].cancelled);
   assert.deepEqual(spare.requests.Heartbeat, []);
+});
+
+test("a pipeline is silent if flow control blocks it after its latest message", async () => {
+  // No write ever completes, and the silence limit is 0.
+  const stream = Object.assign(new EventEmitter(), {write() {}, cancel() {}});
+  let ended = false;
+  const pipeline = new Pipeline(stream, 0, {onMessage() {}, onEnd: () => ended = true});
+  stream.emit("data", {results: []});
+  pipeline.send("Get", {}, 3_600_000, {complete() {}});
+  await nextIteration();
+  stream.emit("data", {results: [{id: 1, get: {}}]});
+  await new Promise(complete => pipeline.send("Get", {}, 1, {complete}));
+  assert.equal(ended, true);
 });
 
 test("a client starts to use the pipeline after an upgrade", async t => {

@@ -18,14 +18,17 @@ async function startStore(t, hasTouch) {
       throw {code: status.FAILED_PRECONDITION, details: "version mismatch"};
     }
   };
+  const put = async request => {
+    check(request);
+    store.write(request.value);
+    store.afterPut();
+    return {version: store.entry.version};
+  };
+  // A retry receives the first outcome, because an attempt can time out on a busy machine.
+  const outcomes = {};
   const gateway = await startGateway(t, {
     Get: () => store.entry ?? {},
-    Put(request) {
-      check(request);
-      store.write(request.value);
-      store.afterPut();
-      return {version: store.entry.version};
-    },
+    Put: request => outcomes[request.idempotencyKey] ??= put(request),
     Delete(request) {
       check(request);
       store.entry = undefined;

@@ -8,7 +8,7 @@ Keys and values are bytes, and strings are encoded as UTF-8. All durations are i
 module `norikv_client.aio` has the same client for asyncio.
 """
 
-from ._blocking import Client, KeepAlive, Lock, Watch
+from ._blocking import Client, KeepAlive, Lock, Scan, Watch
 from ._errors import (AwaitingRestoreError, BatchError, ConflictError, Error, LockHeldError,
                       LockLostError, LockTimeoutError, SnapshotLostError, TLSError,
                       TxnConflictError, UnavailableError)
@@ -21,6 +21,6 @@ __all__ = [
     "ABSENT", "AwaitingRestoreError", "BatchError", "Check", "Client", "Commit", "ConflictError",
     "Consistency", "Counter", "Data", "Delete", "Entry", "Error", "Event", "EventType", "Get",
     "Increment", "KeepAlive", "Lock", "LockHeldError", "LockLostError", "LockTimeoutError", "Put",
-    "Result", "SnapshotLostError", "TLS", "TLSError", "Touch", "TxnConflictError",
+    "Result", "Scan", "SnapshotLostError", "TLS", "TLSError", "Touch", "TxnConflictError",
     "UnavailableError", "Update", "Version", "Watch", "Write",
 ]

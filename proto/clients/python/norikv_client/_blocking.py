@@ -11,6 +11,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from . import aio
 from ._threads import ThreadRuntime, run
 from ._tls import TLS
+from ._values import Entry
 from ._watch import Update
 
 P = ParamSpec("P")
@@ -53,6 +54,29 @@ def _iterate(items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
         return
     finally:
         run(close())
+
+
+class Scan(Generator[Entry, None, None]):
+    __doc__ = aio.Scan.__doc__
+
+    def __init__(self, inner: aio.Scan) -> None:
+        self._inner = inner
+        self._entries = _iterate(inner)
+
+    @property
+    def is_snapshot(self) -> bool:
+        """Whether all pages so far were read from one snapshot. This is false before the first
+        page, for a range that spans hash tags, and until the cluster version is 0.11."""
+        return self._inner.is_snapshot
+
+    def __next__(self) -> Entry:
+        return next(self._entries)
+
+    def send(self, value: None) -> Entry:
+        return self._entries.send(value)
+
+    def throw(self, *exception: Any) -> Entry:
+        return self._entries.throw(*exception)
 
 
 class Watch:
@@ -164,7 +188,7 @@ class Client:
     txn = _blocking(aio.Client.txn)
     snapshot = _blocking(aio.Client.snapshot)
     batch = _blocking(aio.Client.batch)
-    scan = _iterating(aio.Client.scan)
+    scan = _adapt(aio.Client.scan, Scan)
     count = _blocking(aio.Client.count)
     delete_prefix = _blocking(aio.Client.delete_prefix)
     watch = _adapt(aio.Client.watch, Watch)

@@ -1,9 +1,9 @@
 """The methods of the data API. The synchronous client runs the same code on another runtime."""
 
 import copy
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from types import EllipsisType
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from grpc import StatusCode
 
@@ -23,6 +23,33 @@ from ._values import (ABSENT, Commit, Consistency, Counter, Data, Entry, Result,
 from ._watch import EventType, Watch
 
 _MAX_PAGE_SIZE = 10_000
+
+
+class Scan(AsyncGenerator[Entry, None]):
+    """A generator of the keys in a range. Create it with `Client.scan`."""
+
+    def __init__(self, entries: AsyncGenerator[Entry, None],
+                 is_snapshot: Callable[[], bool]) -> None:
+        self._entries = entries
+        self._is_snapshot = is_snapshot
+
+    @property
+    def is_snapshot(self) -> bool:
+        """Whether all pages so far were read from one snapshot. This is false before the first
+        page, for a range that spans hash tags, and until the cluster version is 0.11."""
+        return self._is_snapshot()
+
+    async def __anext__(self) -> Entry:
+        return await anext(self._entries)
+
+    async def asend(self, value: None) -> Entry:
+        return await self._entries.asend(value)
+
+    async def athrow(self, *exception: Any) -> Entry:
+        return await self._entries.athrow(*exception)
+
+    async def aclose(self) -> None:
+        await self._entries.aclose()
 
 
 class Client:
@@ -164,29 +191,38 @@ class Client:
         """
         return await Batch(self._transport, ops, idempotency_key).execute(self._retry)
 
-    async def scan(self, prefix: Data = b"", *, start: Data = b"", end: Data = b"",
-                   reverse: bool = False, keys_only: bool = False,
-                   consistency: Consistency = "lease", page_size: int = 1000, segment: int = 0,
-                   total_segments: int = 1, snapshot: bool = True) -> AsyncGenerator[Entry, None]:
+    def scan(self, prefix: Data = b"", *, start: Data = b"", end: Data = b"",
+             reverse: bool = False, keys_only: bool = False, consistency: Consistency = "lease",
+             page_size: int = 1000, segment: int = 0, total_segments: int = 1,
+             snapshot: bool = True) -> Scan:
         """Yields the keys that have the prefix and lie in [start, end), in bytewise order.
 
         Pages are fetched on demand, and the timeout applies to each page. If the range lies within
         one hash tag, all pages are read from one snapshot, unless `snapshot` is false. The scan
         then raises SnapshotLostError if the snapshot is lost, for example because its node fails or
-        more than 30 seconds pass between two pages. A scan of any other range is not a snapshot.
+        more than 30 seconds pass between two pages. The pages of any other range, and all pages
+        until the cluster version is 0.11, are read at different times. The property `is_snapshot`
+        of the result shows which applies.
 
         To scan in parallel, give each of `total_segments` workers a different `segment`.
         """
-        request = pb.ScanRequest(
-            range=encode_range(prefix, start, end), reverse=reverse, keys_only=keys_only,
-            consistency=consistency, limit=page_size, segment=segment,
-            total_segments=total_segments, prefer_snapshot=snapshot)
-        while True:
-            page = await self._read_page(request)
-            for item in page.items:
-                yield decode_entry(item)
-            if not page.next_page_token:
-                return
+        is_snapshot = False
+
+        async def read_entries() -> AsyncGenerator[Entry, None]:
+            nonlocal is_snapshot
+            request = pb.ScanRequest(
+                range=encode_range(prefix, start, end), reverse=reverse, keys_only=keys_only,
+                consistency=consistency, limit=page_size, segment=segment,
+                total_segments=total_segments, prefer_snapshot=snapshot)
+            while True:
+                page = await self._read_page(request)
+                is_snapshot = page.is_snapshot
+                for item in page.items:
+                    yield decode_entry(item)
+                if not page.next_page_token:
+                    return
+
+        return Scan(read_entries(), lambda: is_snapshot)
 
     async def count(self, prefix: Data = b"") -> int:
         """Returns the number of keys that have the prefix. This scans the keys, so see `scan` for

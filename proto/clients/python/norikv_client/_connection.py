@@ -32,6 +32,9 @@ CONNECT_TIMEOUT = 10
 # The number of seconds without a call after which the connection's streams end.
 _IDLE_LIMIT = 10.0
 
+# This is far above the size of any valid request for a watch or a lock wait.
+_MAX_SUBSCRIPTION_BYTES = 1 << 20
+
 # The monitor wakes up at this interval. It counts a much longer interval as only _MAX_TICK, because
 # the process has then been stalled and has not read the messages that arrived.
 _TICK = 0.1
@@ -110,7 +113,11 @@ class Connection:
     def subscribe(self, listener: Listener, request: pb.WatchRequest | pb.WaitForLockRequest,
                   retry: Retry) -> tuple[MultiWatch | LockWait, int]:
         """Starts a watch or a lock wait, and returns its stream and its ID on that stream. The
-        caller must hold the mutex."""
+        caller must hold the mutex. Raises Error if the request is too large."""
+        # A message that exceeds the gateway's limit would end the other subscriptions too.
+        if request.ByteSize() > _MAX_SUBSCRIPTION_BYTES:
+            raise Error(StatusCode.INVALID_ARGUMENT,
+                        "the key, the range or the resume token is too long")
         self._prepare(retry)
         if isinstance(request, pb.WaitForLockRequest) and not self.has_pipeline:
             self._lock_waits.append(LockWait(self, listener, request))

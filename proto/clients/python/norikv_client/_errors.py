@@ -108,15 +108,19 @@ def result_error(result: pb.OpResult | pb.PipelineError | pb.WatchEnd) -> Error:
 def txn_error(request: pb.TxnRequest, response: pb.TxnResponse) -> Error:
     """Returns the exception for a transaction that did not succeed.
 
-    A failed increment is not a conflict, because a caller that retries conflicts would then loop
-    forever.
+    Only a failed condition is a conflict. After a failed increment or an exceeded limit, a caller
+    that retries conflicts would loop forever.
     """
     failed = {i: result for i, result in enumerate(response.results) if result.code}
     message = "; ".join(f"ops[{i}]: {result.message}" for i, result in failed.items())
-    conflicts = {i: decode_version(result.current_version) for i, result in failed.items()
-                 if not request.ops[i].HasField("increment")}
+    code, conflicts = StatusCode.FAILED_PRECONDITION, {}
+    for i, result in failed.items():
+        if not request.ops[i].HasField("increment"):
+            code = _CODES_BY_NUMBER[result.code]
+            if code in (StatusCode.FAILED_PRECONDITION, StatusCode.ALREADY_EXISTS):
+                conflicts[i] = decode_version(result.current_version)
     if not conflicts:
-        return Error(StatusCode.FAILED_PRECONDITION, message)
+        return Error(code, message)
     error = TxnConflictError(StatusCode.FAILED_PRECONDITION, message)
     error.conflicts = conflicts
     return error

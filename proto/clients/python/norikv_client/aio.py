@@ -8,8 +8,8 @@ Import the operations, values and exceptions from `norikv_client`. Every call ca
 canceled write may or may not be applied.
 """
 
-from ._client import Client
+from ._client import Client, Scan
 from ._lock import KeepAlive, Lock
 from ._watch import Watch
 
-__all__ = ["Client", "KeepAlive", "Lock", "Watch"]
+__all__ = ["Client", "KeepAlive", "Lock", "Scan", "Watch"]
