@@ -607,9 +607,13 @@ class Requests(conformance.Checks):
         for ending in (None, Status("INTERNAL", "injected")):
             stream = self.wait_for_pipeline(s, gateway, kv)
             stream.end(ending)
-            wait_for(stream.ended.is_set, "the stream to end")
-            # The client cannot tell that a stream was idle if it has sent a call meanwhile.
-            kv.call("scan", prefix=s.prefix)
+
+            # The client cannot tell that a stream was idle if it has sent a call on it meanwhile.
+            # A scan is unary, but opens a new stream once the client has noticed the end.
+            def is_replaced(stream=stream):
+                kv.call("scan", prefix=s.prefix)
+                return gateway.streams("Pipeline")[-1] is not stream
+            wait_for(is_replaced, "a new pipeline")
         self.wait_for_pipeline(s, gateway, kv)
         self.assertEqual(accepted(links), [1, 0, 0])
 

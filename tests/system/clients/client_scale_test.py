@@ -17,11 +17,18 @@ def setUpModule():
     conformance.Fixture()
 
 
+def iterated_watches(s):
+    """Returns how many watches the application waits for during the fault. The synchronous Python
+    client needs a thread for each of them, and its driver has 4,096 threads."""
+    return min(WATCHES, 1500) if s.driver.name == "python" else WATCHES
+
+
 def wait_until_subscribed(sessions):
     """Waits until the running gateways have the watches and lock waits of all sessions."""
     fixture = conformance.Fixture.current
-    for name, count in (("gateway_key_watches", WATCHES), ("gateway_lock_waiters", LOCKS)):
-        wait_for(lambda name=name, count=count: count * len(sessions) <= sum(
+    for name, count in (("gateway_key_watches", sum(map(iterated_watches, sessions))),
+                        ("gateway_lock_waiters", LOCKS * len(sessions))):
+        wait_for(lambda name=name, count=count: count <= sum(
             fixture.metric(node, name) for node in fixture.cluster.running()), name)
 
 
@@ -38,12 +45,14 @@ class SharedClient:
         watches = [kv.watch(key=key, initial_state=False) for key in watched]
         for watch in watches:
             watch.ready()
+        # Some clients subscribe again only while the application waits for an update.
+        updates = [watch.start_next() for watch in watches[:iterated_watches(s)]]
         waiters = [kv.lock(locked[n % LOCKS], ttl_ms=drivers.FOREVER_MS) for n in range(WAITERS)]
         yield
         s.batch("put", watched, value=b"a")
         for start in range(0, WATCHES, 500):
-            updates = [watch.start_next() for watch in watches[start:start + 500]]
-            self.assertEqual(list(map(drivers.Watch.changes, updates)),
+            updates += [watch.start_next() for watch in watches[len(updates):start + 500]]
+            self.assertEqual(list(map(drivers.Watch.changes, updates[start:start + 500])),
                              [(False, [("put", key, "a")]) for key in watched[start:start + 500]])
         self.assertFalse(any(waiter.creation.done() for waiter in waiters))
         s.batch("delete", locked)
