@@ -465,6 +465,7 @@ static void start_pipeline(struct frontend_call *base)
         nk_list_init(&pipeline->outputs[kind]);
     }
     nk_list_append(&base->worker->pipelines.streams, &pipeline->link);
+    base->stream.carries_requests = true;
     base->revoked = drain_revoked_pipeline;
     gateway_caller_forget_proof(&base->caller);
     if (base->worker->state != FRONTEND_WORKER_SERVING) {

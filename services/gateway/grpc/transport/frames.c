@@ -239,7 +239,7 @@ static void update_stream(struct frames_stream *stream)
     }
     if (input_bytes < call->input_bytes) {
         nk_charge_remove(&call->charge, call->input_bytes - input_bytes);
-    } else if (call->is_established && input_bytes <= BURST_BYTES) {
+    } else if (call->carries_requests || (call->is_established && input_bytes <= BURST_BYTES)) {
         nk_charge_add(&call->charge, input_bytes - call->input_bytes);
     } else if (!nk_charge_grow(&call->charge, input_bytes - call->input_bytes)) {
         nk_charge_reclaim(&call->charge, NULL);

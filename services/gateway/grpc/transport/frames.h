@@ -119,6 +119,10 @@ struct frames_call {
      * the unconsumed input is large, the charge is reclaimed if the input does not fit. */
     bool is_established;
 
+    /* The caller sets this flag if even large input should not be denied, because ending the call
+     * would fail many requests. nk_charge_add then decides what to reclaim. */
+    bool carries_requests;
+
     /* Increases whenever a DATA frame of the stream makes progress in either direction. */
     uint64_t progress;
 
