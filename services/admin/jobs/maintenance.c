@@ -63,19 +63,15 @@ static void report_all_shards(struct job *job)
     }
 }
 
-/* Returns whether a running node is receiving a copy of the task's shard. Waiting for the copy
- * could take hours, during which no backup could start. */
-static bool is_receiving_copy(const struct task *task, const char *node_id)
+/* Returns whether point->nodes[i] is running and is receiving a copy of the shard. Waiting for the
+ * copy could take hours, during which no backup could start. */
+static bool is_receiving_copy(const struct task *task, const Norikv__Internal__V1__ReadPoint *point,
+                              size_t i)
 {
     const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->gossip_client);
-    const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, shard_of(task));
-    const struct nk_cluster_member *host = nk_cluster_member(cluster, node_id, "shardhost");
-    for (size_t i = 0; shard != NULL && i < shard->replica_count; i++) {
-        if (strcmp(shard->replica_nodes[i], node_id) == 0) {
-            return (shard->copying >> i & 1) != 0 && host != NULL && host->state == NK_MEMBER_ALIVE;
-        }
-    }
-    return false;
+    const struct nk_cluster_member *host = nk_cluster_member(cluster, point->nodes[i], "shardhost");
+    return i < NK_CLUSTER_REPLICAS_MAX && (point->copying >> i & 1) != 0 && host != NULL &&
+           host->state == NK_MEMBER_ALIVE;
 }
 
 static void call_replicas(struct task *task)
@@ -91,7 +87,7 @@ static void call_replicas(struct task *task)
     Norikv__Internal__V1__StorageRequest request = NORIKV__INTERNAL__V1__STORAGE_REQUEST__INIT;
     request.operation = job->operation->id;
     for (size_t i = 0; point != NULL && i < point->n_nodes; i++) {
-        if (point->n_nodes > 1 && is_receiving_copy(task, point->nodes[i])) {
+        if (is_receiving_copy(task, point, i)) {
             continue;
         }
         struct nk_call call = {

@@ -9,6 +9,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/api/ownership.h"
+#include "services/shardhost/control/replica_repair.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/clock_offsets.h"
@@ -83,7 +84,11 @@ static bool admit_range_import(const struct request *request)
 
 static void reply_read_point(const struct request *request, bool has_keys)
 {
-    const struct replica *replica = request->replica;
+    struct replica *replica = request->replica;
+    struct placement_plan current;
+    if (replica->is_leader && replica->state == REPLICA_RUNNING) {
+        (void)replica_repair_report(replica, &current);
+    }
     struct lsm_sequence applied;
     struct nk_bytes state;
     lsm_applied(replica->db, &applied, &state);
@@ -102,6 +107,7 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.wall_low_ms = median.low_ms;
     point.nodes = nodes;
     point.n_nodes = info.replica_count;
+    point.copying = info.copying;
     point.history = kv_digest(replica->kv).hash;
     point.has_keys = has_keys;
     point.never_written = !replica_is_written(replica);

@@ -352,6 +352,14 @@ static raft_id find_caught_up_learner(const struct replica *replica,
     return 0;
 }
 
+bool replica_repair_report(struct replica *replica, struct placement_plan *out_current)
+{
+    bool settled = group_plan_current(replica, out_current);
+    replica_report_repair(replica, settled ? find_caught_up_learner(replica, out_current)
+                                           : replica->reported.caught_up_learner);
+    return settled;
+}
+
 bool replica_repair_review(struct replica_repair_pass *pass, struct replica *replica,
                            struct placement_plan *out_current)
 {
@@ -361,9 +369,7 @@ bool replica_repair_review(struct replica_repair_pass *pass, struct replica *rep
     if (!replica->is_leader || replica->state == REPLICA_QUARANTINED) {
         return false;
     }
-    bool settled = group_plan_current(replica, out_current);
-    replica_report_repair(replica, settled ? find_caught_up_learner(replica, out_current)
-                                           : replica->reported.caught_up_learner);
+    bool settled = replica_repair_report(replica, out_current);
     if (out_current->count < replica_replication_factor(replica)) {
         pass->missing_bytes = nk_max_u64(pass->missing_bytes, copy_space_needed_bytes(replica));
     }

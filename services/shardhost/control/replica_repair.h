@@ -49,3 +49,7 @@ bool replica_repair_expects_progress(const struct host *host);
  * a link to the store or three seconds have passed, so that the new store receives its
  * share of the replicas. */
 void replica_repair_await_store(struct host *host);
+
+/* Brings a leader's report of its lost and copying members up to date, which otherwise happens only
+ * in a review. Returns the results of group_plan_current. */
+bool replica_repair_report(struct replica *replica, struct placement_plan *out_current);
