@@ -30,8 +30,8 @@ from norikv_client import _retry, _retry_window, kv_pb2 as pb  # noqa: E402
 
 # Each program runs in a new interpreter, because other users of gRPC would affect its forks.
 PRELUDE = """
-import asyncio, logging, multiprocessing, os, secrets, signal, socket, sys, threading, time
-from norikv_client import Client, Error, _lock_queue, aio
+import asyncio, atexit, logging, multiprocessing, os, secrets, signal, socket, sys, threading, time
+from norikv_client import Client, Error, _fork, _lock_queue, aio
 address = sys.argv[1]
 kv = Client(address)
 
@@ -185,6 +185,18 @@ class Processes(harness.NodeTest):
             asyncio.run(main())
             threading.Thread(target=list, args=[kv.watch("a")], daemon=True).start()
             kept = kv.watch("a"), kv.keep_alive("c", "1", ttl=60), kv.lock("d").__enter__()
+        """)
+
+    def test_finalizers_do_not_wait_for_a_thread_that_the_interpreter_has_stopped(self):
+        self.run_program("""
+            def follow():
+                with kv:
+                    yield from kv.follow("a")
+
+            next(updates := follow())
+            atexit._run_exitfuncs()
+            (thread := threading.Thread(target=_fork.mutex.acquire)).start()
+            thread.join()
         """)
 
 

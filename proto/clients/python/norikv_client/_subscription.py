@@ -1,6 +1,7 @@
 """The base class of watches and lock waits, which are started again after each failure."""
 
 import abc
+import sys
 from typing import Any
 
 from grpc import StatusCode
@@ -69,6 +70,9 @@ class Subscription(abc.ABC):
                 stream.remove(self._id)
 
     def _close(self) -> None:
+        # The interpreter finalizes generators after stopping threads that may hold the mutex.
+        if sys.is_finalizing():
+            return
         self._closed.set()
         self._unsubscribe()
         self._changed.notify()

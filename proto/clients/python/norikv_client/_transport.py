@@ -4,6 +4,7 @@ import math
 import os
 import re
 import secrets
+import sys
 import time
 import weakref
 from collections.abc import Sequence
@@ -56,6 +57,9 @@ class Transport:
         self._diagnosis: str | None = None
 
     async def close(self) -> None:
+        # The interpreter runs finalizers after stopping threads that may hold the mutex.
+        if sys.is_finalizing():
+            return
         with _fork.mutex:
             self.closed = True
             connections = list(self._connections)
