@@ -689,9 +689,14 @@ Test(shardhost_writes, touches_of_a_large_value_are_throttled_before_they_are_pr
 {
     struct test_host node;
     test_host_open_leading(&node);
-    struct replica *replica = ((struct host *)node.role)->by_shard[node.shard];
+
+    /* The memtables must not be what defers the touches. */
+    node.fake.config.lsm.memtable_bytes = 64 * NK_MIB;
+    node.fake.config.lsm.write_buffer_total_bytes = 256 * NK_MIB;
+    test_host_restart_cold(&node);
     uint64_t id = test_host_send_put(&node, "a", test_host_large_value());
     test_host_settle(&node);
+    struct replica *replica = ((struct host *)node.role)->by_shard[node.shard];
     Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
     touch.key = test_host_key(&node, "a");
     size_t count = 2 * REPLICA_ENTRY_BYTES_MAX / strlen(test_host_large_value());
@@ -699,12 +704,17 @@ Test(shardhost_writes, touches_of_a_large_value_are_throttled_before_they_are_pr
         id = test_host_send_message(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH,
                                     &touch.base);
     }
-    cr_expect_not(nk_list_empty(&replica->requests.deferred));
-    for (size_t i = 0; i < 2000 && test_host_reply(&node, id) == NULL; i++) {
-        test_host_settle(&node);
+    bool was_deferred = false;
+    for (size_t i = 0; i < 500; i++) {
+        was_deferred |= !nk_list_empty(&replica->requests.deferred);
+        test_host_tick(&node);
+        (void)fake_env_run_jobs(&node.fake);
         fake_env_advance(&node.fake, 1);
     }
-    cr_expect_eq(test_host_err(&node, id), NK_OK);
+    cr_expect(was_deferred);
+    for (size_t i = 0; i < count; i++) {
+        cr_expect_eq(test_host_err(&node, id - i), NK_OK);
+    }
     cr_expect_eq(replica->log.entry_bytes, 0);
     test_host_close(&node);
 }
