@@ -295,7 +295,7 @@ static void measure_queued_output(struct connection *connection)
     }
     connection->has_progressed |= (size_t)queued_bytes < connection->queued_bytes;
     connection->queued_bytes = (size_t)queued_bytes;
-    connection->has_sent = queued_bytes > 0;
+    connection->has_sent = queued_bytes > 0 || is_blocked(&connection->client);
 }
 
 /* Resets a socket that has unsent output, because the kernel would keep that output without a
