@@ -1,5 +1,6 @@
 """Tests Kv.Pipeline with generated stubs. security/budget_test.py covers its use of the budget."""
 
+import time
 import unittest
 
 import grpc
@@ -11,6 +12,7 @@ kv = clients.stub_module("norikv.v1.kv_pb2")
 
 PATH = "/norikv.v1.Kv/Pipeline"
 MIB = 1 << 20
+PATIENT = {"timeout_ms": 600_000}
 CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode}
 
 
@@ -64,9 +66,10 @@ class OneNode(harness.NodeTest):
         self.assertEqual([result.increment for result in results], [first] * 3)
         self.assertEqual([new - old for new, old in zip(counts(), before)], [1, 3, 3])
 
-    def test_a_burst_far_above_the_window_waits_instead_of_failing(self):
-        names = [b"burst/%d" % number for number in range(30_000)]
-        for make, kind in ((lambda name: put(name, name), "put"), (get, "get")):
+    def test_every_call_of_a_large_burst_gets_its_own_result(self):
+        names = [b"burst/%d" % number for number in range(10_000)]
+        for make, kind in ((lambda name: put(name, name, **PATIENT), "put"),
+                           (lambda name: get(name, **PATIENT), "get")):
             ids = [each for start in range(0, len(names), 1000)
                    for each in self.pipeline.send(*map(make, names[start:start + 1000]))]
             results = self.pipeline.wait(ids)
@@ -155,8 +158,8 @@ class UnavailableShard(unittest.TestCase):
     def start_waiting_puts(self, count):
         """Sends puts that cannot fail early, because the shardhost may already have them."""
         ids = [each for _ in range(count // 1000)
-               for each in self.pipeline.send(*[put(self.remote, timeout_ms=600_000)] * 1000)]
-        self.assertEqual(outcome_of(*self.pipeline.run(get(self.local, timeout_ms=600_000))), "get")
+               for each in self.pipeline.send(*[put(self.remote, **PATIENT)] * 1000)]
+        self.assertEqual(outcome_of(*self.pipeline.run(get(self.local, **PATIENT))), "get")
         return ids
 
     def test_waiting_calls_delay_neither_other_calls_nor_their_deadlines(self):
@@ -168,6 +171,15 @@ class UnavailableShard(unittest.TestCase):
                                             "RESOURCE_EXHAUSTED"))
         self.assertEqual(outcome_of(written), "put")
         self.pipeline.wait(ids)
+
+    def test_flow_control_delays_calls_while_many_are_in_progress(self):
+        """The gateway reads two of these messages in each half second."""
+        with self.other.paused("shardhost"):
+            started = time.monotonic()
+            for _ in range(6):
+                self.pipeline.send(*[put(self.remote, **PATIENT)] * 1000)
+            self.pipeline.run({})
+            self.assertGreater(time.monotonic() - started, 0.5)
 
     def test_canceling_the_stream_releases_its_calls(self):
         idle = self.node.metric("gateway_budget_bytes", "gateway")

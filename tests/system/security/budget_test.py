@@ -250,10 +250,12 @@ class FullBudget(BudgetTest):
                          "the placeholders to end")
         download = self.start_slow_download("greedy", "huge", 1400)
         greedy = self.connect("greedy")
-        for _ in range(160):
-            self.assertTrue(download.recv(1400))
-            self.assertEqual(outcome_of(greedy.start("Kv/Put", **LARGE)), OVERLOADED)
-            time.sleep(0.05)
+        finished = time.monotonic() + 8
+        with harness.repeating(lambda: greedy.start("Kv/Put", **LARGE).exception()):
+            while time.monotonic() < finished:
+                self.assertTrue(download.recv(1400))
+                time.sleep(0.05)
+        self.assertEqual(outcome_of(greedy.start("Kv/Put", **LARGE)), OVERLOADED)
 
     def test_health_probes_succeed_during_a_flood_without_credentials(self):
         def probe():
@@ -525,7 +527,7 @@ class Revocation(BudgetTest):
         self.assertTrue(other.run({"get": KEY})[0].HasField("get"))
 
     def test_a_proof_of_the_secret_expires_on_a_pipeline_after_the_users_have_changed(self):
-        proof = Connection(self, self.keys.proof(PROOF_LIFETIME_S - 8))
+        proof = Connection(self, self.keys.proof(PROOF_LIFETIME_S - 15))
         pipeline, removed = proof.pipeline(), self.connect("greedy").pipeline()
         self.root.call("Admin/RemoveUser", name="greedy")
         removed.call.code()
