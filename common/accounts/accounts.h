@@ -200,7 +200,7 @@ void nk_charge_await_output(struct nk_charge *charge, size_t bytes, void *waiter
 /* Grants the output of one waiting charge and returns its waiter, or returns NULL. Connections are
  * served in round-robin order, and the output of a connection and of its user or host together may
  * only be as large as what remains free (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
- * Shared-Memory Packet Switches", 1998). */
+ * Shared-Memory Packet Switches", 1998), unless another user or host holds more. */
 void *nk_budget_grant_output(struct nk_budget *budget);
 
 /* Returns whether the work of `charge` may add to `shared_bytes` of output that its user holds in a
