@@ -30,6 +30,8 @@ enum exchange_stage {
     EXCHANGE_HEAD,
     /* The body is being read. It is discarded if a response already exists. */
     EXCHANGE_BODY,
+    /* The request is complete, and the next call from libmicrohttpd passes it to the handler. */
+    EXCHANGE_RECEIVED,
     /* request() has been called, and the handler must respond. */
     EXCHANGE_SERVED,
     /* The callback of defer() is running or has returned. */

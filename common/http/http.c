@@ -521,6 +521,7 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
     if (exchange == NULL) {
         return;
     }
+    NK_ASSERT(exchange->stage != EXCHANGE_SERVED || exchange_has_response(exchange));
     if (exchange->build != NULL) {
         /* The connection has closed, but the handler still has to release its state. */
         exchange_build_response(exchange);
@@ -582,8 +583,14 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
     if (exchange_has_response(exchange)) {
         return continue_exchange(http, exchange);
     }
-    return exchange->stage == EXCHANGE_BODY ? dispatch_request(http, exchange)
-                                            : await_response(http, exchange);
+    if (exchange->stage == EXCHANGE_BODY) {
+        /* If the connection were suspended in this call, libmicrohttpd would read from it when it
+         * is resumed, and would discard the response if the client had ended its input. */
+        exchange->stage = EXCHANGE_RECEIVED;
+        link_set_need(exchange->link, NK_CONNECTION_NEEDS_NOTHING);
+        return MHD_YES;
+    }
+    return dispatch_request(http, exchange);
 }
 
 static void route_request(struct http_server *http, struct exchange *exchange)
@@ -651,21 +658,20 @@ static bool admit_body(struct exchange *exchange, uint64_t more)
     return more == 0 || exchange_charge(exchange, (size_t)more * (1 + exchange->base.body_copies));
 }
 
-/* Passes a complete request to the handler. The connection is suspended only in the next call of
- * handle_request, because libmicrohttpd would otherwise read from it when it is resumed, and would
- * discard the response if the client had ended its input. */
+/* Passes a complete request to the handler. The connection must be suspended in the same call,
+ * because libmicrohttpd frees the exchange if a connection fails while it is not suspended. */
 static enum MHD_Result dispatch_request(struct http_server *http, struct exchange *exchange)
 {
     exchange->stage = EXCHANGE_SERVED;
     exchange->base.body = nk_buf_bytes(&exchange->body);
-    link_set_need(exchange->link, NK_CONNECTION_NEEDS_NOTHING);
     atomic_fetch_add_explicit(&http->exchanges.pending_count, 1, memory_order_relaxed);
     if (exchange->must_wait) {
         http->handler.wait(http->handler.ctx, &exchange->base);
     } else {
         http->handler.request(http->handler.ctx, &exchange->base);
     }
-    return exchange_has_response(exchange) ? continue_exchange(http, exchange) : MHD_YES;
+    return exchange_has_response(exchange) ? continue_exchange(http, exchange)
+                                           : await_response(http, exchange);
 }
 
 /* Suspends the connection until the handler has responded. */

@@ -102,6 +102,9 @@ static void handle_request(void *ctx, struct nk_http_exchange *exchange)
         exchange->state = memcpy(nk_alloc(sizeof fixture), &fixture, sizeof fixture);
         exchange->cancel = count_cancellation;
         fixture->held = exchange;
+        if (strcmp(exchange->query, "reclaimed") == 0) {
+            nk_charge_reclaim(exchange->charge, "test");
+        }
     } else {
         cr_assert_lt(fixture->responder_count, FIXTURE_THREADS_MAX);
         int failed = pthread_create(&fixture->responders[fixture->responder_count++], NULL,

@@ -13,7 +13,8 @@
  *     X-Echo header.
  *   - /later responds with the body from another thread.
  *   - /rejected responds with 418 from begin().
- *   - /held does not respond. The test obtains the exchange from fixture_take_held().
+ *   - /held does not respond. The test obtains the exchange from fixture_take_held(). With
+ *     the query "reclaimed", the budget reclaims the request before request() returns.
  *
  * The length of the Authorization header selects the user. */
 #define FIXTURE_BODY_MAX    ((size_t)1000)

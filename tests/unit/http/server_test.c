@@ -360,6 +360,31 @@ Test(http_server, a_reclaimed_exchange_is_canceled_and_disconnected)
     }
 }
 
+Test(http_server, keeps_exchange_if_connection_closes_right_after_dispatch)
+{
+    fixture_open(&fixture, &(struct fixture_limits){0});
+
+    /* libmicrohttpd processes its oldest connection twice in each iteration. */
+    int oldest = fixture_connect(&fixture);
+    fixture_send(oldest, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    fixture_receive(oldest, &reply);
+
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "GET /held?reclaimed HTTP/1.1\r\nHost: x\r\n\r\n");
+    struct nk_http_exchange *held = fixture_take_held(&fixture);
+    cr_expect(fixture_is_closed(fd));
+
+    /* The server would reuse the memory of a freed exchange for this request. */
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    cr_expect_eq(reply.status, 200);
+    cr_assert_str_eq(held->path, "/held");
+    held->ops->respond(held, &(struct nk_http_response){.status = 200});
+    fixture_close(&fixture);
+    cr_expect_eq(fixture.cancel_count, 1);
+    (void)close(fd);
+    (void)close(oldest);
+}
+
 /* ---- Connections ---- */
 
 Test(http_server, evicts_idle_clients_at_connection_limit)
