@@ -94,8 +94,8 @@ type pipelineEnd struct {
 	reopen time.Time
 }
 
-// pipelineCall is one attempt on a pipeline. Whoever removes it from pipeline.calls either is its
-// caller, or must send to done.
+// pipelineCall is one attempt on a pipeline. A goroutine other than the caller that removes the
+// attempt from pipeline.calls must send the result to done.
 type pipelineCall struct {
 	field    protowire.Number
 	request  []byte

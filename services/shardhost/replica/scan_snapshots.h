@@ -56,5 +56,5 @@ void scan_snapshots_invalidate_usage(struct replica *replica);
 /* Returns the part of memory.scan_bytes that the snapshots occupy, which is at most half. */
 uint64_t scan_snapshots_borrowed_bytes(struct host *host);
 
-/* Releases idle snapshots and enforces the limits. Returns the time of the next call. */
+/* Releases idle snapshots and enforces the limits. Returns the deadline for the next call. */
 uint64_t scan_snapshots_tick(struct host *host);

@@ -158,7 +158,7 @@ uint64_t disk_data_max_bytes(const struct disk *disk);
 /* Returns the space above the reserve that copies normally leave free for writes. */
 uint64_t disk_margin_bytes(const struct disk *disk);
 
-/* Returns the space above the reserve that the disk must have in order not to be nearly full. */
+/* Returns the free space, excluding the reserve, below which the disk is nearly full. */
 uint64_t disk_nearly_full_bytes(const struct disk *disk);
 
 /* Returns the value of `data_bytes` at which the disk reaches its high watermark, or UINT64_MAX if
