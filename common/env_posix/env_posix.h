@@ -64,12 +64,23 @@ uint64_t env_posix_cgroup_memory_limit(const char *root);
  * Returns 0 if both are unknown. */
 uint64_t env_posix_available_memory(void);
 
+/* The state of env_posix_trim_heap, which must initially be zero. */
+struct env_posix_trimmer {
+    /* The lowest anonymous memory since the last trim. */
+    uint64_t trimmed_bytes;
+
+    /* The monotonic time at which the memory is measured again. */
+    uint64_t due_us;
+};
+
 /* Returns free heap memory to the kernel if the process's anonymous memory exceeds `budget_bytes`.
- * glibc keeps a heap for each thread, so the peaks of different threads would otherwise add up.
+ * Freed blocks stay resident, and new blocks often do not fit into them, so a process that keeps
+ * its allocations within a budget can otherwise occupy several times that budget.
  *
- * Trimming can take tens of milliseconds, so it is repeated only after further growth.
- * *trimmed_bytes holds the usage after the last trim, and must initially be 0. */
-void env_posix_trim_heap(uint64_t budget_bytes, uint64_t *trimmed_bytes);
+ * Trimming can take tens of milliseconds, so it is repeated only after further growth. Call this
+ * function in every iteration of the event loop. It measures the memory only when the process could
+ * have grown enough for a trim. */
+void env_posix_trim_heap(struct env_posix_trimmer *trimmer, uint64_t budget_bytes, uint64_t now_us);
 
 /* Raises the soft limit on open file descriptors to the hard limit, and returns the limit. */
 uint64_t env_posix_raise_file_limit(void);

@@ -13,11 +13,14 @@
 #include "common/base/units.h"
 
 /* This fraction of the machine's memory is left to the operating system. */
-#define SYSTEM_DIVISOR    8
-#define PATH_BYTES        (4 * NK_PATH_BYTES_MAX)
+#define SYSTEM_DIVISOR      8
+#define PATH_BYTES          (4 * NK_PATH_BYTES_MAX)
 
 /* The heap is trimmed again when it has grown by this fraction of the budget. */
-#define TRIM_STEP_DIVISOR 16
+#define TRIM_STEP_DIVISOR   16
+
+/* A process gains at most about one page of 4 KiB per microsecond, the time of a page fault. */
+#define GROWTH_BYTES_PER_US (4 * NK_KIB)
 
 /* Returns the number that follows `prefix` at the start of a line of the file `directory`/`name`.
  * Returns UINT64_MAX if there is no such file or number, which includes the value "max". */
@@ -113,12 +116,18 @@ static uint64_t anonymous_bytes(void)
     return kib != UINT64_MAX ? kib * NK_KIB : 0;
 }
 
-void env_posix_trim_heap(uint64_t budget_bytes, uint64_t *trimmed_bytes)
+void env_posix_trim_heap(struct env_posix_trimmer *trimmer, uint64_t budget_bytes, uint64_t now_us)
 {
-    uint64_t bytes = anonymous_bytes();
-    if (bytes > budget_bytes && bytes > *trimmed_bytes + budget_bytes / TRIM_STEP_DIVISOR) {
-        (void)malloc_trim(0);
-        *trimmed_bytes = anonymous_bytes();
+    if (now_us < trimmer->due_us) {
+        return;
     }
-    *trimmed_bytes = nk_min_u64(*trimmed_bytes, bytes);
+    uint64_t step_bytes = budget_bytes / TRIM_STEP_DIVISOR;
+    uint64_t bytes = anonymous_bytes();
+    if (bytes > nk_max_u64(budget_bytes, trimmer->trimmed_bytes + step_bytes)) {
+        (void)malloc_trim(0);
+        bytes = trimmer->trimmed_bytes = anonymous_bytes();
+    }
+    trimmer->trimmed_bytes = nk_min_u64(trimmer->trimmed_bytes, bytes);
+    uint64_t spare_bytes = budget_bytes - nk_min_u64(budget_bytes, bytes);
+    trimmer->due_us = now_us + (spare_bytes + step_bytes) / GROWTH_BYTES_PER_US;
 }

@@ -118,8 +118,8 @@ struct nk_run_options {
      * accepting requests. May be NULL. */
     void (*stopping)(void *ctx);
 
-    /* Called after each tick of the role. May be NULL. */
-    void (*after_tick)(void *ctx);
+    /* Called with the monotonic time before the loop waits for events. May be NULL. */
+    void (*each_iteration)(void *ctx, uint64_t now_us);
 
     /* Called about once a second until the role has stopped. May be NULL. */
     void (*each_second)(void *ctx);

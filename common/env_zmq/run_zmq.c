@@ -150,9 +150,6 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
     if (event_count > 0 || woken || now_us >= loop->next_tick_us) {
         loop->next_tick_us = options->ops->tick(options->role);
         loop->ticked_wakeups = wakeups;
-        if (options->after_tick != NULL) {
-            options->after_tick(options->ctx);
-        }
         enum nk_err err = options->ops->fault(options->role, reason);
         if (err != NK_OK) {
             return err;
@@ -171,8 +168,11 @@ static enum nk_err run_iteration(struct loop *loop, bool *out_end, struct nk_tex
     if (options->each_second != NULL && now_us >= loop->each_second_due_us) {
         loop->each_second_due_us = now_us + NK_US_PER_SEC;
         options->each_second(options->ctx);
-        now_us = nk_mono_us(&options->clock);
     }
+    if (options->each_iteration != NULL) {
+        options->each_iteration(options->ctx, now_us);
+    }
+    now_us = nk_mono_us(&options->clock);
     iteration.tick_us = now_us - done_us;
     record_iteration(loop, &iteration, now_us);
     wait_for_events(loop, wakeups, now_us);

@@ -52,7 +52,7 @@ struct process {
     size_t connections_max;
     struct env_posix_worker *worker;
     struct env_posix_heap heap;
-    uint64_t trimmed_bytes;
+    struct env_posix_trimmer trimmer;
     struct nk_meta_lmdb *meta;
     struct env_posix_process usage;
     struct nk_process usage_source;
@@ -113,7 +113,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
 static void each_second(void *ctx);
 static void leaving(void *ctx);
 static void stopping(void *ctx);
-static void after_tick(void *ctx);
+static void each_iteration(void *ctx, uint64_t now_us);
 
 /* Exits the process immediately if a call on a detached thread is still hung. Such a call still
  * references the role and its environment, so they cannot be closed safely. The exit status is
@@ -812,9 +812,6 @@ static void each_second(void *ctx)
 {
     struct process *process = ctx;
     restore_run_dir(process);
-    if (process->base.config->memory.process_bytes != 0) {
-        env_posix_trim_heap(process->base.config->memory.process_bytes, &process->trimmed_bytes);
-    }
     nk_audit_tick(process->audit, nk_mono_us(&process->env.clock));
     if (process->tls != NULL) {
         nk_tls_refresh(process->tls);
@@ -842,7 +839,7 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
         .finish_timeout_ms = FINISH_TIMEOUT_MS,
         .leaving = leaving,
         .stopping = stopping,
-        .after_tick = process->program->scales_workers ? after_tick : NULL,
+        .each_iteration = each_iteration,
         .each_second = each_second,
         .ctx = process,
     };
@@ -880,10 +877,15 @@ static void stopping(void *ctx)
     http_server_stop(process->http);
 }
 
-static void after_tick(void *ctx)
+static void each_iteration(void *ctx, uint64_t now_us)
 {
     struct process *process = ctx;
-    env_posix_use_huge_pages(&process->heap);
+    if (process->program->scales_workers) {
+        env_posix_use_huge_pages(&process->heap);
+    }
+    if (process->base.config->memory.process_bytes != 0) {
+        env_posix_trim_heap(&process->trimmer, process->base.config->memory.process_bytes, now_us);
+    }
 }
 
 static void close_all(struct process *process)
