@@ -7,18 +7,35 @@
 #include "common/base/map.h"
 #include "services/gateway/request/request.h"
 
+/* The running requests of the gateway, of one of its users, or of one connection of a user. */
+struct gateway_sender {
+    struct gateway_sender_key {
+        struct gateway_sender *parent;
+        uint64_t id;
+    } key;
+    size_t count;
+
+    /* The sum of the squares of the children's counts. */
+    size_t squares;
+};
+
+struct gateway_op_load {
+    size_t count;
+
+    /* The moving averages of the latency, and of `count` when the same requests were admitted. */
+    double latency_us;
+    double admitted_count;
+};
+
 /* The fields are private. */
 struct gateway_deadlines {
-    /* Maps the account of each connection that has running requests to a struct connection_load. */
-    struct nk_map connections;
+    struct gateway_sender root;
 
-    /* The sum of the connections' numbers of running requests, and the sum of their squares. */
-    size_t count;
-    size_t squares;
+    /* Maps the keys of the users and connections that have running requests to their senders. */
+    struct nk_map senders;
 
-    /* The running requests, and the moving average of the latency, indexed by enum gateway_op. */
-    size_t count_by_op[GATEWAY_OP_END];
-    uint64_t latency_us[GATEWAY_OP_END];
+    /* Indexed by enum gateway_op. */
+    struct gateway_op_load ops[GATEWAY_OP_END];
 };
 
 void gateway_deadlines_init(struct gateway_deadlines *deadlines);

@@ -159,8 +159,10 @@ struct gateway_request {
 
     struct gateway_output output;
 
-    /* The load of the connection while the request counts toward it (deadlines.h), or NULL. */
-    struct connection_load *load;
+    /* The connection while the request counts as running (deadlines.h), or NULL, and the number of
+     * running requests of the operation when this request was admitted. */
+    struct gateway_sender *sender;
+    size_t admitted_count;
 
     /* A copy of `message` whose idempotency key is scoped to the user. */
     struct nk_buf rewritten;

@@ -14,6 +14,7 @@ static struct gateway_deadlines deadlines;
 static struct gateway_request requests[1024];
 static size_t request_count;
 static uint64_t now_us;
+static uint64_t user;
 
 static void set_up(void)
 {
@@ -36,7 +37,7 @@ static void release_all(enum nk_err err)
 static void tear_down(void)
 {
     release_all(NK_CANCELLED);
-    cr_expect_eq(deadlines.connections.count, 0);
+    cr_expect_eq(deadlines.senders.count, 0);
     gateway_deadlines_deinit(&deadlines);
 }
 
@@ -49,6 +50,7 @@ static bool starts(size_t connection, enum gateway_op op, uint64_t timeout_us)
     struct gateway_request *request = &requests[request_count++];
     *request = (struct gateway_request){.op = op,
                                         .caller.account = (void *)&accounts[connection],
+                                        .caller.user = user,
                                         .submitted_us = now_us,
                                         .deadline_us = now_us + timeout_us};
     bool is_admitted = gateway_deadlines_admit(&deadlines, request, now_us);
@@ -65,12 +67,14 @@ static void start_puts(size_t count)
     }
 }
 
-/* Completes enough puts with `err` after LATENCY_US for the average to converge. */
+/* Completes enough puts with `err` after LATENCY_US for the averages to converge. */
 static void complete_puts(enum nk_err err)
 {
-    start_puts(500);
-    now_us += LATENCY_US;
-    release_all(err);
+    for (size_t round = 0; round < 16; round++) {
+        start_puts(BUSY_COUNT);
+        now_us += LATENCY_US;
+        release_all(err);
+    }
 }
 
 Test(gateway_deadlines, short_deadlines_are_rejected_only_while_the_gateway_is_busy)
@@ -105,6 +109,34 @@ Test(gateway_deadlines, many_lighter_connections_do_not_make_a_light_connection_
     for (size_t i = 0; i < 20; i++) {
         cr_expect(starts(LIGHT, GATEWAY_OP_PUT, 2 * LATENCY_US));
     }
+}
+
+Test(gateway_deadlines, a_light_user_needs_less_time_than_a_user_with_many_light_connections)
+{
+    complete_puts(NK_OK);
+    for (size_t connection = LIGHT + 1; connection < CONNECTION_COUNT; connection++) {
+        cr_assert(starts(connection, GATEWAY_OP_PUT, LONG_US));
+    }
+    user++;
+    for (size_t i = 0; i < 10; i++) {
+        cr_expect(starts(LIGHT, GATEWAY_OP_PUT, 2 * LATENCY_US));
+    }
+    user--;
+    cr_expect_not(starts(HEAVY, GATEWAY_OP_PUT, 5 * LATENCY_US));
+}
+
+Test(gateway_deadlines, the_latency_of_a_long_queue_does_not_count_after_it_has_drained)
+{
+    start_puts(30 * BUSY_COUNT);
+    now_us += LATENCY_US;
+    for (size_t i = 0; i < request_count; i++) {
+        release(&requests[i], NK_OK);
+    }
+    request_count = 0;
+    start_puts(BUSY_COUNT);
+    cr_expect(starts(HEAVY, GATEWAY_OP_PUT, LATENCY_US));
+    start_puts(29 * BUSY_COUNT);
+    cr_expect_not(starts(HEAVY, GATEWAY_OP_PUT, 5 * LATENCY_US));
 }
 
 Test(gateway_deadlines, timeouts_and_waiting_for_memory_do_not_cause_rejections)
