@@ -47,19 +47,25 @@ reassemble_batch(struct host *host, nk_peer from, const Norikv__Internal__V1__Sh
     return (const Norikv__Internal__V1__ShardRequests *)batch;
 }
 
-/* Warms the replicas of the group of requests that starts at `first`. */
+/* Warms the replicas of the group of requests that starts at `first`, and the keys of its gets. */
 static void warm_requests(const struct host *host, const Norikv__Internal__V1__ShardRequests *batch,
                           size_t first)
 {
     uint32_t shards[NK_WARM_GROUP_MAX] = {0};
+    struct nk_bytes keys[NK_WARM_GROUP_MAX] = {0};
     size_t count = nk_min_size(batch->n_requests - first, NK_WARM_GROUP_MAX);
     unsigned parts = WARM_STATE;
     for (size_t i = 0; i < count; i++) {
         const Norikv__Internal__V1__ShardRequest *request = batch->requests[first + i];
         shards[i] = request->shard;
-        parts |= request->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET ? WARM_LOG : 0;
+        if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET) {
+            keys[i] = load_find_key(nk_bytes_of(request->request.data, request->request.len));
+        } else {
+            parts |= WARM_LOG;
+        }
     }
     warming_load_shards(host, shards, count, parts);
+    warming_load_keys(host, shards, keys, count);
 }
 
 /* Relays or executes a batch of requests. `arena` holds the batch that a fragment completes. */

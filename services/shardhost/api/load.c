@@ -101,8 +101,7 @@ static struct window *advance_windows(struct host *host, uint64_t now_us)
     return &load->windows[load->number % 2];
 }
 
-/* Returns the key of a packed request, or an empty key if it has no valid key. */
-static struct nk_bytes find_key(struct nk_bytes message)
+struct nk_bytes load_find_key(struct nk_bytes message)
 {
     struct nk_bytes key = {0};
     size_t position = 0;
@@ -131,7 +130,7 @@ static void count_operation(const struct request *request, struct nk_bytes messa
     if (slot < LOAD_SAMPLE_KEYS) {
         struct sampled_key *sampled = &window->sample[slot];
         nk_buf_clear(&sampled->key);
-        nk_buf_append(&sampled->key, find_key(message));
+        nk_buf_append(&sampled->key, load_find_key(message));
         sampled->is_write = is_write;
     }
 }

@@ -25,3 +25,7 @@ void load_count_scan(const struct request *request, const uint32_t *shards, size
 /* Responds to SHARD_OP_LOAD_REPORT. */
 void load_serve_report(struct host *host, struct caller caller,
                        const Norikv__Internal__V1__ShardRequest *request);
+
+/* Returns the key of a packed single-key request, or an empty key if it has no valid key. The key
+ * points into `message`. */
+struct nk_bytes load_find_key(struct nk_bytes message);

@@ -55,6 +55,28 @@ void warming_load_shards(const struct host *host, const uint32_t *shards, size_t
     warm_group(replicas, found, parts);
 }
 
+void warming_load_keys(const struct host *host, const uint32_t *shards, const struct nk_bytes *keys,
+                       size_t count)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX);
+    const struct kv *kvs[NK_WARM_GROUP_MAX] = {0};
+    struct nk_bytes found_keys[NK_WARM_GROUP_MAX] = {0};
+    size_t found = 0;
+    for (size_t i = 0; i < count; i++) {
+        const struct replica *replica =
+            shards[i] < host->shard_count ? host->by_shard[shards[i]] : NULL;
+        if (keys[i].size > 0 && replica != NULL && replica->state == REPLICA_RUNNING) {
+            kvs[found] = replica->kv;
+            found_keys[found++] = keys[i];
+        }
+    }
+
+    /* A single search has no other cache misses to overlap with. */
+    if (found > 1) {
+        kv_warm_keys(kvs, found_keys, found);
+    }
+}
+
 static void warm_for_scan(const struct host *host, const uint32_t *shards, size_t count,
                           void (*warm)(const struct replica *replica, unsigned depth))
 {

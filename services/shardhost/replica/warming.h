@@ -4,7 +4,7 @@
  *
  * With many shards, consecutive requests and messages belong to different replicas, whose state is
  * rarely cached. Processing them one by one would wait for dozens of cache misses in sequence. The
- * loops of writes and scans therefore warm NK_WARM_GROUP_MAX replicas at a time
+ * loops of gets, writes and scans therefore warm NK_WARM_GROUP_MAX replicas at a time
  * (common/base/warm.h). All functions must be called on the event loop thread. */
 
 #include "common/base/warm.h"
@@ -25,6 +25,11 @@ enum warm_parts {
  * replica on this host are ignored. */
 void warming_load_shards(const struct host *host, const uint32_t *shards, size_t count,
                          unsigned parts);
+
+/* Warms the search path of keys[i] in the memtable of shards[i], for up to NK_WARM_GROUP_MAX keys.
+ * Empty keys and shards without a running replica are ignored. */
+void warming_load_keys(const struct host *host, const uint32_t *shards, const struct nk_bytes *keys,
+                       size_t count);
 
 /* These functions warm only the state with which a scan checks the leases, or starts to search the
  * trees, of up to NK_WARM_GROUP_MAX shards. The IDs must be valid. */

@@ -231,6 +231,11 @@ static void warm_names(const struct kv *const *kvs, enum kv_space space,
     }
 }
 
+void kv_warm_keys(const struct kv *const *kvs, const struct nk_bytes *keys, size_t count)
+{
+    warm_names(kvs, KV_SPACE_USER, keys, count);
+}
+
 void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count)
 {
     NK_ASSERT(count <= NK_WARM_GROUP_MAX);
@@ -239,7 +244,7 @@ void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *comman
     for (size_t i = 0; i < count; i++) {
         kv_command_peek_keys(commands[i], &keys[i], &idempotency_keys[i]);
     }
-    warm_names(kvs, KV_SPACE_USER, keys, count);
+    kv_warm_keys(kvs, keys, count);
     warm_names(kvs, KV_SPACE_SESSION, idempotency_keys, count);
 }
 

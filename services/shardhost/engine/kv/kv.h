@@ -719,6 +719,9 @@ void kv_warm(const struct kv *kv);
 /* Warms only the fields that kv_restore and kv_scan_add use. */
 void kv_warm_scan(const struct kv *kv);
 
+/* Warms the memtable for keys[i] in kvs[i], for up to NK_WARM_GROUP_MAX keys. */
+void kv_warm_keys(const struct kv *const *kvs, const struct nk_bytes *keys, size_t count);
+
 /* Warms the memtable for the key and the session of commands[i] in kvs[i], for up to
  * NK_WARM_GROUP_MAX commands. Commands that are malformed or have no key are harmless. */
 void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count);
