@@ -34,6 +34,7 @@ func TestInvalidArgumentsAreRejectedLocally(t *testing.T) {
 		second(c.Put(ctx, "a", nil, WithTTL(-1))),
 		second(c.Put(ctx, "a", nil, WithTTL(60))),
 		second(c.Touch(ctx, "a", 60)),
+		second(c.Touch(ctx, "a", time.Hour, IfAbsent())),
 		second(c.KeepAlive(ctx, "a", nil, 60)),
 		second(c.Lock(ctx, "a", WithTTL(20*time.Millisecond))),
 		second(c.DeletePrefix(ctx, "")),

@@ -84,9 +84,9 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64, opts ..
 // Touch gives an existing key a new TTL, or removes its TTL if ttl is 0, and reports whether the
 // key existed. The key keeps its value and its version, and watches receive no event. Until the
 // cluster version is 0.11, Touch rewrites the key instead, but never overwrites a concurrent write.
-// For a conditional touch, pass [OpTouch] with [IfMatch] to [Client.Txn].
-func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool, error) {
-	op := OpTouch(key, ttl)
+// Touch accepts [IfMatch], with which a missing key is a conflict too.
+func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration, opts ...Option) (bool, error) {
+	op := OpTouch(key, ttl, opts...)
 	if op.err != nil {
 		return false, op.err
 	}
@@ -95,7 +95,7 @@ func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool
 	request := func(w window) proto.Message { return op.touchRequest(w.key, w.untilMs) }
 	err := r.write("Touch", "", request, &response)
 	if isUnimplemented(err) {
-		return r.rewrite(key, ttl)
+		return r.rewrite(op)
 	}
 	return err == nil && decodeVersion(response.Version) != Version{}, err
 }
@@ -108,13 +108,20 @@ func (r *call) extend(key string, ttl time.Duration, version Version) error {
 }
 
 // rewrite replaces Touch on a cluster that does not support it.
-func (r *call) rewrite(key string, ttl time.Duration) (bool, error) {
+func (r *call) rewrite(touch Op) (bool, error) {
 	for {
-		entry, err := r.get(OpGet(key))
-		if err != nil || !entry.Exists() {
+		entry, err := r.get(OpGet(touch.key))
+		if err != nil {
 			return false, err
 		}
-		_, err = r.put(OpPut(key, entry.Value, WithTTL(ttl), IfMatch(entry.Version)))
+		if expected := decodeVersion(touch.ifMatch); touch.ifMatch != nil && expected != entry.Version {
+			return false, statusError(codes.FailedPrecondition,
+				fmt.Sprintf("version mismatch: expected %v, found %v", expected, entry.Version))
+		}
+		if !entry.Exists() {
+			return false, nil
+		}
+		_, err = r.put(OpPut(touch.key, entry.Value, WithTTL(touch.ttl), IfMatch(entry.Version)))
 		if !errors.Is(err, ErrConflict) {
 			return err == nil, err
 		}

@@ -85,6 +85,9 @@ func OpTouch(key string, ttl time.Duration, opts ...Option) Op {
 	if op.ttl = ttl; op.err == nil {
 		op.err = checkTTL(ttl)
 	}
+	if op.err == nil && op.ifMatch != nil && decodeVersion(op.ifMatch) == (Version{}) {
+		op.err = invalidf("a touch cannot require that its key be absent, because it never creates a key")
+	}
 	return op
 }
 

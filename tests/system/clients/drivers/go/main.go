@@ -246,7 +246,10 @@ func (c *command) runClient(ctx context.Context, kv *norikv.Client) (any, error)
 		r, err := kv.Increment(ctx, key, c.Delta, opts...)
 		return c.result(r), err
 	case "touch":
-		existed, err := kv.Touch(ctx, key, ms(c.TTLMs))
+		// The TTL is an argument of Touch instead of an option.
+		ttl := ms(c.TTLMs)
+		c.TTLMs = 0
+		existed, err := kv.Touch(ctx, key, ttl, c.options()...)
 		return object{"existed": existed}, err
 	case "batch":
 		results, err := kv.Batch(ctx, c.ops(), opts...)

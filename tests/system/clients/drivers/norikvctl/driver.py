@@ -138,7 +138,9 @@ def do_increment(command):
 
 def do_touch(command):
     ttl = options(command, ttl_ms="--ttl") or ["--no-ttl"]
-    return {"existed": bool(run(command, "touch", *key_of(command), *ttl))}
+    condition = options(command, if_match="--if-version")
+    return {"existed": bool(run(command, "touch", *key_of(command), *ttl, *condition,
+                                negative="conflict" if condition else None))}
 
 
 def do_txn(command):
