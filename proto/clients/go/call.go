@@ -31,6 +31,9 @@ type call struct {
 	attemptTimeout time.Duration
 	// urgent makes an attempt fail over if it times out while no message has arrived.
 	urgent bool
+	// unary is set once an urgent attempt has timed out without a result. The pipeline may be
+	// delayed by large results or by a backlog of calls, which a unary call does not wait for.
+	unary bool
 
 	// conn is the connection of the latest attempt.
 	conn    *conn
@@ -110,7 +113,7 @@ func (r *call) invoke(method string, request, response proto.Message) error {
 	if method == "Touch" && a.conn.generation.Load() == legacyGateway {
 		return statusError(codes.Unimplemented, "the cluster version does not support Touch")
 	}
-	r.conn = a.conn
+	r.conn, a.unary = a.conn, r.unary
 	a.setPatient(r.patient())
 
 	limit, limited := r.deadline, true
@@ -127,8 +130,11 @@ func (r *call) invoke(method string, request, response proto.Message) error {
 		r.reached = true
 		return nil
 	}
-	if e.Code == codes.DeadlineExceeded && r.urgent && !a.receivedMessage() && !limited && r.ctx.Err() == nil {
-		a.conn.failover()
+	if e.Code == codes.DeadlineExceeded && r.urgent {
+		r.unary = r.unary || !e.fromGateway()
+		if !a.receivedMessage() && !limited && r.ctx.Err() == nil {
+			a.conn.failover()
+		}
 	}
 	return r.record(&a, e)
 }

@@ -83,6 +83,8 @@ type conn struct {
 type attempt struct {
 	conn     *conn
 	pipeline *pipeline
+	// unary makes a call bypass the pipeline.
+	unary bool
 
 	messagesBefore uint64
 	// heartbeats is closed once the Heartbeat request has been sent. That request must precede all
@@ -145,6 +147,9 @@ func (a *attempt) invoke(ctx context.Context, now, deadline time.Time, method st
 	request, response proto.Message) *Error {
 	select {
 	case <-a.heartbeats:
+		if a.unary {
+			break
+		}
 		if e, sent := a.pipeline.invoke(ctx, now, deadline, request, response); sent {
 			return e
 		}

@@ -632,6 +632,20 @@ class Requests(conformance.Checks):
         self.wait_for_pipeline(s, gateway, kv)
         self.assertEqual(accepted(links), [1, 0, 0])
 
+    def check_a_renewal_that_times_out_is_repeated_as_a_unary_call(self, s):
+        gateway, _, kv = self.connect(s)
+        self.wait_for_pipeline(s, gateway, kv)
+        release = threading.Event()
+        s.callback(release.set)
+
+        def withhold_first(call):
+            if call.number == 0:
+                release.wait()
+        gateway.rules["Touch"] = withhold_first
+        kv.keep_alive(s.key, "a", ttl_ms=6000).ready()
+        wait_for(lambda: len(gateway.calls("Touch")) > 1, "a second attempt")
+        self.assertIsNone(gateway.calls("Touch")[1].stream)
+
     def check_large_requests_are_unary(self, s):
         gateway, _, kv = self.connect(s)
         self.wait_for_pipeline(s, gateway, kv)

@@ -23,6 +23,9 @@ export class Call implements Attempt {
   readonly attemptTimeoutMs: number;
   readonly signal: AbortSignal | undefined;
   readonly urgent: boolean;
+  // Set once an urgent attempt has timed out without a result. The pipeline may be delayed by large
+  // results or by a backlog of calls, which a unary call does not wait for.
+  unary = false;
 
   readonly #completesAttempt: boolean;
   #backoffMs = MIN_BACKOFF_MS;
@@ -121,6 +124,7 @@ export class Call implements Attempt {
     if (error.reason !== "timeout" || !this.#lastFailure) {
       this.#lastFailure = error;
     }
+    this.unary ||= this.urgent && error.reason === "timeout";
     this.#silences += Number(error.reason === "silent");
     this.#unreachable?.set(error.endpoint, error);
   }

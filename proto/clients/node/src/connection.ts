@@ -29,6 +29,8 @@ export interface Attempt {
   readonly patient: boolean;
   /** Whether a timeout without any message causes a failover. */
   readonly urgent: boolean;
+  /** Whether a call bypasses the pipeline. */
+  readonly unary: boolean;
 }
 
 /** A call, a watch or a lock wait in progress. */
@@ -124,7 +126,8 @@ export class Connection {
           this.#unregister(exchange);
         },
       };
-      const cancel = this.#pipeline?.send(method, request, timeoutMs, exchange)
+      const pipeline = attempt.unary ? undefined : this.#pipeline;
+      const cancel = pipeline?.send(method, request, timeoutMs, exchange)
         ?? this.#sendUnary(method, request, timeoutMs, exchange);
       this.#register(exchange);
     });

@@ -94,7 +94,7 @@ class Connection:
         try:
             pipeline = self._prepare(retry)
             if (len(self._calls) >= self.runtime.min_pipelined_calls and pipeline.confirmed
-                    and not pipeline.error and method in FIELDS
+                    and not pipeline.error and not retry.unary and method in FIELDS
                     and len(request) <= MAX_REQUEST_BYTES):
                 response = await pipeline.call(FIELDS[method], request, retry.next_timeout())
             else:
@@ -103,9 +103,10 @@ class Connection:
                 self.record_message()
             return response
         except Error as error:
-            if error.code == StatusCode.DEADLINE_EXCEEDED and (
-                    self._is_silent() or retry.urgent and self._received_at == received_at):
-                self._fail_over(error)
+            if error.code == StatusCode.DEADLINE_EXCEEDED:
+                retry.unary |= retry.urgent and not error.message.startswith("COMMIT_TIMEOUT")
+                if self._is_silent() or retry.urgent and self._received_at == received_at:
+                    self._fail_over(error)
             raise self.report(error, retry) from None
         finally:
             self._calls.discard(retry)

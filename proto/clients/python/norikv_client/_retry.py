@@ -27,6 +27,9 @@ class Retry:
     refused: frozenset[str] = frozenset()
     # If set, an attempt that times out without any message on its connection causes a failover.
     urgent = False
+    # Set once an urgent attempt has timed out without a result. The pipeline may be delayed by
+    # large results or by a backlog of calls, which a unary call does not wait for.
+    unary = False
     # An attempt that starts before this time is not shortened to meet the deadline.
     complete_attempts_until = -math.inf
     _backoff = _MIN_BACKOFF
