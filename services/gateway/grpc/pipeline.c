@@ -10,8 +10,10 @@
 #include "services/gateway/grpc/internal.h"
 
 #include <grpc/byte_buffer.h>
+#include <stdlib.h>
 
 #include "common/base/alloc.h"
+#include "common/base/limits.h"
 #include "common/service/version.h"
 #include "services/gateway/grpc/batch.h"
 #include "services/gateway/request/pipeline_calls.h"
@@ -90,6 +92,9 @@ struct pipelined_call {
     uint64_t period;
     bool is_canceled;
 
+    /* Set if the client has canceled the call. Its result is then replaced with an error. */
+    bool is_canceled_by_client;
+
     /* The ID and the operation of the call. Its `request` field refers to `message`. */
     struct pipeline_call header;
 
@@ -159,7 +164,7 @@ static void queue_error(struct pipeline *pipeline, uint64_t id, enum nk_err err,
 }
 
 /* Encodes the result and queues the call. Runs on the event loop thread, or on the worker during
- * shutdown. A call is canceled only if it has been reclaimed or its stream has failed. */
+ * shutdown. The result of a canceled call is sent only if the call has been reclaimed. */
 static void call_done(struct gateway_request *request)
 {
     struct pipelined_call *call = NK_CONTAINER_OF(request, struct pipelined_call, request);
@@ -192,10 +197,12 @@ static void finish_call(struct pipelined_call *call)
 {
     struct pipeline *pipeline = call->pipeline;
     nk_charge_close(&call->charge);
-    if (pipeline->state != PIPELINE_FINISHED) {
+    if (pipeline->state != PIPELINE_FINISHED && call->is_canceled_by_client) {
+        queue_error(pipeline, call->header.id, NK_CANCELLED, "the client canceled the call");
+    } else if (pipeline->state != PIPELINE_FINISHED) {
         queue_result(pipeline, &call->result);
+        pipeline->has_rejection |= call->request.err == NK_BUSY;
     }
-    pipeline->has_rejection |= call->request.err == NK_BUSY;
     pipeline->recent_count -= call->period == pipeline->period;
     nk_list_remove(&call->link);
     nk_buf_deinit(&call->result);
@@ -267,6 +274,27 @@ static void drain_pipeline(struct pipeline *pipeline, enum nk_err err, const cha
     }
 }
 
+static int compare_ids(const void *a, const void *b)
+{
+    uint64_t left = *(const uint64_t *)a;
+    uint64_t right = *(const uint64_t *)b;
+    return (left > right) - (left < right);
+}
+
+/* Cancels the calls that have one of the IDs, and sorts `ids`. A write that is waiting for a leader
+ * could otherwise overwrite a later write of the same client. Cancellations are rare, so they
+ * search the list instead of making every call maintain an index. */
+static void cancel_calls_by_id(struct pipeline *pipeline, uint64_t *ids, size_t count)
+{
+    qsort(ids, count, sizeof *ids, compare_ids);
+    NK_LIST_FOR_EACH (struct pipelined_call, call, &pipeline->calls, link) {
+        if (bsearch(&call->header.id, ids, count, sizeof *ids, compare_ids) != NULL) {
+            call->is_canceled_by_client = true;
+            cancel_call(call);
+        }
+    }
+}
+
 /* Starts all calls of a PipelineRequest, or none if the message is invalid. */
 static void start_calls(struct pipeline *pipeline, struct nk_bytes message)
 {
@@ -276,12 +304,21 @@ static void start_calls(struct pipeline *pipeline, struct nk_bytes message)
         drain_pipeline(pipeline, NK_INVALID, violation);
         return;
     }
-    gateway_count_pipelined(gateway_of(pipeline), count);
     uint64_t now_us = nk_mono_us(&pipeline->base.worker->frontend->options.clock);
+    uint64_t canceled_ids[NK_BATCH_OPS_MAX];
+    size_t canceled_count = 0;
     size_t position = 0;
     for (struct pipeline_call header; pipeline_next_call(message, &position, &header);) {
-        start_call(pipeline, &header, now_us);
+        if (header.cancel) {
+            canceled_ids[canceled_count++] = header.id;
+        } else {
+            start_call(pipeline, &header, now_us);
+        }
     }
+    if (canceled_count > 0) {
+        cancel_calls_by_id(pipeline, canceled_ids, canceled_count);
+    }
+    gateway_count_pipelined(gateway_of(pipeline), count - canceled_count);
 }
 
 /* ---- The stream ---- */

@@ -10,6 +10,7 @@
 #define FIELD_ITEMS      1
 #define FIELD_ID         1
 #define FIELD_TIMEOUT_MS 2
+#define FIELD_CANCEL     9
 #define FIELD_ERROR      2
 #define FIELD_CODE       1
 #define FIELD_MESSAGE    2
@@ -35,16 +36,22 @@ static enum nk_err read_call(struct nk_bytes message, struct pipeline_call *out_
             }
             call.op = op;
             call.request = field.bytes;
-        } else if (field.number <= FIELD_TIMEOUT_MS && field.type != WIRE_VARINT) {
+        } else if ((field.number <= FIELD_TIMEOUT_MS || field.number == FIELD_CANCEL) &&
+                   field.type != WIRE_VARINT) {
             return NK_INVALID;
         } else if (field.number == FIELD_ID) {
             call.id = field.value;
         } else if (field.number == FIELD_TIMEOUT_MS) {
             call.timeout_ms = (uint32_t)field.value;
+        } else if (field.number == FIELD_CANCEL) {
+            call.cancel = field.value != 0;
         }
     }
     if (err != NK_NOT_FOUND) {
         return err;
+    }
+    if (call.cancel && call.op != GATEWAY_OP_NONE) {
+        return NK_INVALID;
     }
     *out_call = call;
     return NK_OK;

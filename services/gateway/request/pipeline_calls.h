@@ -11,6 +11,9 @@ struct pipeline_call {
     uint64_t id;
     uint32_t timeout_ms;
 
+    /* Set if the item cancels an earlier call. It then has no request. */
+    bool cancel;
+
     /* GATEWAY_OP_NONE if the call has no known request. */
     enum gateway_op op;
 
@@ -19,7 +22,8 @@ struct pipeline_call {
 };
 
 /* Returns NULL and the number of calls if the message is valid. Otherwise, returns a static
- * description of the error. A call with several requests is invalid. */
+ * description of the error. A call with several requests, or with a request and `cancel`, is
+ * invalid. */
 const char *pipeline_check_request(struct nk_bytes message, size_t *out_count);
 
 /* Reads the call at `*position`, which starts at 0, from a message that pipeline_check_request has

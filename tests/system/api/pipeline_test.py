@@ -111,7 +111,9 @@ class OneNode(harness.NodeTest):
         call = kv.PipelineCall(**put(b"untouched")).SerializeToString()
         valid = b"\x0a%c%s" % (len(call), call)
         both = call + kv.PipelineCall(**get(b"key")).SerializeToString()
+        canceling = kv.PipelineRequest(calls=[put(b"untouched", cancel=True)]).SerializeToString()
         for message, text in ((valid + b"\x0a\5x", "not a valid"), (valid * 1001, "1000 calls"),
+                              (canceling, "not a valid"),
                               (b"\x0a%c%s" % (len(both), both), "not a valid")):
             stream = self.client.channel.stream_stream(PATH)(iter([message]),
                                                              timeout=harness.TIMEOUT_S)
@@ -180,6 +182,14 @@ class UnavailableShard(unittest.TestCase):
                 self.pipeline.send(*[put(self.remote, **PATIENT)] * 1000)
             self.pipeline.run({})
             self.assertGreater(time.monotonic() - started, 0.5)
+
+    def test_a_call_can_be_canceled_without_affecting_the_others(self):
+        with self.other.paused("shardhost"):
+            first, *canceled, last = self.pipeline.send(*[put(self.remote, **PATIENT)] * 4)
+            self.pipeline.send(*({"id": each, "cancel": True} for each in (999, *canceled[::-1])))
+            self.assertEqual(list(map(outcome_of, self.pipeline.wait(canceled))), ["CANCELLED"] * 2)
+        self.assertNotIn("CANCELLED", map(outcome_of, self.pipeline.wait([first, last])))
+        self.assertNotIn(999, self.pipeline.results)
 
     def test_canceling_the_stream_releases_its_calls(self):
         idle = self.node.metric("gateway_budget_bytes", "gateway")
