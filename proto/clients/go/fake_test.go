@@ -133,6 +133,9 @@ func (g *gateway) servePipeline(s grpc.ServerStream) error {
 			return err
 		}
 		for _, call := range request.Calls {
+			if call.Cancel {
+				continue
+			}
 			go func(call *pb.PipelineCall) {
 				send(&pb.PipelineResponse{Results: []*pb.PipelineResult{g.execute(s.Context(), call)}})
 			}(call)

@@ -36,6 +36,7 @@ const (
 	timeoutField  protowire.Number = 2
 	errorField    protowire.Number = 2
 	lastBodyField protowire.Number = 8
+	cancelField   protowire.Number = 9
 )
 
 // bodyField returns the field number that a request has in PipelineCall, and its response in
@@ -84,6 +85,8 @@ type pipeline struct {
 	// calls has the calls that wait for a result. Those with IDs above sentID are still queued.
 	calls          map[uint64]*pipelineCall
 	sentID, lastID uint64
+	// canceled has the IDs of the abandoned calls whose cancellations have not been sent.
+	canceled []uint64
 	// waitingSince is the start of the first call after the latest response, or the zero time.
 	waitingSince time.Time
 }
@@ -222,10 +225,15 @@ func (p *pipeline) enqueue(c *pipelineCall, now time.Time) (uint64, bool) {
 	return id, true
 }
 
-// abandon removes a call, so that it is not sent if it is still queued.
+// abandon removes a call, so that it is not sent if it is still queued. Otherwise, it cancels the
+// call at the gateway, which could still apply a write after the caller's next one.
 func (p *pipeline) abandon(id uint64, timedOut bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if id <= p.sentID && p.calls[id] != nil {
+		p.canceled = append(p.canceled, id)
+		notify(p.wake)
+	}
 	delete(p.calls, id)
 	// A gateway responds to every call before its deadline. The heartbeats do not prove that this
 	// stream works, because a proxy may have sent the two streams to different gateways.
@@ -329,15 +337,24 @@ func (p *pipeline) send(ctx context.Context, s grpc.ClientStream) {
 func (p *pipeline) dequeue(message []byte) (_ []byte, more bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	now := time.Now()
-	for count := 0; p.sentID < p.lastID && count < maxMessageCalls && len(message) < maxMessageBytes; {
+	now, count := time.Now(), 0
+	for ; len(p.canceled) > 0 && count < maxMessageCalls; count++ {
+		message, p.canceled = appendCancellation(message, p.canceled[0]), p.canceled[1:]
+	}
+	for p.sentID < p.lastID && count < maxMessageCalls && len(message) < maxMessageBytes {
 		p.sentID++
 		if c := p.calls[p.sentID]; c != nil && now.Before(c.deadline) {
 			message = c.appendTo(message, p.sentID, c.deadline.Sub(now))
 			count++
 		}
 	}
-	return message, p.sentID < p.lastID
+	return message, len(p.canceled) > 0 || p.sentID < p.lastID
+}
+
+func appendCancellation(message []byte, id uint64) []byte {
+	call := protowire.AppendVarint(protowire.AppendTag(nil, idField, protowire.VarintType), id)
+	call = protowire.AppendVarint(protowire.AppendTag(call, cancelField, protowire.VarintType), 1)
+	return protowire.AppendBytes(protowire.AppendTag(message, itemField, protowire.BytesType), call)
 }
 
 func (c *pipelineCall) appendTo(message []byte, id uint64, timeout time.Duration) []byte {

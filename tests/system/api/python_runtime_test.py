@@ -527,7 +527,7 @@ class Pipelines(unittest.IsolatedAsyncioTestCase):
         self.reading.set()
         last = asyncio.create_task(self.kv.get("last"))
         while not (calls := await self.next_message())[-1].HasField("get"):
-            count -= len(calls)
+            count -= sum(not call.cancel for call in calls)
         self.assertGreater(count, 0)
         last.cancel()
 

@@ -632,6 +632,19 @@ class Requests(conformance.Checks):
         self.wait_for_pipeline(s, gateway, kv)
         self.assertEqual(accepted(links), [1, 0, 0])
 
+    def check_a_canceled_write_is_canceled_at_the_gateway(self, s):
+        s.driver.require("cancel")
+        gateway, _, kv = self.connect(s)
+        stream = self.wait_for_pipeline(s, gateway, kv)
+        release = threading.Event()
+        s.callback(release.set)
+        gateway.rules["Put"] = lambda _: release.wait() and [kv_message("PutResponse")()]
+        put = kv.start("put", key=s.key, value="a")
+        call = wait_for(lambda: gateway.calls("Put"), "the put")[0]
+        put.cancel()
+        put.fails("canceled")
+        wait_for(lambda: call in stream.canceled, "the cancellation")
+
     def check_a_renewal_that_times_out_is_repeated_as_a_unary_call(self, s):
         gateway, _, kv = self.connect(s)
         self.wait_for_pipeline(s, gateway, kv)

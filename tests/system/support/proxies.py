@@ -264,6 +264,8 @@ class SharedStream:
         self.ended = threading.Event()
         self._interceptor, self._context = interceptor, context
         self._calls = {}
+        # The calls of a pipeline that the client has canceled.
+        self.canceled = []
         # The responses, followed by None or by the Status with which the stream ends.
         self._output = queue.SimpleQueue()
 
@@ -294,9 +296,7 @@ class SharedStream:
             for request in map(kv_message(f"{self.method}Request").FromString, requests):
                 if self.method == "Pipeline":
                     for each in request.calls:
-                        field = each.WhichOneof("request")
-                        self._start_call(self._serve_call, each.id, field.title(),
-                                         getattr(each, field), each.timeout_ms / 1000)
+                        self._handle_pipeline_call(each)
                 elif request.HasField("cancel"):
                     self._calls[request.watch_id].end()
                 else:
@@ -304,6 +304,15 @@ class SharedStream:
                     self._start_call(self._serve_watch, request.watch_id,
                                      "Watch" if field == "create" else "WaitForLock",
                                      getattr(request, field), math.inf)
+
+    def _handle_pipeline_call(self, item):
+        if not item.cancel:
+            field = item.WhichOneof("request")
+            self._start_call(self._serve_call, item.id, field.title(), getattr(item, field),
+                             item.timeout_ms / 1000)
+        elif call := self._calls.get(item.id):
+            self.canceled.append(call)
+            call.end()
 
     def _start_call(self, serve, call_id, method, request, timeout_s):
         if call_id in self._calls:

@@ -70,6 +70,8 @@ export class Pipeline {
   // All calls that have no result yet, and those of them that have not been sent.
   readonly #calls = new Map<number, PendingCall>();
   readonly #queue = new Set<PendingCall>();
+  // The IDs of the abandoned calls whose cancellations have not been sent.
+  readonly #canceled: number[] = [];
   #lastId = 0;
   // Whether a message is being written, or the next one has been scheduled.
   #sending = false;
@@ -116,26 +118,32 @@ export class Pipeline {
     };
     this.#calls.set(call.id, call);
     this.#queue.add(call);
-    if (!this.#sending) {
-      this.#sending = true;
-      // The callers that one response has resumed all run before the next tick.
-      process.nextTick(this.#flush);
-    }
-    return () => this.#remove(call);
+    this.#scheduleFlush();
+    return () => this.#abandon(call);
   }
 
   /** Closes the stream as soon as it has no calls. */
   close(): void {
     this.#state = "draining";
     if (this.#calls.size === 0) {
+      this.#canceled.length = 0;
       this.stream.cancel();
+    }
+  }
+
+  #scheduleFlush(): void {
+    if (!this.#sending) {
+      this.#sending = true;
+      // The callers that one response has resumed all run before the next tick.
+      process.nextTick(this.#flush);
     }
   }
 
   /** Writes one message at a time, so that calls remain cancelable while flow control blocks it. */
   readonly #flush = (): void => {
     const now = performance.now();
-    const calls: NonNullable<Request<"Pipeline">["calls"]> = [];
+    const calls: NonNullable<Request<"Pipeline">["calls"]> =
+      this.#canceled.splice(0, MAX_MESSAGE_CALLS).map(id => ({id, cancel: true}));
     let bytes = 0;
     for (const call of this.#queue) {
       if (calls.length === MAX_MESSAGE_CALLS || bytes >= MAX_MESSAGE_BYTES) {
@@ -147,11 +155,11 @@ export class Pipeline {
         const timeoutMs = Math.ceil(call.deadline - now);
         calls.push({id: call.id, timeoutMs, [call.field]: call.request});
         bytes += call.bytes;
+        this.#awaitedSince = Math.min(this.#awaitedSince, now);
       }
     }
     this.#sending = calls.length > 0;
     if (this.#sending) {
-      this.#awaitedSince = Math.min(this.#awaitedSince, now);
       this.stream.write({calls}, this.#flush);
     }
   };
@@ -181,6 +189,15 @@ export class Pipeline {
       this.#stopAccepting(TIMED_OUT);
     }
     call.caller.complete(TIMED_OUT);
+    this.#abandon(call);
+  }
+
+  /** Cancels a call at the gateway, which could otherwise apply it after the caller's next one. */
+  #abandon(call: PendingCall): void {
+    if (this.#calls.has(call.id) && !this.#queue.has(call)) {
+      this.#canceled.push(call.id);
+      this.#scheduleFlush();
+    }
     this.#remove(call);
   }
 

@@ -73,7 +73,7 @@ function serveMultiWatch(call, _, dispatch) {
 /** Confirms a Pipeline stream, and passes its calls to the unary handlers. */
 export function servePipeline(call, _, dispatch) {
   call.write({});
-  call.on("data", ({calls}) => calls.forEach(({id, ...fields}) => {
+  call.on("data", ({calls}) => calls.filter(({cancel}) => !cancel).forEach(({id, ...fields}) => {
     const field = Object.keys(fields).find(name => fields[name] instanceof Object);
     (async () => dispatch(field[0].toUpperCase() + field.slice(1), fields[field]))()
       .then(value => ({[field]: value}), ({code, details}) => ({error: {code, message: details}}))

@@ -1,5 +1,6 @@
 """The stream that carries a connection's small calls, many per message."""
 
+import collections
 import itertools
 import math
 from typing import TYPE_CHECKING, Any
@@ -51,6 +52,8 @@ class Pipeline(Stream):
         # The attempts whose callers are waiting, and the subset that has not been sent.
         self._attempts: dict[int, _Attempt] = {}
         self._unsent: dict[int, _Attempt] = {}
+        # The IDs of the abandoned attempts whose cancellations have not been sent.
+        self._canceled: collections.deque[int] = collections.deque()
         # Whether an attempt has timed out since the last message.
         self._overdue = False
         super().__init__(connection, "Pipeline")
@@ -73,6 +76,10 @@ class Pipeline(Stream):
         finally:
             self._attempts.pop(call_id, None)
             unsent = self._unsent.pop(call_id, None)
+            # The gateway could otherwise apply a write after the caller's next one.
+            if attempt.result is None and not unsent and not self.error:
+                self._canceled.append(call_id)
+                self._sendable.notify()
         if (result := attempt.result) is not None:
             if result.HasField(field):
                 return getattr(result, field)
@@ -85,11 +92,15 @@ class Pipeline(Stream):
         raise UnavailableError(StatusCode.DEADLINE_EXCEEDED, "the attempt timed out")
 
     def _take_request(self) -> bytes | None:
-        if not self._unsent:
+        if not self._unsent and not self._canceled:
             return None
         message = pb.PipelineRequest()
         calls, now, size = message.calls, _clock.now(), 0
+        while self._canceled and len(calls) < _MAX_MESSAGE_CALLS:
+            calls.add(id=self._canceled.popleft(), cancel=True)
         for call_id in list(self._unsent):
+            if len(calls) == _MAX_MESSAGE_CALLS or size >= _MAX_MESSAGE_BYTES:
+                break
             attempt = self._unsent.get(call_id)
             if attempt and attempt.deadline > now:
                 self._unsent.pop(call_id, None)
@@ -97,8 +108,6 @@ class Pipeline(Stream):
                 call = calls.add(id=call_id, timeout_ms=timeout_ms)
                 getattr(call, attempt.field).MergeFromString(attempt.request)
                 size += len(attempt.request)
-                if len(calls) == _MAX_MESSAGE_CALLS or size >= _MAX_MESSAGE_BYTES:
-                    break
         return message.SerializeToString() if calls else None
 
     def _handle_response(self, message: bytes) -> None:
