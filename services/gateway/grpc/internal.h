@@ -138,6 +138,9 @@ struct frontend_worker {
     /* Whether the last iteration left completion events in the queue. */
     bool has_backlog;
 
+    /* The progress of `connections` when gRPC last had no unread input. */
+    struct http2_progress read_input;
+
     /* Whether gRPC may have written output in response to the input of the last iteration. */
     bool expects_output;
 

@@ -25,9 +25,9 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-/* The new streams and the input after which an iteration stops reading, and the number of
- * completion events after which it ends even though more events are ready. A unary call has four
- * events. */
+/* The new streams and the input after which the worker stops reading until gRPC has read them, and
+ * the number of completion events after which an iteration ends even though more events are ready.
+ * A unary call has four events. */
 #define ITERATION_STREAMS_MAX    (2 * FRAMES_SLICE_STREAMS)
 #define ITERATION_BYTES_MAX      (8 * NK_BRIDGE_READ_BYTES)
 #define ITERATION_EVENTS_MAX     (4 * ITERATION_STREAMS_MAX)
@@ -261,12 +261,13 @@ static size_t transfer_data(struct frontend_worker *worker)
     }
     size_t socket_count = nk_poller_dispatch(&worker->poller);
 
-    /* Requests wait in the sockets, where they exert backpressure, rather than inside gRPC. */
+    /* Requests wait in the sockets, where they exert backpressure, rather than inside gRPC or
+     * the socket pairs, from which gRPC would create their calls faster than they are charged. */
     const struct http2_progress *input = &worker->connections.progress;
-    const struct http2_progress before = *input;
+    const struct http2_progress *read = &worker->read_input;
     while (
-        !worker->has_backlog && input->stream_count - before.stream_count < ITERATION_STREAMS_MAX &&
-        input->bytes - before.bytes < ITERATION_BYTES_MAX && nk_bridge_read_next(worker->bridge)) {
+        !worker->has_backlog && input->stream_count - read->stream_count < ITERATION_STREAMS_MAX &&
+        input->bytes - read->bytes < ITERATION_BYTES_MAX && nk_bridge_read_next(worker->bridge)) {
         socket_count++;
     }
     return socket_count;
@@ -284,10 +285,13 @@ static void serve_connections(struct frontend_worker *worker)
     size_t socket_count = transfer_data(worker);
     size_t event_count = handle_completions(worker);
     worker->has_backlog = event_count == ITERATION_EVENTS_MAX;
+    bool has_unread = nk_bridge_unread_count(worker->bridge) > 0;
+    if (!has_unread) {
+        worker->read_input = *input;
+    }
 
     /* Another thread is at work if input is still unread, if a message has caused no event, or if
      * output has appeared that this worker has not caused. */
-    bool has_unread = nk_bridge_unread_count(worker->bridge) > 0;
     bool has_output = progress->output_count > before.output_count;
     bool expects_event =
         (has_unread && socket_count > 0) ||
