@@ -246,9 +246,15 @@ func (c lockContext) Value(key any) any {
 }
 
 // Txn is like [Client.Txn], but commits only if the lock is still held. The keys must have the same
-// hash tag as the lock. If the error matches [ErrLockLost], nothing was written. Transient failures
-// are retried until ctx or the lease ends.
+// hash tag as the lock, and the lock's own key must not be written. If the error matches
+// [ErrLockLost], nothing was written. Transient failures are retried until ctx or the lease ends.
 func (l *Lock) Txn(ctx context.Context, ops []Op) (results []Result, err error) {
+	// Such a write could free the lock while Err still reports that it is held.
+	for i := range ops {
+		if ops[i].key == l.key && ops[i].kind != kindCheck {
+			return nil, invalidf("ops[%d]: a lock's transaction cannot change the lock %q", i, l.key)
+		}
+	}
 	err = l.exclusively(ctx, forever, func(r *call) (err error) {
 		guard := len(ops)
 		results, err = r.txn(append(ops[:guard:guard], OpCheck(l.key, IfMatch(l.version))), nil)

@@ -227,6 +227,21 @@ func TestGuardedTxn(t *testing.T) {
 	}
 }
 
+func TestGuardedTxnCannotChangeTheLock(t *testing.T) {
+	g := newGateway(t)
+	l, err := newClient(t, g).Lock(ctx, "a", WithTTL(time.Hour))
+	check(t, err, nil)
+	unary(g, "Txn", func(*pb.TxnRequest) (any, error) {
+		return &pb.TxnResponse{Succeeded: true, Results: []*pb.OpResult{{}, {}}}, nil
+	})
+	for _, op := range []Op{OpPut("a", nil), OpDelete("a"), OpTouch("a", time.Second)} {
+		_, err = l.Txn(ctx, []Op{op})
+		equal(t, status.Code(err), codes.InvalidArgument)
+	}
+	equal(t, g.count("Txn"), 0)
+	check(t, l.Unlock(ctx), nil)
+}
+
 func TestUnlockWithTheContextOfTheLock(t *testing.T) {
 	l, err := newClient(t, newGateway(t)).Lock(ctx, "a")
 	check(t, err, nil)
