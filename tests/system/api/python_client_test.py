@@ -292,6 +292,7 @@ class Cluster(unittest.TestCase):
 
     def test_count_and_delete_a_prefix(self):
         self.kv.batch(Put(key, "") for key in ["count", *(f"count/{i}" for i in range(1100))])
+        self.assertEqual(self.kv.count("count/", start="count/997", end="count/999"), 2)
         self.assertRaises(ValueError, self.kv.delete_prefix, "")
         self.assertEqual([self.kv.count("count/"), self.kv.delete_prefix("count/"),
                           self.kv.delete_prefix("count/"), self.kv.count("count")],
@@ -308,6 +309,7 @@ class Cluster(unittest.TestCase):
     def test_invalid_requests_are_not_retried(self):
         self.assertRaises(ValueError, self.kv.touch, "a", 1, if_match=ABSENT)
         self.assertRaises(ValueError, self.kv.put, "a", "b", ttl=0)
+        self.assertRaisesRegex(ValueError, "keep-alive", self.kv.keep_alive, "a", "b", ttl=0)
         self.assertRaisesRegex(TypeError, "seconds", self.kv.put, "a", "b", ttl="30s")
         self.assertRaisesRegex(TypeError, "seconds", self.kv.lock, "a", ttl="30s")
         self.assertRaisesRegex(TypeError, "ABSENT", self.kv.put, "a", "b", if_match=0)

@@ -224,10 +224,10 @@ class Client:
 
         return Scan(read_entries(), lambda: is_snapshot)
 
-    async def count(self, prefix: Data = b"") -> int:
-        """Returns the number of keys that have the prefix. This scans the keys, so see `scan` for
-        the timeout and for snapshots."""
-        request = pb.ScanRequest(range=encode_range(prefix, b"", b""), keys_only=True,
+    async def count(self, prefix: Data = b"", *, start: Data = b"", end: Data = b"") -> int:
+        """Returns the number of keys that have the prefix and lie in [start, end). This scans the
+        keys, so see `scan` for the timeout and for snapshots."""
+        request = pb.ScanRequest(range=encode_range(prefix, start, end), keys_only=True,
                                  limit=_MAX_PAGE_SIZE, prefer_snapshot=True)
         count = 0
         while True:

@@ -139,6 +139,12 @@ class _RenewedKey(abc.ABC):
 class KeepAlive(_RenewedKey, Resource):
     """A key that exists while this process runs. Create it with `Client.keep_alive`."""
 
+    def __init__(self, transport: Transport, key: Data, value: Data, ttl: float, timeout: float,
+                 attempt_timeout: float) -> None:
+        super().__init__(transport, key, value, ttl, timeout, attempt_timeout)
+        if ttl <= 0:
+            raise ValueError("the ttl of a keep-alive key must be positive")
+
     @property
     def held(self) -> bool:
         """Whether the key is still being renewed. This is false after `close`, and once a renewal
