@@ -144,6 +144,9 @@ export class Client {
    */
   async deletePrefix(prefix: Data, options: CallOptions = {}): Promise<number> {
     checkOptions("deletePrefix", options);
+    if (typeof prefix !== "string" && !ArrayBuffer.isView(prefix)) {
+      throw new TypeError('prefix must be a string or a Uint8Array, such as "users/"');
+    }
     if (protocol.encodeData(prefix).length === 0) {
       throw new TypeError("prefix must not be empty, because every key would be deleted");
     }

@@ -4,7 +4,7 @@
 import {hostname} from "node:os";
 
 import {
-  ConflictError, LockHeldError, LockLostError, TxnConflictError, UnavailableError,
+  ConflictError, LockHeldError, LockLostError, NoriKVError, TxnConflictError, UnavailableError,
 } from "./errors";
 import {Lease} from "./lease";
 import {LockQueue} from "./lock-queue";
@@ -242,6 +242,10 @@ export class Lock {
                                             : error instanceof ConflictError) {
         this.#lose(KEY_CHANGED);
         throw this.#lost.signal.reason;
+      }
+      if (error instanceof NoriKVError && error.code === "INVALID_ARGUMENT") {
+        const hint = `ops[${ops.length}] renews the lock "${this.#key.key}"`;
+        throw new NoriKVError(error.code, `${error.message} (${hint})`, {cause: error});
       }
       throw error;
     }

@@ -1,5 +1,6 @@
 // The messages of the gRPC API, and their conversion from and to the public types.
 
+import {inspect} from "node:util";
 import {status, type ClientDuplexStream, type MethodDefinition} from "@grpc/grpc-js";
 import {fromJSON} from "@grpc/proto-loader";
 
@@ -116,9 +117,13 @@ export function encodeTouch(key: api.Data, ttlMs: number | null, {ifMatch}: api.
   if (ifMatch === ABSENT) {
     throw new TypeError("ifMatch must not be ABSENT, because a touch cannot create a key");
   }
+  if (ttlMs !== null && !(Number.isFinite(ttlMs) && ttlMs > 0)) {
+    throw new RangeError("the TTL of a touch must be a positive number of milliseconds, or null " +
+                         `to make the key permanent; got ${inspect(ttlMs)}`);
+  }
   return {
     key: encodeData(key),
-    ttlMs: ttlMs === null ? undefined : encodeTtl(ttlMs ?? NaN),
+    ttlMs: encodeTtl(ttlMs ?? undefined),
     ifMatch: encodeVersion(ifMatch),
   };
 }

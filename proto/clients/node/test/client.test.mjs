@@ -31,6 +31,8 @@ test("invalid arguments are rejected before anything is sent", async t => {
   await assert.rejects(client.put("a", "", {ifMatch: 3}), TypeError);
   await assert.rejects(client.put("a", "", {ttlMs: 0}), RangeError);
   await assert.rejects(client.touch("a"), RangeError);
+  await assert.rejects(client.touch("a", {ttlMs: 1}), /milliseconds, or null .* got { ttlMs: 1 }/);
+  await assert.rejects(client.deletePrefix({prefix: "a"}), /prefix must be a string/);
   await assert.rejects(client.touch("a", 1, {ifMatch: ABSENT}), TypeError);
   await assert.rejects(client.deletePrefix(""), TypeError);
   await assert.rejects(client.deletePrefix(), TypeError);

@@ -87,7 +87,8 @@ test("a guarded transaction that exceeds a limit does not lose the lock", async 
   const tooLarge = {code: status.INVALID_ARGUMENT, message: "too large"};
   const {lock} = await acquireWithClock(t, {Txn: () => ({results: [tooLarge, tooLarge]})});
   await assert.rejects(lock.txn([{type: "touch", key: "b", ttlMs: 1}]),
-                       {name: "NoriKVError", code: "INVALID_ARGUMENT"});
+                       {name: "NoriKVError", code: "INVALID_ARGUMENT",
+                        message: /too large.*ops\[1\] renews the lock/});
   assert.equal(lock.held, true);
 });
 
