@@ -30,7 +30,8 @@ struct nk_http_response {
     size_t field_count;
 
     /* The response body. It must also be set for HEAD requests and 304 responses, for which only
-     * its length is sent. */
+     * its length is sent. The server escapes the control characters that a JSON body contains
+     * because of nk_json.defers_escapes. */
     struct nk_bytes body;
 };
 

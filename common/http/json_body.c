@@ -6,7 +6,6 @@
 
 #define BLOCK_BYTES  ((size_t)(32 * NK_KIB))
 
-#define ESCAPE_START "\\u00"
 #define ESCAPE_BYTES ((size_t)6)
 
 static const char hex_digits[16] = {'0', '1', '2', '3', '4', '5', '6', '7',
@@ -25,19 +24,6 @@ struct json_body {
 static bool represents_escape(uint8_t byte)
 {
     return byte < 0x20 && byte != '\t' && byte != '\n' && byte != '\r';
-}
-
-/* Returns the byte that represents the escape at the start of `text`, or -1. If the backslash is
- * itself escaped, the expansion still restores the same text. */
-static int parse_escape(const uint8_t *text, size_t size)
-{
-    if (text[0] != '\\' || size < ESCAPE_BYTES || memcmp(text, ESCAPE_START, 4) != 0 ||
-        (text[4] != '0' && text[4] != '1')) {
-        return -1;
-    }
-    const char *digit = memchr(hex_digits, text[5], sizeof hex_digits);
-    int byte = digit != NULL ? (text[4] - '0') * 16 + (int)(digit - hex_digits) : -1;
-    return byte >= 0 && represents_escape((uint8_t)byte) ? byte : -1;
 }
 
 static ssize_t read_json_body(void *ctx, uint64_t position, char *out, size_t capacity)
@@ -62,20 +48,20 @@ static ssize_t read_json_body(void *ctx, uint64_t position, char *out, size_t ca
 
 struct MHD_Response *create_json_response(struct nk_bytes body, size_t *out_bytes)
 {
-    if (body.size <= BLOCK_BYTES || memmem(body.data, body.size, ESCAPE_START, 4) == NULL) {
+    size_t escaped_size = body.size;
+    for (size_t i = 0; i < body.size; i++) {
+        escaped_size += represents_escape(body.data[i]) ? ESCAPE_BYTES - 1 : 0;
+    }
+    if (escaped_size == body.size) {
         return NULL;
     }
     struct json_body *stored = nk_alloc(sizeof *stored + body.size);
-    memset(stored, 0, sizeof *stored);
-    for (size_t i = 0; i < body.size;) {
-        int byte = parse_escape(body.data + i, body.size - i);
-        stored->data[stored->size++] = byte >= 0 ? (uint8_t)byte : body.data[i];
-        i += byte >= 0 ? ESCAPE_BYTES : 1;
-    }
-    stored = nk_realloc(stored, sizeof *stored + stored->size);
-    struct MHD_Response *response =
-        MHD_create_response_from_callback(body.size, BLOCK_BYTES, read_json_body, stored, nk_free);
+    *stored = (struct json_body){.size = body.size};
+    memcpy(stored->data, body.data, body.size);
+    size_t block_bytes = nk_min_size(escaped_size, BLOCK_BYTES);
+    struct MHD_Response *response = MHD_create_response_from_callback(
+        escaped_size, block_bytes, read_json_body, stored, nk_free);
     NK_ASSERT(response != NULL);
-    *out_bytes = stored->size + BLOCK_BYTES;
+    *out_bytes = body.size + block_bytes;
     return response;
 }

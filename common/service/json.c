@@ -16,8 +16,7 @@ static void begin_value(struct nk_json *json)
 
 void nk_json_init(struct nk_json *json, struct nk_buf *out)
 {
-    json->out = out;
-    json->comma = false;
+    *json = (struct nk_json){.out = out};
 }
 
 void nk_json_open(struct nk_json *json, char bracket)
@@ -92,7 +91,7 @@ void nk_json_text(struct nk_json *json, const char *text)
     nk_buf_append_u8(json->out, '"');
 }
 
-static void append_escape(struct nk_buf *out, uint8_t byte)
+static void append_escape(const struct nk_json *json, uint8_t byte)
 {
     static const char letters[] = {
         ['\b'] = 'b', ['\t'] = 't', ['\n'] = 'n',  ['\f'] = 'f',
@@ -101,10 +100,12 @@ static void append_escape(struct nk_buf *out, uint8_t byte)
     static const char digits[] = "0123456789abcdef";
     if (letters[byte] != 0) {
         const char escape[] = {'\\', letters[byte]};
-        nk_buf_append(out, nk_bytes_of(escape, sizeof escape));
+        nk_buf_append(json->out, nk_bytes_of(escape, sizeof escape));
+    } else if (json->defers_escapes) {
+        nk_buf_append_u8(json->out, byte);
     } else {
         const char escape[] = {'\\', 'u', '0', '0', digits[byte >> 4], digits[byte & 15]};
-        nk_buf_append(out, nk_bytes_of(escape, sizeof escape));
+        nk_buf_append(json->out, nk_bytes_of(escape, sizeof escape));
     }
 }
 
@@ -117,7 +118,7 @@ void nk_json_string(struct nk_json *json, struct nk_bytes text)
         uint8_t byte = text.data[i];
         if (byte < 0x20 || byte == '"' || byte == '\\') {
             nk_buf_append(json->out, nk_bytes_of(text.data + copied, i - copied));
-            append_escape(json->out, byte);
+            append_escape(json, byte);
             copied = i + 1;
         }
     }

@@ -14,6 +14,10 @@ struct nk_json {
 
     /* Whether a comma must precede the next name or value. */
     bool comma;
+
+    /* If the caller sets this flag, nk_json_string copies the control characters whose escapes have
+     * six bytes. The output is then not valid JSON until these characters have been escaped. */
+    bool defers_escapes;
 };
 
 void nk_json_init(struct nk_json *json, struct nk_buf *out);

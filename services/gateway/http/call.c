@@ -219,6 +219,7 @@ void http_call_respond_message(struct nk_http_exchange *exchange, unsigned statu
     struct nk_buf body = {0};
     struct nk_json json;
     nk_json_init(&json, &body);
+    json.defers_escapes = true;
     nk_data_json_write(&json, message, json_flags);
     nk_buf_append_u8(&body, '\n');
     const struct nk_http_field fields[] = {no_store, {"ETag", etag}};

@@ -3,6 +3,7 @@
 import base64
 import json
 import socket
+import unittest
 import urllib.parse
 
 from support import harness
@@ -192,6 +193,19 @@ class Operations(DataHttpTest):
                 connection.sendall(b"GET /kv?prefix=zeros/ HTTP/1.1\r\nHost: [::1]\r\n\r\n")
         self.assertEqual([item["value"] for item in self.scan(prefix="zeros/")],
                          ["\0" * 300000] * 3)
+
+
+class Memory(DataHttpTest):
+    @unittest.skipIf(harness.SANITIZED, "a sanitizer multiplies the memory usage")
+    def test_a_response_needs_less_memory_than_its_escapes(self):
+        value = bytes(1_000_000)
+        self.request(200, "PUT", "/kv/zeros", value)
+        peak_bytes = harness.peak_resident_bytes(self.node.pid("gateway"))
+        response = self.batch(*[get("zeros")] * 3)
+        self.assertEqual([result["get"]["value"] for result in response["results"]],
+                         [value.decode()] * 3)
+        self.assertLess(harness.peak_resident_bytes(self.node.pid("gateway")) - peak_bytes,
+                        len(json.dumps(response)))
 
 
 class Permissions(DataHttpTest):

@@ -92,27 +92,30 @@ Test(defer, an_unread_response_is_charged_and_does_not_affect_other_clients)
     (void)close(slow);
 }
 
-Test(defer, a_large_json_body_with_escapes_arrives_unchanged)
+Test(defer, the_control_characters_of_a_json_body_are_escaped_as_it_is_sent)
 {
-    static const char element[] =
-        "\"\\u0000\\u001f\\u000a\\u001F\\u0020\\\\u0001\\n\\\"\xc3\xa9\\\\u00\",\t\r\n";
-    struct nk_buf body = {0};
-    nk_buf_append_u8(&body, '[');
-    while (body.size < NK_MIB) {
-        nk_buf_append_string(&body, element);
+    static const char element[] = "\"\0\x1f\\u0001\\n\\\"\xc3\xa9\",\t\r\n";
+    static const char escaped[] = "\"\\u0000\\u001f\\u0001\\n\\\"\xc3\xa9\",\t\r\n";
+    for (size_t count = 1; count <= 100000; count *= 100000) {
+        struct nk_buf body = {0};
+        struct nk_buf expected = {0};
+        for (size_t i = 0; i < count; i++) {
+            nk_buf_append(&body, nk_bytes_of(element, sizeof element - 1));
+            nk_buf_append_string(&expected, escaped);
+        }
+        int fd;
+        struct nk_http_exchange *exchange = hold_request("GET", 0, &fd);
+        const struct nk_http_response response = {
+            .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
+        exchange->ops->respond(exchange, &response);
+        fixture_receive_head(fd, &reply);
+        cr_assert_eq(strtoull(reply_header(&reply, "Content-Length"), NULL, 10), expected.size);
+        uint8_t *received = nk_alloc(expected.size);
+        cr_assert_eq(recv(fd, received, expected.size, MSG_WAITALL), (ssize_t)expected.size);
+        cr_expect_arr_eq(received, expected.data, expected.size);
+        nk_free(received);
+        nk_buf_deinit(&body);
+        nk_buf_deinit(&expected);
+        (void)close(fd);
     }
-    nk_buf_append_string(&body, "\"\\\\u00\"]");
-    int fd;
-    struct nk_http_exchange *exchange = hold_request("GET", 0, &fd);
-    const struct nk_http_response response = {
-        .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
-    exchange->ops->respond(exchange, &response);
-    fixture_receive_head(fd, &reply);
-    cr_expect_eq(strtoull(reply_header(&reply, "Content-Length"), NULL, 10), body.size);
-    uint8_t *received = nk_alloc(body.size);
-    cr_assert_eq(recv(fd, received, body.size, MSG_WAITALL), (ssize_t)body.size);
-    cr_expect_arr_eq(received, body.data, body.size);
-    nk_free(received);
-    nk_buf_deinit(&body);
-    (void)close(fd);
 }

@@ -36,6 +36,16 @@ Test(service_json, separates_values_with_commas)
     expect_text(&out, "{\"empty\":[],\"list\":[0,true,{},\"x\"],\"last\":false}");
 }
 
+Test(service_json, defers_only_the_escapes_of_six_bytes)
+{
+    struct nk_buf out = {0};
+    struct nk_json json;
+    nk_json_init(&json, &out);
+    json.defers_escapes = true;
+    nk_json_string(&json, nk_bytes_of_string("\x01\n\"\x1f"));
+    expect_text(&out, "\"\x01\\n\\\"\x1f\"");
+}
+
 Test(service_json, escapes_strings)
 {
     static const struct {
