@@ -16,6 +16,7 @@
 #define PRIORITY_BYTES        5
 
 #define END_STREAM            1
+#define ACK                   1
 #define END_HEADERS           4
 #define PADDED                8
 #define PRIORITY              32
@@ -30,6 +31,9 @@
 #define STREAM_BYTES          ((size_t)(16 * NK_KIB))
 #define FIELD_BYTES           ((size_t)160)
 #define FRAME_BYTES           ((size_t)64)
+
+/* The measured memory of the errors that gRPC keeps for a PING that it considers excessive. */
+#define PING_BYTES            ((size_t)(2 * NK_KIB))
 
 /* gRPC sizes its read buffer at up to twice the largest burst. Data that waits in a stream keeps
  * the whole buffer that contains it. */
@@ -442,13 +446,19 @@ static void begin_control_frame(struct frames *frames, const struct frames_heade
 {
     const struct frames_stream *reset =
         header->type == RST_STREAM ? find_stream(frames, header->stream) : NULL;
-    retain_bytes(frames, reset != NULL ? reset->fixed_bytes + input_bytes_of(reset) : FRAME_BYTES);
+    bool is_ping = header->type == PING && (header->flags & ACK) == 0;
+    retain_bytes(frames, reset != NULL ? reset->fixed_bytes + input_bytes_of(reset)
+                         : is_ping     ? PING_BYTES
+                                       : FRAME_BYTES);
     if (reset != NULL) {
         close_stream(frames, header->stream);
     }
-    frames->waste_count += header->type != PING && header->type != WINDOW_UPDATE;
+    frames->waste_count += !is_ping && header->type != WINDOW_UPDATE;
+    frames->ping_count += is_ping;
     if (header->size > FRAMES_CONTROL_BYTES_MAX) {
         frames->violation = "a control frame exceeds the size limit";
+    } else if (frames->ping_count > FRAMES_PINGS_MAX) {
+        frames->violation = "too many pings are waiting for their acknowledgments";
     }
 }
 
@@ -536,6 +546,16 @@ void frames_received(struct frames *frames, struct nk_bytes *bytes, uint64_t now
 
 /* ---- Sent frames ---- */
 
+static void begin_sent_frame(struct frames *frames, const struct frames_header *header)
+{
+    if (header->type == RST_STREAM ||
+        (header->type <= HEADERS && (header->flags & END_STREAM) != 0)) {
+        close_stream(frames, header->stream);
+    } else if (header->type == PING && (header->flags & ACK) != 0 && frames->ping_count > 0) {
+        frames->ping_count--;
+    }
+}
+
 void frames_sent(struct frames *frames, struct nk_bytes bytes)
 {
     const struct frames_header *frame = &frames->out.current;
@@ -546,10 +566,8 @@ void frames_sent(struct frames *frames, struct nk_bytes bytes)
             if (stream != NULL && stream->call != NULL) {
                 stream->call->progress += size;
             }
-        } else if (size == 0 && read_header(&frames->out, &bytes) &&
-                   (frame->type == RST_STREAM ||
-                    (frame->type <= HEADERS && (frame->flags & END_STREAM) != 0))) {
-            close_stream(frames, frame->stream);
+        } else if (size == 0 && read_header(&frames->out, &bytes)) {
+            begin_sent_frame(frames, frame);
         }
     }
 }

@@ -8,6 +8,7 @@
  *     (CVE-2023-33953);
  *   - floods of rejected calls, and of cheap frames that start no call: RST_STREAM
  *     (CVE-2023-44487), SETTINGS, PRIORITY, empty DATA and unknown types;
+ *   - bursts of PING frames, for each of which gRPC keeps an error until the connection closes;
  *   - large control frames, such as GOAWAY, which gRPC buffers.
  *
  * The module also appends a header with the IDs of the connection and the stream to each header
@@ -34,6 +35,9 @@
 
 /* The limit on the rejected calls and the frames without request data in one second. */
 #define FRAMES_WASTE_MAX         ((size_t)16384)
+
+/* The limit on the pings that have not been acknowledged. A client normally has one or two. */
+#define FRAMES_PINGS_MAX         ((size_t)64)
 
 /* The number of streams that one call of frames_received opens. */
 #define FRAMES_SLICE_STREAMS     ((size_t)64)
@@ -107,6 +111,9 @@ struct frames {
 
     /* The most fields in one block. gRPC sizes all later calls of the connection for that many. */
     size_t fields_max;
+
+    /* The client's pings that gRPC has not acknowledged. */
+    size_t ping_count;
     size_t waste_count;
     uint64_t waste_second;
 };

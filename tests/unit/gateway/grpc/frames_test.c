@@ -10,7 +10,7 @@
 #define BYTES(text)  nk_bytes_of(text, sizeof(text) - 1)
 #define BUDGET_BYTES ((size_t)NK_MIB)
 
-enum { DATA = 0, HEADERS = 1, RST_STREAM = 3, END_STREAM = 1, END_HEADERS = 4 };
+enum { DATA = 0, HEADERS = 1, RST_STREAM = 3, PING = 6, END_STREAM = 1, END_HEADERS = 4 };
 
 static struct nk_budget *budget;
 static struct test_connection connection;
@@ -105,6 +105,20 @@ Test(frames, the_connection_pays_for_a_stream_without_a_call_until_it_closes)
     cr_expect_eq(frames.blocked_bytes, fixed_bytes);
     frames_drained(&frames);
     cr_expect_eq(frames.blocked_bytes, 0);
+}
+
+Test(frames, only_unacknowledged_pings_are_limited)
+{
+    for (size_t i = 0; i < 2 * FRAMES_WASTE_MAX; i++) {
+        receive_frame(PING, 0, 0, 8);
+        frames_sent(&frames, BYTES("\0\0\10\6\1\0\0\0\0pingdata"));
+    }
+    for (size_t i = 0; i < FRAMES_PINGS_MAX; i++) {
+        receive_frame(PING, 0, 0, 8);
+    }
+    cr_expect_null(frames.violation);
+    receive_frame(PING, 0, 0, 8);
+    cr_expect_not_null(frames.violation);
 }
 
 Test(frames, resets_and_rejections_are_limited_per_second)
