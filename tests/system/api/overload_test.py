@@ -60,9 +60,10 @@ class Admission(unittest.TestCase):
             self.assertRaises(grpc.RpcError, self.client.get, key=b"key", timeout=1)
         self.assertEqual({call.code() for call in calls}, {Code.OK})
 
+        # That latency applies to a queue of the same length.
         with self.node.paused("shardhost"):
-            calls = start_calls(self.client, "Get", {"key": b"key"}, 40)
-            self.wait_for_inflight(40)
+            calls = start_calls(self.client, "Get", {"key": b"key"}, 300)
+            self.wait_for_inflight(300)
             with self.assertRaises(grpc.RpcError) as raised:
                 self.client.get(key=b"key", timeout=5)
         self.assertEqual(raised.exception.code(), Code.RESOURCE_EXHAUSTED)
@@ -79,12 +80,12 @@ class Admission(unittest.TestCase):
             # Without a deadline, the operations expire after limits.request_timeout_ms.
             calls = [batch.future(request) for _ in range(300)]
             self.assertEqual({call.result().failed_count for call in calls}, {1})
-            calls = start_calls(self.client, "Batch", small_batch, 40)
-            self.wait_for_inflight(40)
+            calls = start_calls(self.client, "Batch", small_batch, 300)
+            self.wait_for_inflight(300)
             calls.append(batch.future(request, timeout=20))
             # The gateway decides on the calls of a connection in order.
             calls += start_calls(self.client, "Batch", small_batch, 10)
-            harness.wait_for(lambda: self.metric("inflight_requests") >= 50, "the last batches")
+            harness.wait_for(lambda: self.metric("inflight_requests") >= 310, "the last batches")
         self.assertEqual({call.code() for call in calls}, {Code.OK})
 
 
