@@ -75,7 +75,7 @@ struct env_posix_trimmer {
 
 /* Returns free heap memory to the kernel if the process's anonymous memory exceeds `budget_bytes`.
  * Freed blocks stay resident, and new blocks often do not fit into them, so a process that keeps
- * its allocations within a budget can otherwise occupy several times that budget.
+ * its allocations within a budget can otherwise occupy far more than that budget.
  *
  * Trimming can take tens of milliseconds, so it is repeated only after further growth. Call this
  * function in every iteration of the event loop. It measures the memory only when the process could

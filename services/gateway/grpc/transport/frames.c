@@ -32,7 +32,7 @@
 #define FIELD_BYTES           ((size_t)160)
 #define FRAME_BYTES           ((size_t)64)
 
-/* The measured memory of the errors that gRPC keeps for a PING that it considers excessive. */
+/* The estimated memory that gRPC keeps for a PING that it considers excessive. */
 #define PING_BYTES            ((size_t)(2 * NK_KIB))
 
 /* gRPC sizes its read buffer at up to twice the largest burst. Data that waits in a stream keeps

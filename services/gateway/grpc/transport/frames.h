@@ -8,7 +8,7 @@
  *     (CVE-2023-33953);
  *   - floods of rejected calls, and of cheap frames that start no call: RST_STREAM
  *     (CVE-2023-44487), SETTINGS, PRIORITY, empty DATA and unknown types;
- *   - bursts of PING frames, for each of which gRPC keeps an error until the connection closes;
+ *   - bursts of PING frames, which make gRPC allocate tens of MiB before it closes the connection;
  *   - large control frames, such as GOAWAY, which gRPC buffers.
  *
  * The module also appends a header with the IDs of the connection and the stream to each header
@@ -114,6 +114,7 @@ struct frames {
 
     /* The client's pings that gRPC has not acknowledged. */
     size_t ping_count;
+
     size_t waste_count;
     uint64_t waste_second;
 };
