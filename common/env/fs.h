@@ -52,6 +52,10 @@ struct nk_fs_ops {
     enum nk_err (*pread)(void *ctx, struct nk_file *file, uint64_t offset, void *out_data,
                          size_t size, size_t *out_read);
 
+    /* Starts reading a range in the background, so that a later pread waits less. This is only a
+     * hint, and may be NULL. */
+    void (*prefetch)(void *ctx, struct nk_file *file, uint64_t offset, size_t size);
+
     /* Writes all of `data` at `offset`, extending the file if necessary. After a failure, the
      * contents of the range are unknown. */
     enum nk_err (*pwrite)(void *ctx, struct nk_file *file, uint64_t offset, struct nk_bytes data);
@@ -111,6 +115,14 @@ NK_MUST_CHECK static inline enum nk_err nk_fs_pread(const struct nk_fs *fs, stru
                                                     size_t *out_read)
 {
     return fs->ops->pread(fs->ctx, file, offset, out_data, size, out_read);
+}
+
+static inline void nk_fs_prefetch(const struct nk_fs *fs, struct nk_file *file, uint64_t offset,
+                                  size_t size)
+{
+    if (fs->ops->prefetch != NULL) {
+        fs->ops->prefetch(fs->ctx, file, offset, size);
+    }
 }
 
 NK_MUST_CHECK static inline enum nk_err nk_fs_pwrite(const struct nk_fs *fs, struct nk_file *file,

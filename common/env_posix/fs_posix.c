@@ -228,6 +228,12 @@ static enum nk_err fs_pread(void *ctx, struct nk_file *file, uint64_t offset, vo
     return NK_OK;
 }
 
+static void fs_prefetch(void *ctx, struct nk_file *file, uint64_t offset, size_t size)
+{
+    (void)ctx;
+    (void)posix_fadvise(file->fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
+}
+
 static enum nk_err fs_pwrite(void *ctx, struct nk_file *file, uint64_t offset, struct nk_bytes data)
 {
     NK_ASSERT(file->writable);
@@ -443,6 +449,7 @@ struct nk_fs env_posix_fs(struct env_posix_fs *fs)
         .open = fs_open,
         .close = fs_close,
         .pread = fs_pread,
+        .prefetch = fs_prefetch,
         .pwrite = fs_pwrite,
         .size = fs_size,
         .truncate = fs_truncate,

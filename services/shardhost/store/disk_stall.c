@@ -92,6 +92,14 @@ static enum nk_err stall_pread(void *ctx, struct nk_file *file, uint64_t offset,
     return finish_call(call, nk_fs_pread(stall->inner, file, offset, out_data, size, out_read));
 }
 
+static void stall_prefetch(void *ctx, struct nk_file *file, uint64_t offset, size_t size)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = start_call(stall, "read");
+    nk_fs_prefetch(stall->inner, file, offset, size);
+    (void)finish_call(call, NK_OK);
+}
+
 static enum nk_err stall_pwrite(void *ctx, struct nk_file *file, uint64_t offset,
                                 struct nk_bytes data)
 {
@@ -177,6 +185,7 @@ static const struct nk_fs_ops fs_ops = {
     .open = stall_open_file,
     .close = stall_close_file,
     .pread = stall_pread,
+    .prefetch = stall_prefetch,
     .pwrite = stall_pwrite,
     .size = stall_size,
     .truncate = stall_truncate,
