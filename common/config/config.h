@@ -246,6 +246,9 @@ struct nk_config_input {
     /* The memory and the CPUs that the cgroup or the machine provides, or 0 if they are unknown. */
     uint64_t memory_bytes;
     uint32_t cpu_count;
+
+    /* Set if a cgroup limits the memory, which is then not shared with other programs. */
+    bool has_cgroup_limit;
 };
 
 #define NK_CONFIG_FILE_BYTES_MAX ((size_t)(1 << 20))

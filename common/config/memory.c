@@ -3,7 +3,8 @@
  *
  * Each consumer with an adjustable limit is a pool. All pools grow from their minimum to their
  * default as a common level rises from 0 to LEVEL_MAX, and the budget uses the highest level that
- * fits. A pool whose key is set explicitly keeps its value at every level. */
+ * fits. A pool whose key is set explicitly keeps its value at every level. The defaults of the
+ * block cache and the write buffer are first raised in proportion to a large limit. */
 
 #include "settings.h"
 
@@ -19,6 +20,11 @@
 /* A smaller write buffer still holds this many full memtables, so that one shard can accept writes
  * while its previous memtables are being flushed. */
 #define WRITE_BUFFER_MEMTABLES 4
+
+/* The block cache and the write buffer each grow to this fraction of the limit. The write buffer
+ * stops growing because a restart replays its contents from the log. */
+#define GROWTH_DIVISOR         8
+#define WRITE_BUFFER_GROWN_MAX NK_GIB
 
 /* The processes of a node share their libraries, whereas a standalone process pays for them
  * alone. */
@@ -143,6 +149,26 @@ static void mark_reduced(struct nk_settings *settings, size_t offset)
     }
 }
 
+/* Raises the default of the size at `offset` to `bytes`, rounded down to whole MiB. */
+static void raise_default(struct nk_settings *settings, size_t offset, uint64_t bytes)
+{
+    uint64_t *value = (uint64_t *)(void *)((char *)&settings->values + offset);
+    bytes = bytes / NK_MIB * NK_MIB;
+    if (!is_explicit(settings, offset) && bytes > *value) {
+        *value = bytes;
+        *origin_at(settings, offset) =
+            (struct config_origin){.name = "raised by memory.limit_bytes"};
+    }
+}
+
+static void raise_defaults(struct nk_settings *settings)
+{
+    uint64_t bytes = settings->values.memory.limit_bytes / GROWTH_DIVISOR;
+    raise_default(settings, offsetof(struct nk_config, lsm.block_cache_bytes), bytes);
+    raise_default(settings, offsetof(struct nk_config, lsm.write_buffer_total_bytes),
+                  nk_min_u64(bytes, WRITE_BUFFER_GROWN_MAX));
+}
+
 /* Returns the range of a pool if the explicit settings are ignored. Only the number of background
  * jobs can be 0, which stands for the number of CPUs. */
 static struct range default_range(const struct nk_config *config, const struct pool *pool,
@@ -256,9 +282,10 @@ static void reduce_pools(struct nk_settings *settings, const struct budget *budg
         }
     }
     size_t memtable_offset = offsetof(struct nk_config, lsm.memtable_bytes);
+    uint64_t memtable_bytes = config->lsm.write_buffer_total_bytes / WRITE_BUFFER_MEMTABLES;
     if (config->lsm.write_buffer_total_bytes < write_buffer_bytes &&
-        !is_explicit(settings, memtable_offset)) {
-        config->lsm.memtable_bytes = config->lsm.write_buffer_total_bytes / WRITE_BUFFER_MEMTABLES;
+        memtable_bytes < config->lsm.memtable_bytes && !is_explicit(settings, memtable_offset)) {
+        config->lsm.memtable_bytes = memtable_bytes;
         mark_reduced(settings, memtable_offset);
     }
 }
@@ -294,12 +321,18 @@ enum nk_err config_apply_memory_limit(struct nk_settings *settings,
     struct config_origin *origin =
         origin_at(settings, offsetof(struct nk_config, memory.limit_bytes));
     config->memory.available_bytes = input->memory_bytes / NK_MIB * NK_MIB;
+
+    /* Without a limit of its own, the node may share the machine with other programs. */
+    bool is_dedicated = config->memory.limit_bytes != 0 || input->has_cgroup_limit;
     if (config->memory.limit_bytes == 0) {
         if (input->memory_bytes == 0) {
             return NK_OK;
         }
         config->memory.limit_bytes = config->memory.available_bytes;
         *origin = (struct config_origin){.name = "from the cgroup or the machine"};
+    }
+    if (is_dedicated) {
+        raise_defaults(settings);
     }
     struct budget budget;
     init_budget(&budget, config, input);

@@ -21,6 +21,8 @@ static const char *const compression_choices[] = {"none", "lz4", "zstd", NULL};
 #define PATH_LIMIT    (NK_PATH_BYTES_MAX - 256)
 
 #define SHRINKS_TEXT  "The default shrinks to fit into memory.limit_bytes"
+#define GROWS_TEXT                                                                                 \
+    SHRINKS_TEXT ", and grows to an eighth of a limit that is set explicitly or by a cgroup"
 
 static const struct config_key keys[] = {
     {.name = "node_id",
@@ -350,20 +352,20 @@ static const struct config_key keys[] = {
      .default_text = "256MiB",
      .min = 64 * NK_KIB,
      .max = BYTES_MAX,
-     .help = "Maximum total size of all memtables in the process. " SHRINKS_TEXT},
+     .help = "Maximum total size of all memtables in the process. " GROWS_TEXT ", up to 1GiB"},
     {.name = "lsm.block_cache_bytes",
      .type = CONFIG_BYTES,
      FIELD(lsm.block_cache_bytes),
      .default_text = "256MiB",
      .min = NK_MIB,
      .max = BYTES_MAX,
-     .help = "Size of the block cache, which all shards in the process share. " SHRINKS_TEXT},
+     .help = "Size of the block cache, which all shards in the process share. " GROWS_TEXT},
     {.name = "lsm.filter_bits_per_key",
      .type = CONFIG_NUMBER,
      FIELD(lsm.filter_bits_per_key),
      .default_text = "10",
      .max = 32,
-     .help = "Number of Bloom filter bits per key. 0 disables Bloom filters"},
+     .help = "Number of Bloom filter bits per key and per key prefix. 0 disables Bloom filters"},
     {.name = "lsm.compression",
      .type = CONFIG_CHOICE,
      FIELD(lsm.compression),

@@ -64,6 +64,9 @@ uint64_t env_posix_cgroup_memory_limit(const char *root);
  * Returns 0 if both are unknown. */
 uint64_t env_posix_available_memory(void);
 
+/* Returns whether the cgroup's memory limit is less than the machine's memory. */
+bool env_posix_has_memory_limit(void);
+
 /* The state of env_posix_trim_heap, which must initially be zero. */
 struct env_posix_trimmer {
     /* The lowest anonymous memory since the last trim. */

@@ -98,15 +98,26 @@ uint64_t env_posix_cgroup_memory_limit(const char *root)
     return limit;
 }
 
-uint64_t env_posix_available_memory(void)
+/* Returns the size of the machine's memory, or 0 if it is unknown. */
+static uint64_t machine_memory(void)
 {
     long pages = sysconf(_SC_PHYS_PAGES);
+    return pages > 0 ? (uint64_t)pages * (uint64_t)sysconf(_SC_PAGESIZE) : 0;
+}
+
+uint64_t env_posix_available_memory(void)
+{
+    uint64_t machine_bytes = machine_memory();
     uint64_t bytes = env_posix_cgroup_memory_limit("");
-    if (pages > 0) {
-        uint64_t machine_bytes = (uint64_t)pages * (uint64_t)sysconf(_SC_PAGESIZE);
+    if (machine_bytes > 0) {
         bytes = nk_min_u64(bytes, machine_bytes - machine_bytes / SYSTEM_DIVISOR);
     }
     return bytes != UINT64_MAX ? bytes : 0;
+}
+
+bool env_posix_has_memory_limit(void)
+{
+    return env_posix_cgroup_memory_limit("") < machine_memory();
 }
 
 /* Returns the resident anonymous memory, or 0 if it cannot be read. */

@@ -146,6 +146,7 @@ static enum nk_err load_settings(struct program_base *base, const char *config_f
         .role = base->role,
         .memory_bytes = env_posix_available_memory(),
         .cpu_count = env_posix_cpu_count(),
+        .has_cgroup_limit = env_posix_has_memory_limit(),
     };
     struct nk_text reason;
     struct nk_buf file;

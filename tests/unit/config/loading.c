@@ -8,6 +8,7 @@ void loading_run(struct loading *loading)
 {
     struct nk_config_input input = {.role = loading->role,
                                     .memory_bytes = loading->memory_bytes,
+                                    .has_cgroup_limit = loading->has_cgroup_limit,
                                     .cpu_count = LOADING_CPU_COUNT};
     if (loading->yaml != NULL) {
         input.file_name = "n.yaml";

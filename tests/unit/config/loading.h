@@ -13,6 +13,7 @@ struct loading {
     const char *const *flags;
     const char *role;
     uint64_t memory_bytes;
+    bool has_cgroup_limit;
 
     enum nk_err err;
 

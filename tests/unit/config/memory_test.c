@@ -110,6 +110,39 @@ Test(config_memory, the_setting_overrides_the_detected_limit)
     loading_end(&detected);
 }
 
+static void expect_sizes(struct loading loading, uint64_t cache_mib, uint64_t write_buffer_mib)
+{
+    cr_assert_eq(loading.err, NK_OK, "%s", loading.error.text);
+    cr_expect_eq(loading.config->lsm.block_cache_bytes, cache_mib * NK_MIB);
+    cr_expect_eq(loading.config->lsm.write_buffer_total_bytes, write_buffer_mib * NK_MIB);
+    cr_expect_eq(loading.config->lsm.memtable_bytes, 64 * NK_MIB);
+    cr_expect_leq(loading.config->memory.needed_bytes, loading.config->memory.limit_bytes);
+    loading_end(&loading);
+}
+
+Test(config_memory, the_cache_and_the_write_buffer_grow_with_an_explicit_or_cgroup_limit)
+{
+    expect_sizes(load("server", 65536, NULL), 256, 256);
+    expect_sizes(load("server", 65536, "memory: {limit_bytes: 2560MiB}"), 320, 320);
+    expect_sizes(load("server", 65536, "memory: {limit_bytes: 32GiB}"), 4096, 1024);
+    expect_sizes(
+        load("server", 65536, "{memory: {limit_bytes: 32GiB}, lsm: {block_cache_bytes: 8MiB}}"), 8,
+        1024);
+    struct loading cgroup = {.memory_bytes = 4 * NK_GIB, .has_cgroup_limit = true};
+    loading_yaml(&cgroup, "");
+    expect_sizes(cgroup, 512, 512);
+}
+
+Test(config_memory, a_raised_default_shrinks_for_an_explicit_setting)
+{
+    struct loading loading =
+        load("server", 65536, "{memory: {limit_bytes: 8GiB}, lsm: {block_cache_bytes: 5GiB}}");
+    cr_expect_lt(loading.config->lsm.write_buffer_total_bytes, NK_GIB);
+    cr_expect_eq(loading.config->lsm.memtable_bytes, 64 * NK_MIB);
+    cr_expect_leq(loading.config->memory.needed_bytes, 8 * NK_GIB);
+    loading_end(&loading);
+}
+
 Test(config_memory, a_small_limit_reduces_the_background_jobs_of_a_large_machine)
 {
     struct loading loading = load("server", 512, NULL);
