@@ -10,6 +10,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/crc32c.h"
 #include "common/base/units.h"
 #include "services/shardhost/engine/lsm/compress.h"
 #include "services/shardhost/engine/lsm/filter.h"
@@ -103,12 +104,35 @@ static void scan_raw_table(struct table_rig *rig, struct lsm_table *table, bool 
     nk_buf_deinit(&value);
 }
 
+/* Seeks within the range of a prefix, which the cursor first looks up in the prefix filter. */
+static enum nk_err seek_prefix(struct table_rig *rig, struct lsm_table *table,
+                               struct nk_bytes prefix)
+{
+    static struct lsm_table_cursor cursor;
+    struct nk_key_bound bound;
+    struct lsm_scope scope = {.bounds = nk_key_range_of_prefix(prefix, &bound),
+                              .reach = LSM_PREFETCH};
+    lsm_table_cursor_init(&cursor, table);
+    cursor.scope = &scope;
+    enum nk_err err = lsm_table_cursor_seek(&cursor, prefix);
+    if (err == NK_WOULD_BLOCK) {
+        scope.reach = LSM_DISK;
+        err = lsm_table_cursor_seek(&cursor, prefix);
+    }
+    lsm_table_cursor_deinit(&cursor);
+    if (err != NK_OK && err != NK_NOT_FOUND) {
+        check_fault(rig, err);
+    }
+    return err;
+}
+
 static void read_raw_table(struct table_rig *rig, struct lsm_table *table)
 {
     struct lsm_entry entry;
     struct nk_buf value = {0};
     (void)checked_get(rig, table, nk_bytes_of("k", 1), &entry, &value);
     nk_buf_deinit(&value);
+    (void)seek_prefix(rig, table, nk_bytes_of_string("k/"));
     scan_raw_table(rig, table, true);
     scan_raw_table(rig, table, false);
 }
@@ -247,25 +271,31 @@ static void fuzz_sealed_file(struct nk_bytes bytes)
     uint8_t *file = nk_alloc(bytes.size);
     memcpy(file, bytes.data, bytes.size);
     uint8_t *end = file + bytes.size - LSM_FOOTER_BYTES;
-    struct lsm_footer footer = {
-        .index = {nk_get_u64(end), nk_get_u64(end + 8)},
-        .filter = {nk_get_u64(end + 16), nk_get_u64(end + 24)},
-        .properties = {nk_get_u64(end + 32), nk_get_u64(end + 40)},
-        .file_size = bytes.size,
-        .version = LSM_TABLE_VERSION,
-    };
-    struct sealing sealing = {file, bytes.size - LSM_FOOTER_BYTES, BLOCKS_MAX};
-    (void)seal(&sealing, footer.filter);
-    (void)seal(&sealing, footer.properties);
-    seal_below(&sealing, footer.index, 2);
-    lsm_footer_encode(&footer, end);
+
+    /* Fix the file size, the version, the checksum and the magic number of the footer. */
+    nk_put_u64(end + 48, bytes.size);
+    nk_put_u32(end + 60, end[60] % 2 == 0 ? LSM_TABLE_VERSION : LSM_TABLE_VERSION_0_10);
+    nk_put_u32(end + 64, nk_crc32c(nk_bytes_of(end, 64)));
+    nk_put_u64(end + 68, LSM_TABLE_MAGIC);
+    struct lsm_footer footer;
+    if (lsm_footer_decode(end, bytes.size, &footer) == NK_OK) {
+        struct sealing sealing = {file, footer.start, BLOCKS_MAX};
+        for (size_t i = 0; i < lsm_footer_partition_count(&footer); i++) {
+            (void)seal(&sealing, lsm_footer_partition(&footer, i));
+        }
+        (void)seal(&sealing, footer.properties);
+        seal_below(&sealing, footer.index, 2);
+    }
     fuzz_file(nk_bytes_of(file, bytes.size));
     nk_free(file);
 }
 
 /* ---- Built and mutated tables ---- */
 
-#define RECORDS_MAX 256
+#define RECORDS_MAX       256
+
+/* With this many bits per key, the filter of a small table has several partitions. */
+#define PARTITIONING_BITS 1000
 
 struct record {
     uint8_t key[LSM_KEY_BYTES_MAX];
@@ -440,6 +470,13 @@ static void check_gets(struct table_rig *rig, struct lsm_table *table, size_t co
         if (err == NK_OK) {
             check_same(record, &entry, nk_buf_bytes(&value));
         }
+        size_t sizes[LSM_FILTER_PREFIXES_MAX];
+        size_t prefix_count =
+            lsm_filter_find_prefixes(nk_bytes_of(record->key, record->key_size), sizes);
+        for (size_t p = 0; p < prefix_count; p++) {
+            err = seek_prefix(rig, table, nk_bytes_of(record->key, sizes[p]));
+            NK_ASSERT(err == NK_OK || (changed && err == NK_CORRUPT));
+        }
         struct probe probe = probe_after(record);
         struct nk_bytes bare = nk_bytes_of(probe.key, sizeof probe.key);
         err = checked_get(rig, table, bare, &entry, &value);
@@ -496,7 +533,7 @@ static void fuzz_records(struct nk_reader *input)
     size_t wanted = 1 + (size_t)nk_read_u8(input);
     struct lsm_options options = {
         .compression = (enum lsm_compression)(flags % 3),
-        .filter_bits_per_key = flags & 0x10 ? 10 : 0,
+        .filter_bits_per_key = flags & 0x10 ? (flags & 0x40 ? PARTITIONING_BITS : 10) : 0,
     };
     size_t count = 0;
     uint32_t counter = 0;
@@ -509,6 +546,7 @@ static void fuzz_records(struct nk_reader *input)
     }
     struct table_rig rig;
     table_rig_init(&rig, "d", 256 * NK_KIB);
+    rig.io.format_upgraded = (flags & 0x20) == 0;
     struct lsm_table *table = write_table(&rig, &options, count);
     struct lsm_table_meta meta = *lsm_table_meta(table);
     check_properties(&rig, &meta);

@@ -60,7 +60,6 @@ struct scan {
 
     /* The request, or NULL if it has expired or was canceled. */
     struct pending *pending;
-    bool continued;
     enum scan_snapshot_use snapshot_use;
 
     /* The range of the options points into `bounds`. */
@@ -178,7 +177,7 @@ static void finish_merge(struct scan *scan)
 {
     struct host *host = scan->host;
     host->scans->running_count--;
-    host->scans->continued_count -= scan->continued;
+    host->scans->continued_count -= scan->options.continued;
     bool valid = scan_shards_release(scan->shards, scan->merge, scan->err);
     if (is_abandoned(scan, host_now_us(host)) ||
         scan_shards_reject_if_failed(scan->shards, scan->pending->request.caller)) {
@@ -223,7 +222,7 @@ static void submit_slice(struct scan *scan)
 {
     struct host *host = scan->host;
     struct scans *scans = host->scans;
-    scan->lane = scan->continued || scans->read_lane_in_use ? NK_LANE_SCAN : NK_LANE_READ;
+    scan->lane = scan->options.continued || scans->read_lane_in_use ? NK_LANE_SCAN : NK_LANE_READ;
     if (nk_worker_submit(&host->env->worker, scan->lane, &scan->job) != NK_OK) {
         finish_merge(scan);
         return;
@@ -237,12 +236,12 @@ static void start_merge(struct scan *scan)
     struct scans *scans = scan->host->scans;
     nk_list_remove(&scan->link);
     scans->running_count++;
-    scans->continued_count += scan->continued;
+    scans->continued_count += scan->options.continued;
     kv_scan_open(&scan->options, scan->shard_count, &scan->merge);
     scan_shards_acquire(scan->shards, scan->merge);
 
     /* Even without any work, this call completes a merge that has no sources. */
-    bool complete = kv_scan_run_in_memory(scan->merge, scan->continued ? 0 : LOOP_WORK);
+    bool complete = kv_scan_run_in_memory(scan->merge, scan->options.continued ? 0 : LOOP_WORK);
     scan->err = complete ? NK_OK : NK_WOULD_BLOCK;
     if (scan->err == NK_WOULD_BLOCK) {
         submit_slice(scan);
@@ -260,7 +259,7 @@ static bool has_free_slot(const struct scan *scan)
     const struct scans *scans = scan->host->scans;
     size_t slot_count = running_max(scan->host);
     return scans->running_count < slot_count &&
-           (!scan->continued || scans->continued_count < slot_count - 1);
+           (!scan->options.continued || scans->continued_count < slot_count - 1);
 }
 
 /* Starts or ends a waiting scan if possible, and adds a started scan to *started_shards. Returns
@@ -351,6 +350,7 @@ static void set_options(struct scan *scan, const scan_request *message)
                   nk_bytes_of(scan->bounds.data + message->start.len, message->end.len)},
         .reverse = message->reverse,
         .keys_only = message->keys_only,
+        .continued = message->continued,
         .items_max = nk_min_size(message->items_max, NK_SCAN_ITEMS_MAX),
         .bytes_max = nk_min_size(message->bytes_max, NK_SCAN_PAGE_BYTES),
         .work_max = PAGE_WORK,
@@ -380,7 +380,6 @@ void scan_serve(const struct request *request)
     struct scan *scan = nk_alloc_zero(1, sizeof *scan);
     scan->host = host;
     scan->job = (struct nk_job){.run = run_slice, .done = handle_slice_done};
-    scan->continued = message->continued;
     scan->shard_count = message->n_shards;
     set_options(scan, message);
     scan->snapshot_use = snapshot_use_of(host, message);

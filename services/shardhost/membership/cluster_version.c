@@ -62,4 +62,7 @@ void cluster_version_announce(struct host *host, const struct nk_cluster_registr
         self.cluster_version = version;
         nk_gossip_client_set_self(host->gossip_client, &self);
     }
+    if (version >= NK_VERSION_0_11) {
+        lsm_engine_upgrade_format(host->engine);
+    }
 }

@@ -30,5 +30,6 @@ const struct nk_cluster_member *cluster_version_find_older(const struct host *ho
  * whether the registry has changed. */
 bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry);
 
-/* Announces the cluster version through gossip. `registry` is the host's copy, or NULL. */
+/* Announces the cluster version through gossip and to the storage engine. `registry` is the host's
+ * copy, or NULL. */
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry);

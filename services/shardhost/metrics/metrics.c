@@ -332,6 +332,20 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                         &lsm->cache_misses);
     nk_registry_gauge(registry, "lsm_block_cache_bytes",
                       "Current size of the block cache in bytes.", &lsm->cache_bytes);
+    nk_registry_gauge(registry, "lsm_block_cache_capacity_bytes",
+                      "Maximum size of the block cache in bytes.", &lsm->cache_capacity_bytes);
+    nk_registry_gauge(registry, "lsm_key_filter_bytes",
+                      "Size in bytes of the Bloom filters that gets use, in the tables that have "
+                      "been written or read since the process started.",
+                      &lsm->key_filter_bytes);
+    nk_registry_gauge(registry, "lsm_prefix_filter_bytes",
+                      "Size in bytes of the Bloom filters that scans use, in the tables that have "
+                      "been written or read since the process started.",
+                      &lsm->prefix_filter_bytes);
+    nk_registry_gauge(registry, "lsm_index_bytes",
+                      "Size in bytes on disk of the indexes of the tables that have been written "
+                      "or read since the process started. The block cache holds them uncompressed.",
+                      &lsm->index_bytes);
     nk_registry_counter(registry, "lsm_flushes_total", "Number of memtable flushes.",
                         &lsm->flushes);
     nk_registry_counter(registry, "lsm_flushed_bytes_total",

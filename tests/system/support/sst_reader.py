@@ -42,7 +42,7 @@ class Table:
         *handles, size = struct.unpack("<7Q", footer[:56])
         self.check(magic == b"NKtable1" and crc == crc32c(footer), self.limit, "footer")
         self.check(version in (2, 3, 4) and size == len(self.data), self.limit, "version, size")
-        self.top, self.filter, self.properties = zip(handles[::2], handles[1::2])
+        self.top, self.properties = handles[0:2], handles[4:6]
 
     def check(self, condition, offset, description):
         if not condition:

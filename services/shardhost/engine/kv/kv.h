@@ -564,6 +564,10 @@ struct kv_scan_options {
     bool reverse;
     bool keys_only;
 
+    /* Set for every page but the first. Another page is then likely to follow, so the blocks at
+     * which this page ends are retained in the cache. */
+    bool continued;
+
     /* The page ends with the record at which it reaches one of these limits, so it always includes
      * at least one record. The initial seeks do not count toward `work_max`. */
     size_t items_max;

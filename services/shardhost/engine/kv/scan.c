@@ -4,6 +4,9 @@
  * An open iterator holds one block of each sorted run. To bound the memory, a cursor can be parked:
  * it then retains only its key. A large value is loaded only when it is added to the page.
  *
+ * The cursors are positioned in groups, whose disk reads are issued concurrently. A short scan of a
+ * large range consists almost entirely of these reads.
+ *
  * A shard gets a cursor only if a probe finds that it may have a record in the range. The cursor
  * starts after the dead records that earlier scans have reported, and kv_scan_release reports the
  * dead records that it has skipped itself. */
@@ -25,6 +28,13 @@
 
 /* The typical work of positioning a cursor. */
 #define SEEK_WORK           ((size_t)8)
+
+/* The number of cursors that are positioned together. With a few sorted runs in each shard, this
+ * fills the queue of a typical SSD. */
+#define SEEK_GROUP_MAX      ((size_t)16)
+
+/* A seek in a table reads at most a filter partition, two levels of the index and a data block. */
+#define PREFETCH_ROUNDS     4
 
 struct cursor {
     struct kv_scan_source source;
@@ -199,25 +209,42 @@ static enum nk_err step_cursor(struct kv_scan *scan, struct cursor *cursor)
     }
     cursor->iter_shadowed_count = shadowed_count;
     cursor->exhausted = err == NK_NOT_FOUND;
-    cursor->source.failed = err != NK_OK && err != NK_NOT_FOUND;
+    cursor->source.failed = err != NK_OK && err != NK_NOT_FOUND && err != NK_WOULD_BLOCK;
     return err;
 }
 
-/* Opens a cursor's iterator at the first record of the range, or at the key at which the cursor was
- * parked. */
-static enum nk_err open_iterator(struct kv_scan *scan, struct cursor *cursor)
+/* Opens a cursor's iterator before the first record of the range, or before the key at which the
+ * cursor was parked. */
+static void open_iterator(struct kv_scan *scan, struct cursor *cursor)
 {
     lsm_iter_open(cursor->source.reader.snapshot, cursor->range.start, cursor->range.end,
                   &cursor->iter);
-    lsm_iter_set_reach(cursor->iter, scan->reach);
+
+    /* A cursor that has been parked is likely to be parked and reopened again. */
+    if (scan->options.continued || cursor->parked.size > 0) {
+        lsm_iter_retain_blocks(cursor->iter);
+    }
     if (cursor->parked.size > 0) {
         lsm_iter_seek(cursor->iter,
                       scan->options.reverse ? nk_buf_bytes(&cursor->parked) : cursor->key);
     } else if (scan->options.reverse) {
         lsm_iter_seek_end(cursor->iter);
     }
+}
+
+/* Moves a cursor to its first record, and opens its iterator if necessary. Can be called again
+ * after NK_WOULD_BLOCK. */
+static enum nk_err seek_cursor(struct kv_scan *scan, struct cursor *cursor, enum lsm_reach reach)
+{
+    if (cursor->iter == NULL) {
+        open_iterator(scan, cursor);
+    }
+    lsm_iter_set_reach(cursor->iter, reach);
     enum nk_err err = step_cursor(scan, cursor);
-    scan->work += 1 + cursor->iter_bytes / BYTES_PER_WORK_UNIT;
+    lsm_iter_set_reach(cursor->iter, scan->reach);
+    if (err != NK_WOULD_BLOCK) {
+        scan->work += 1 + cursor->iter_bytes / BYTES_PER_WORK_UNIT;
+    }
     return err;
 }
 
@@ -336,10 +363,9 @@ static enum nk_err examine_record(struct kv_scan *scan, struct cursor *cursor)
     return add_item(scan, cursor);
 }
 
-static enum nk_err open_next_cursor(struct kv_scan *scan)
+static enum nk_err open_cursor(struct kv_scan *scan, struct cursor *cursor, enum lsm_reach reach)
 {
-    struct cursor *cursor = &scan->cursors[scan->opened_count++];
-    enum nk_err err = open_iterator(scan, cursor);
+    enum nk_err err = seek_cursor(scan, cursor, reach);
     scan->initial_work = scan->work;
     if (err == NK_OK) {
         park_if_over_budget(scan, cursor);
@@ -349,6 +375,32 @@ static enum nk_err open_next_cursor(struct kv_scan *scan)
         err = NK_OK;
     }
     return err;
+}
+
+/* Positions the next group of cursors. Each round waits for the blocks that the previous round has
+ * prefetched, and prefetches the blocks that they point to. */
+static enum nk_err open_next_cursors(struct kv_scan *scan)
+{
+    struct cursor *waiting[SEEK_GROUP_MAX];
+    size_t count = nk_min_size(scan->cursor_count - scan->opened_count, SEEK_GROUP_MAX);
+    for (size_t i = 0; i < count; i++) {
+        waiting[i] = &scan->cursors[scan->opened_count++];
+    }
+    for (unsigned round = 0; count > 0; round++) {
+        bool prefetches = scan->reach == LSM_DISK && round < PREFETCH_ROUNDS;
+        size_t waiting_count = 0;
+        for (size_t i = 0; i < count; i++) {
+            enum nk_err err =
+                open_cursor(scan, waiting[i], prefetches ? LSM_PREFETCH : scan->reach);
+            if (err == NK_WOULD_BLOCK && prefetches) {
+                waiting[waiting_count++] = waiting[i];
+            } else if (err != NK_OK) {
+                return err;
+            }
+        }
+        count = waiting_count;
+    }
+    return NK_OK;
 }
 
 static bool has_reached_limit(const struct kv_scan *scan)
@@ -363,7 +415,7 @@ static bool has_reached_limit(const struct kv_scan *scan)
 static enum nk_err merge_next_record(struct kv_scan *scan)
 {
     struct cursor *cursor = scan->heap[0];
-    enum nk_err err = cursor->iter == NULL ? open_iterator(scan, cursor) : NK_OK;
+    enum nk_err err = cursor->iter == NULL ? seek_cursor(scan, cursor, scan->reach) : NK_OK;
     if (err == NK_OK) {
         err = examine_record(scan, cursor);
     }
@@ -400,7 +452,7 @@ enum nk_err kv_scan_run(struct kv_scan *scan, size_t work)
         if (scan->work >= end) {
             return NK_WOULD_BLOCK;
         }
-        err = scan->opened_count < scan->cursor_count ? open_next_cursor(scan)
+        err = scan->opened_count < scan->cursor_count ? open_next_cursors(scan)
                                                       : merge_next_record(scan);
     }
     for (size_t i = 0; err == NK_OK && i < scan->opened_count; i++) {

@@ -7,6 +7,11 @@
  * iterators are not recorded, so a scan passes through the small queue without displacing the main
  * queue.
  *
+ * Each page of a long scan returns to the current block of every sorted run, and these blocks can
+ * exceed the small queue. They are therefore retained in the main queue, and are moved to the small
+ * queue as soon as the scan has passed them. A scan of any length thus displaces at most one block
+ * for each run.
+ *
  * Each shard is protected by a latch, an atomic flag that is held for a few dozen instructions. A
  * thread spins on the latch a bounded number of times and then bypasses the cache, so it never
  * waits for a thread that was descheduled while holding the latch.
@@ -14,7 +19,8 @@
  * Tables can pin the blocks that every read needs. Pinned blocks require no lookup, but they are
  * charged to the cache and may use up to half of its capacity.
  *
- * Blocks are reference counted, and eviction skips blocks that a reader is using.
+ * Blocks are reference counted, and eviction skips blocks that a reader is using. Transient blocks
+ * are an exception, because a scan holds thousands of them, and accounts for their memory itself.
  *
  * Source: Yang, Zhang, Qiu, Yue, Vinayak, "FIFO queues are all you need for cache eviction",
  * 2023. */
@@ -202,6 +208,11 @@ static void remove_block(struct lsm_cache *cache, struct cache_shard *shard,
     lsm_cached_release(&block);
 }
 
+static bool is_evictable(const struct lsm_cached *block)
+{
+    return block->uses == 0 && (block->class == LSM_CACHE_TRANSIENT || !is_referenced(block));
+}
+
 /* Evicts blocks until `charge` more bytes fit. Returns false if too many blocks are in use. */
 static bool evict_to_fit(struct lsm_cache *cache, struct cache_shard *shard, size_t charge)
 {
@@ -220,7 +231,7 @@ static bool evict_to_fit(struct lsm_cache *cache, struct cache_shard *shard, siz
             nk_list_empty(&shard->main) || shard->small_bytes > capacity / SMALL_SHARE;
         struct nk_list *oldest = (from_small ? &shard->small : &shard->main)->prev;
         struct lsm_cached *block = NK_CONTAINER_OF(oldest, struct lsm_cached, queue);
-        if (block->uses == 0 && !is_referenced(block)) {
+        if (is_evictable(block)) {
             remove_block(cache, shard, block, true);
             continue;
         }
@@ -242,8 +253,30 @@ uint64_t lsm_cache_new_id(struct lsm_cache *cache)
     return atomic_fetch_add_explicit(&cache->id_next, 1, memory_order_relaxed);
 }
 
-static struct lsm_cached *find_block(struct lsm_cache *cache, uint64_t table, uint64_t offset,
-                                     bool record_access)
+/* Moves a block that only iterators have used to the queue of its new class. */
+static void set_scan_class(struct cache_shard *shard, struct lsm_cached *block,
+                           enum lsm_cache_class class)
+{
+    dequeue(shard, block);
+    block->class = (uint8_t)class;
+    block->uses = 0;
+    enqueue(shard, block, class == LSM_CACHE_RETAINED);
+}
+
+static void record_access(struct cache_shard *shard, struct lsm_cached *block,
+                          enum lsm_cache_class class)
+{
+    if (class == LSM_CACHE_LOW_PRIORITY || class == LSM_CACHE_HIGH_PRIORITY) {
+        block->class = (uint8_t)class;
+        block->uses += block->uses < USES_MAX;
+    } else if (class == LSM_CACHE_RETAINED &&
+               (block->class == LSM_CACHE_TRANSIENT || block->class == LSM_CACHE_RETAINED)) {
+        set_scan_class(shard, block, class);
+    }
+}
+
+struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset,
+                                  enum lsm_cache_class class)
 {
     uint64_t hash = hash_block_key(table, offset);
     struct cache_shard *shard = shard_of(cache, hash);
@@ -252,23 +285,22 @@ static struct lsm_cached *find_block(struct lsm_cache *cache, uint64_t table, ui
         block = *find_slot(shard, hash, table, offset);
         if (block != NULL) {
             atomic_fetch_add_explicit(&block->references, 1, memory_order_relaxed);
-            if (record_access && block->uses < USES_MAX) {
-                block->uses++;
-            }
+            record_access(shard, block, class);
         }
         unlatch(shard);
     }
     return block;
 }
 
-struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset)
+void lsm_cache_demote(struct lsm_cache *cache, struct lsm_cached *block)
 {
-    return find_block(cache, table, offset, true);
-}
-
-struct lsm_cached *lsm_cache_peek(struct lsm_cache *cache, uint64_t table, uint64_t offset)
-{
-    return find_block(cache, table, offset, false);
+    struct cache_shard *shard = shard_of(cache, hash_block_key(block->table, block->offset));
+    if (try_latch(shard)) {
+        if (nk_list_linked(&block->queue) && block->class == LSM_CACHE_RETAINED) {
+            set_scan_class(shard, block, LSM_CACHE_TRANSIENT);
+        }
+        unlatch(shard);
+    }
 }
 
 void lsm_cache_warm(struct lsm_cache *cache, uint64_t table, uint64_t offset, unsigned depth)
@@ -302,8 +334,9 @@ void lsm_cache_insert(struct lsm_cache *cache, uint64_t table, uint64_t offset,
         (*block)->bucket_next = *bucket_of(shard, hash);
         *bucket_of(shard, hash) = *block;
         enqueue(shard, *block,
-                class == LSM_CACHE_HIGH_PRIORITY ||
+                class == LSM_CACHE_HIGH_PRIORITY || class == LSM_CACHE_RETAINED ||
                     (class == LSM_CACHE_LOW_PRIORITY && has_ghost(shard, hash)));
+        (*block)->class = (uint8_t)class;
         (*block)->uses = class == LSM_CACHE_HIGH_PRIORITY ? 1 : 0;
         shard->count++;
         atomic_fetch_add_explicit(&(*block)->references, 1, memory_order_relaxed);
@@ -376,6 +409,7 @@ void lsm_cache_open(size_t capacity_bytes, uint64_t seed, struct lsm_stats *stat
     size_t size = sizeof(struct lsm_cache) + count * sizeof(struct cache_shard);
     struct lsm_cache *cache = nk_alloc_zero(1, size);
     cache->stats = stats;
+    nk_gauge_set(&stats->cache_capacity_bytes, (int64_t)capacity_bytes);
     atomic_init(&cache->id_next, seed);
     cache->shard_count = count;
     cache->reserved_max = capacity_bytes / 2;

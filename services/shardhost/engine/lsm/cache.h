@@ -16,9 +16,11 @@
 struct lsm_cached {
     _Atomic uint32_t references;
 
-    /* The S3-FIFO access counter and queue membership, both protected by the shard's latch. */
+    /* The S3-FIFO access counter, the queue membership and the enum lsm_cache_class, which are
+     * protected by the shard's latch. */
     uint8_t uses;
     uint8_t in_main;
+    uint8_t class;
     uint64_t table;
     uint64_t offset;
     struct lsm_cached *bucket_next;
@@ -28,13 +30,16 @@ struct lsm_cached {
 };
 
 enum lsm_cache_class {
-    /* For data blocks, which stay cached only if they are accessed again. */
+    /* For blocks that stay cached only if they are accessed again. */
     LSM_CACHE_LOW_PRIORITY,
-    /* Used for index and filter blocks, because every read of a table accesses them. */
+    /* For index and filter blocks, which every lookup in a table accesses. */
     LSM_CACHE_HIGH_PRIORITY,
     /* For data blocks that an iterator reads. The pages of a scan read the same block several times
      * in quick succession, which must not make the block look popular. */
     LSM_CACHE_TRANSIENT,
+    /* For data blocks to which a long scan will return. They are protected like popular blocks
+     * until the scan calls lsm_cache_demote. */
+    LSM_CACHE_RETAINED,
 };
 
 struct lsm_cache;
@@ -49,11 +54,14 @@ void lsm_cache_close(struct lsm_cache **cache);
 /* Returns a new ID with which a table identifies its blocks in this cache. IDs are never reused. */
 uint64_t lsm_cache_new_id(struct lsm_cache *cache);
 
-/* Returns a reference to the block of `table` at `offset`, or NULL if it is not cached. */
-struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset);
+/* Returns a reference to the block of `table` at `offset`, or NULL if it is not cached. `class` is
+ * the class with which the caller would insert the block. */
+struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset,
+                                  enum lsm_cache_class class);
 
-/* Looks up a block like lsm_cache_find, but does not record the access. */
-struct lsm_cached *lsm_cache_peek(struct lsm_cache *cache, uint64_t table, uint64_t offset);
+/* Makes a retained block transient. Does nothing for any other block, or if the block's shard is
+ * contended. */
+void lsm_cache_demote(struct lsm_cache *cache, struct lsm_cached *block);
 
 /* Warms the hash bucket of a block at depth 0, and the first block of that bucket at depth 1
  * (common/base/warm.h). */

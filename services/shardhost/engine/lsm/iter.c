@@ -3,7 +3,7 @@
  * key.
  *
  * The merge contains only the tables that overlap the iterator's bounds, and the table cursors
- * check the bounds before they step into another block. */
+ * check the bounds against the prefix filter, and before they step into another block. */
 
 #include "services/shardhost/engine/lsm/snapshot.h"
 
@@ -120,6 +120,11 @@ void lsm_iter_close(struct lsm_iter **iter)
     *iter = NULL;
 }
 
+static bool has_current_record(const struct lsm_iter *iter)
+{
+    return iter->position == POSITION_AFTER_CURRENT || iter->position == POSITION_BEFORE_CURRENT;
+}
+
 static enum nk_err step_iterator(struct lsm_iter *iter, bool forward, struct nk_bytes *out_key,
                                  struct lsm_entry *out_entry, struct nk_bytes *out_value)
 {
@@ -138,7 +143,7 @@ static enum nk_err step_iterator(struct lsm_iter *iter, bool forward, struct nk_
         iter->position = forward ? POSITION_AFTER_CURRENT : POSITION_BEFORE_CURRENT;
     } else if (err == NK_NOT_FOUND) {
         iter->position = forward ? POSITION_END : POSITION_START;
-    } else {
+    } else if (err != NK_WOULD_BLOCK || has_current_record(iter)) {
         iter->err = err;
     }
     return err == NK_OK && out_value != NULL ? lsm_iter_value(iter, out_value) : err;
@@ -146,8 +151,7 @@ static enum nk_err step_iterator(struct lsm_iter *iter, bool forward, struct nk_
 
 enum nk_err lsm_iter_value(struct lsm_iter *iter, struct nk_bytes *out_value)
 {
-    NK_ASSERT(iter->position == POSITION_AFTER_CURRENT ||
-              iter->position == POSITION_BEFORE_CURRENT);
+    NK_ASSERT(has_current_record(iter));
     if (iter->err == NK_OK) {
         iter->err = lsm_merge_load_value(&iter->merge);
     }
@@ -194,10 +198,14 @@ void lsm_iter_set_reach(struct lsm_iter *iter, enum lsm_reach reach)
     iter->scope.reach = reach;
 }
 
+void lsm_iter_retain_blocks(struct lsm_iter *iter)
+{
+    iter->scope.retains_blocks = true;
+}
+
 void lsm_iter_charge_skipped(struct lsm_iter *iter, uint64_t count)
 {
-    NK_ASSERT(iter->position == POSITION_AFTER_CURRENT ||
-              iter->position == POSITION_BEFORE_CURRENT);
+    NK_ASSERT(has_current_record(iter));
 
     /* The first sources are the memtables of the superversion. */
     size_t at = iter->merge.heap[0];

@@ -124,6 +124,13 @@ struct lsm_stats {
     /* The size of all table files on disk, including unfinished and obsolete ones. */
     struct nk_gauge file_bytes;
     struct nk_gauge cache_bytes;
+    struct nk_gauge cache_capacity_bytes;
+
+    /* The sizes on disk of the filters and indexes of the tables that have been written or read
+     * since they were opened. */
+    struct nk_gauge key_filter_bytes;
+    struct nk_gauge prefix_filter_bytes;
+    struct nk_gauge index_bytes;
     struct nk_counter flushes;
     struct nk_counter flushed_bytes;
 
@@ -152,6 +159,10 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
 /* Frees the engine. All of its databases must be closed. */
 void lsm_engine_close(struct lsm_engine **engine);
 struct lsm_stats *lsm_engine_stats(struct lsm_engine *engine);
+
+/* Lets the engine write tables with partitioned filters and prefix filters, which release 0.10.0
+ * cannot read. Before this call, it uses that format only for tables with origins. */
+void lsm_engine_upgrade_format(struct lsm_engine *engine);
 
 /* Opens the database in `directory` and deletes orphan files. A missing directory is treated as an
  * empty database and is not created until the first flush.
@@ -399,6 +410,10 @@ enum lsm_reach {
     LSM_MEMORY,
     /* Read from disk if necessary, blocking the calling thread. */
     LSM_DISK,
+    /* For iterators only. Start reading the next missing block of each sorted run in the
+     * background, and return NK_WOULD_BLOCK. The next attempt waits for those blocks. This may
+     * block the calling thread. */
+    LSM_PREFETCH,
 };
 
 /* Looks up the newest record of `key`, which may be a tombstone. Replaces the contents of
@@ -500,8 +515,16 @@ void lsm_iter_seek(struct lsm_iter *iter, struct nk_bytes key);
 void lsm_iter_seek_end(struct lsm_iter *iter);
 
 /* Sets whether the iterator may read from disk, which it does by default. With LSM_MEMORY, it can
- * be used on the event loop thread, and may fail with NK_WOULD_BLOCK. */
+ * be used on the event loop thread.
+ *
+ * Unless the reach is LSM_DISK, a step may return NK_WOULD_BLOCK. This error is not permanent for
+ * the first step after opening or seeking, if that step does not request the value. The caller may
+ * then change the reach, and must repeat the step before it moves the iterator in any other way. */
 void lsm_iter_set_reach(struct lsm_iter *iter, enum lsm_reach reach);
+
+/* Declares that a later iterator will continue where this one stops. The block cache then retains
+ * each data block that this iterator enters until such an iterator has passed it. */
+void lsm_iter_retain_blocks(struct lsm_iter *iter);
 
 /* Returns an estimate of the memory that the iterator holds, including its current data blocks. */
 size_t lsm_iter_memory_bytes(const struct lsm_iter *iter);
@@ -522,9 +545,9 @@ struct lsm_range_probe {
     bool may_have_records;
 };
 
-/* Searches the memtables and the cached blocks of up to NK_WARM_GROUP_MAX databases at once, which
- * is several times faster than opening their iterators. Never accesses the disk. Returns the number
- * of memtables and sorted runs that were searched. */
+/* Searches the memtables, filters and cached blocks of up to NK_WARM_GROUP_MAX databases at once,
+ * which is several times faster than opening their iterators. Never accesses the disk. Returns the
+ * number of memtables and sorted runs that were searched. */
 size_t lsm_probe_ranges(struct lsm_range_probe *probes, size_t count);
 
 /* Warms the memory that lsm_applied, lsm_narrow_range and lsm_probe_ranges use first

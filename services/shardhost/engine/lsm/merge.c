@@ -64,15 +64,26 @@ void lsm_merge_add_tables(struct lsm_merge *merge, struct lsm_table *const *tabl
 enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key, bool inclusive,
                            bool forward)
 {
-    merge->heap_count = 0;
+    bool continues = merge->is_seeking;
+    merge->heap_count = continues ? merge->heap_count : 0;
     merge->forward = forward;
+    merge->is_seeking = false;
     for (size_t i = 0; i < merge->source_count; i++) {
-        enum nk_err err = seek_source(merge, &merge->sources[i], key, inclusive);
+        struct lsm_merge_source *source = &merge->sources[i];
+        if (continues && !source->is_waiting) {
+            continue;
+        }
+        enum nk_err err = seek_source(merge, source, key, inclusive);
+        source->is_waiting = err == NK_WOULD_BLOCK;
+        merge->is_seeking |= source->is_waiting;
         if (err == NK_OK) {
             merge->heap[merge->heap_count++] = (uint32_t)i;
-        } else if (err != NK_NOT_FOUND) {
+        } else if (err != NK_NOT_FOUND && err != NK_WOULD_BLOCK) {
             return err;
         }
+    }
+    if (merge->is_seeking) {
+        return NK_WOULD_BLOCK;
     }
     for (size_t at = merge->heap_count; at-- > 0;) {
         sift_down(merge, at);

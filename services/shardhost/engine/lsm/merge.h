@@ -18,6 +18,9 @@ struct lsm_merge_source {
     /* The index of the table that `cursor` is in. */
     size_t at;
 
+    /* Set if the source's seek has returned NK_WOULD_BLOCK. */
+    bool is_waiting;
+
     /* NULL until the first seek. */
     struct lsm_table_cursor *cursor;
     struct lsm_readahead ahead;
@@ -38,6 +41,9 @@ struct lsm_merge {
     uint32_t *heap;
     size_t heap_count;
     bool forward;
+
+    /* Set if a source is waiting. */
+    bool is_seeking;
 
     /* The scope of the table cursors (see struct lsm_table_cursor), or NULL. The caller may set
      * this field before it adds sources. */
@@ -64,7 +70,10 @@ void lsm_merge_add_tables(struct lsm_merge *merge, struct lsm_table *const *tabl
 /* Positions the merge and sets its direction. A forward seek finds the first key at or after `key`.
  * A backward seek finds the last key before `key`, or equal to it if `inclusive` is set, and a NULL
  * `key` selects the last key. Returns NK_NOT_FOUND if there is no such key, or NK_IO, NK_CORRUPT or
- * NK_FORMAT_TOO_NEW. */
+ * NK_FORMAT_TOO_NEW.
+ *
+ * Depending on the scope, may also return NK_WOULD_BLOCK. The next call must then have the same
+ * arguments, and continues with the sources that are not yet positioned. */
 NK_MUST_CHECK enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key,
                                          bool inclusive, bool forward);
 

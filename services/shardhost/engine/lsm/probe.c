@@ -54,6 +54,10 @@ struct probe {
     size_t first;
     size_t limit;
 
+    /* The hash of the range's prefix, and the next depth at which to warm the prefix filter. */
+    uint64_t hash;
+    unsigned filter_depth;
+
     /* The current block. `reference` is NULL if the table has pinned the block. */
     enum block_kind kind;
     struct lsm_handle handle;
@@ -99,6 +103,33 @@ static enum step_result find_table(struct probe *probe)
     if (nk_bytes_compare(lsm_table_meta(probe->table)->smallest, probe->range.end) >= 0) {
         return STEP_RUN_EMPTY;
     }
+    probe->filter_depth = 0;
+    return STEP_DONE;
+}
+
+/* Takes one step of the lookup in the table's prefix filter. */
+static enum step_result check_filter(struct probe *probe)
+{
+    if (probe->filter_depth == 0 &&
+        !lsm_table_hash_range(probe->table, probe->range, &probe->hash)) {
+        return STEP_DONE;
+    }
+    if (probe->filter_depth < NK_WARM_DEPTHS) {
+        lsm_table_warm_filter(probe->table, LSM_FILTER_PREFIXES, probe->hash,
+                              probe->filter_depth++);
+        return STEP_REPEAT;
+    }
+    struct lsm_lookup lookup = {.reach = LSM_MEMORY};
+    enum nk_err err =
+        lsm_table_check_filter(probe->table, LSM_FILTER_PREFIXES, probe->hash, &lookup);
+    if (err == NK_NOT_FOUND) {
+        return STEP_RUN_EMPTY;
+    }
+    return err == NK_OK ? STEP_DONE : STEP_MAY_HAVE_RECORDS;
+}
+
+static enum step_result request_top(struct probe *probe)
+{
     probe->kind = BLOCK_TOP;
     probe->block = lsm_table_pinned_top(probe->table);
     if (probe->block == NULL) {
@@ -128,7 +159,7 @@ static enum step_result load_cached_block(struct probe *probe)
 {
     struct lsm_lookup lookup = {.reach = LSM_MEMORY};
     enum lsm_cache_class class =
-        probe->kind == BLOCK_DATA ? LSM_CACHE_TRANSIENT : LSM_CACHE_HIGH_PRIORITY;
+        probe->kind == BLOCK_DATA ? LSM_CACHE_TRANSIENT : LSM_CACHE_LOW_PRIORITY;
     lsm_cached_release(&probe->reference);
     if (lsm_table_block(probe->table, probe->handle, class, &lookup, &probe->reference) != NK_OK) {
         return STEP_MAY_HAVE_RECORDS;
@@ -263,6 +294,8 @@ static void search_runs(struct probe **probes, size_t count)
 {
     count = take_step(probes, count, start_run);
     count = take_step(probes, count, find_table);
+    count = take_step(probes, count, check_filter);
+    count = take_step(probes, count, request_top);
     count = take_step(probes, count, request_restarts);
     while (count > 0) {
         count = take_step(probes, count, open_block);

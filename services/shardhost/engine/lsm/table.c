@@ -10,6 +10,19 @@
 /* A compressed block of typical size is read into a stack buffer to avoid an allocation. */
 #define READ_BYTES_ON_STACK 8192
 
+/* A reference to a pinned block, or NULL. The table holds the reference for the rest of its
+ * lifetime. */
+typedef _Atomic(struct lsm_cached *) pin;
+
+/* The part of a table that depends on its footer. */
+struct layout {
+    struct lsm_footer footer;
+
+    /* One element for each filter partition. A partition is pinned when it is first used, so that a
+     * filter that the workload does not need can be evicted. */
+    pin partitions[];
+};
+
 struct lsm_table {
     _Atomic uint32_t references;
     _Atomic uint64_t skipped_count;
@@ -23,12 +36,10 @@ struct lsm_table {
     struct lsm_obsolete *obsolete;
     struct nk_mpsc_node obsolete_node;
     struct lsm_open_file *file;
+    pin top;
 
-    /* References to the pinned blocks, or NULL. They are held for the lifetime of the table. */
-    _Atomic(struct lsm_cached *) pinned[LSM_PINNED_COUNT];
-
-    /* NULL until the footer is first read, and immutable afterward. */
-    _Atomic(struct lsm_footer *) footer;
+    /* NULL until the footer is first read. */
+    _Atomic(struct layout *) layout;
 
     /* The keys of the metadata point into `keys`. */
     struct lsm_table_meta meta;
@@ -44,10 +55,8 @@ void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fa
     struct lsm_table *table = nk_alloc_zero(1, sizeof *table + key_bytes);
     atomic_init(&table->references, 1);
     atomic_init(&table->skipped_count, 0);
-    atomic_init(&table->footer, NULL);
-    for (size_t i = 0; i < LSM_PINNED_COUNT; i++) {
-        atomic_init(&table->pinned[i], NULL);
-    }
+    atomic_init(&table->top, NULL);
+    atomic_init(&table->layout, NULL);
     table->file = lsm_open_file_new();
     table->io = io;
     table->directory = directory;
@@ -68,17 +77,75 @@ struct lsm_table *lsm_table_ref(struct lsm_table *table)
     return table;
 }
 
+/* Adds the sizes of the table's filters and index to the statistics if `sign` is 1, and subtracts
+ * them if it is -1. */
+static void count_layout(const struct lsm_table *table, const struct lsm_footer *footer, int sign)
+{
+    struct lsm_stats *stats = table->io->stats;
+    uint64_t key_bytes = lsm_footer_filter_bytes(footer, LSM_FILTER_KEYS);
+    uint64_t prefix_bytes = lsm_footer_filter_bytes(footer, LSM_FILTER_PREFIXES);
+    uint64_t index_bytes = footer->index.size;
+
+    /* The index blocks lie between the filters and the top-level index. */
+    uint64_t filters_end = footer->filters_offset + key_bytes + prefix_bytes;
+    if (filters_end > 0 && filters_end < footer->index.offset) {
+        index_bytes += footer->index.offset - filters_end;
+    }
+    nk_gauge_add(&stats->key_filter_bytes, sign * (int64_t)key_bytes);
+    nk_gauge_add(&stats->prefix_filter_bytes, sign * (int64_t)prefix_bytes);
+    nk_gauge_add(&stats->index_bytes, sign * (int64_t)index_bytes);
+}
+
+static void unpin_block(struct lsm_table *table, pin *slot)
+{
+    struct lsm_cached *block = atomic_load_explicit(slot, memory_order_relaxed);
+    if (block != NULL) {
+        lsm_cache_unreserve(table->io->cache, block->size);
+        lsm_cached_release(&block);
+    }
+}
+
 static void close_table(struct lsm_table *table)
 {
-    for (size_t i = 0; i < LSM_PINNED_COUNT; i++) {
-        struct lsm_cached *block = atomic_load_explicit(&table->pinned[i], memory_order_relaxed);
-        if (block != NULL) {
-            lsm_cache_unreserve(table->io->cache, block->size);
-            lsm_cached_release(&block);
+    struct layout *layout = atomic_load_explicit(&table->layout, memory_order_relaxed);
+    if (layout != NULL) {
+        for (size_t i = 0; i < lsm_footer_partition_count(&layout->footer); i++) {
+            unpin_block(table, &layout->partitions[i]);
+        }
+        count_layout(table, &layout->footer, -1);
+        nk_free(layout);
+    }
+    unpin_block(table, &table->top);
+    lsm_files_remove(table->io->files, &table->file);
+}
+
+/* Removes the filters and the index of an obsolete table from the cache. Otherwise, a heavy write
+ * load would fill the cache with them, and evict those of the tables that are rarely rewritten. */
+static void erase_cached_blocks(struct lsm_table *table)
+{
+    struct lsm_cache *cache = table->io->cache;
+    const struct layout *layout = atomic_load_explicit(&table->layout, memory_order_relaxed);
+    if (layout == NULL) {
+        return;
+    }
+    const struct lsm_footer *footer = &layout->footer;
+    for (size_t i = 0; i < lsm_footer_partition_count(footer); i++) {
+        lsm_cache_erase(cache, table->cache_id, lsm_footer_partition(footer, i).offset);
+    }
+    struct lsm_lookup lookup = {.reach = LSM_MEMORY, .bypass_cache = true};
+    struct lsm_cached *top = NULL;
+    struct lsm_cached *reference = NULL;
+    struct lsm_block_cursor cursor;
+    struct lsm_index_value child;
+    if (lsm_table_top(table, footer->index, &lookup, &top, &reference) == NK_OK &&
+        lsm_block_open(&cursor, lsm_cached_bytes(top)) == NK_OK) {
+        while (lsm_block_next(&cursor) == NK_OK &&
+               lsm_index_value_decode(cursor.value, footer->start, &child)) {
+            lsm_cache_erase(cache, table->cache_id, child.handle.offset);
         }
     }
-    lsm_files_remove(table->io->files, &table->file);
-    nk_free(atomic_load_explicit(&table->footer, memory_order_relaxed));
+    lsm_cached_release(&reference);
+    lsm_cache_erase(cache, table->cache_id, footer->index.offset);
 }
 
 /* Frees a closed table. If its file is deleted, this must come last, because the host would
@@ -133,6 +200,7 @@ void lsm_obsolete_remove(struct lsm_obsolete *obsolete, size_t count_max, bool r
         }
         struct lsm_table *table = NK_CONTAINER_OF(obsolete->taken, struct lsm_table, obsolete_node);
         obsolete->taken = obsolete->taken->next;
+        erase_cached_blocks(table);
         close_table(table);
         if (remove) {
             char path[NK_PATH_BYTES_MAX];
@@ -199,9 +267,34 @@ void lsm_table_warm_lookup(const struct lsm_table *table, struct lsm_handle hand
     lsm_cache_warm(table->io->cache, table->cache_id, handle.offset, depth);
 }
 
+void lsm_table_warm_filter(struct lsm_table *table, enum lsm_filter_kind kind, uint64_t hash,
+                           unsigned depth)
+{
+    struct layout *layout = atomic_load_explicit(&table->layout, memory_order_acquire);
+    if (layout == NULL || depth == 0) {
+        nk_warm(layout, sizeof *layout);
+        return;
+    }
+    const struct lsm_footer *footer = &layout->footer;
+    if (footer->filters[kind].partition_count == 0) {
+        return;
+    }
+    size_t number = lsm_footer_select_partition(footer, kind, &hash);
+    if (depth == 1) {
+        nk_warm(&layout->partitions[number], sizeof(pin));
+        return;
+    }
+    const struct lsm_cached *block =
+        atomic_load_explicit(&layout->partitions[number], memory_order_acquire);
+    if (block != NULL) {
+        nk_warm(&block->size, sizeof block->size);
+        lsm_filter_warm(nk_bytes_of(block->data, footer->filters[kind].partition_bytes), hash);
+    }
+}
+
 const struct lsm_cached *lsm_table_pinned_top(struct lsm_table *table)
 {
-    return atomic_load_explicit(&table->pinned[LSM_PINNED_TOP], memory_order_acquire);
+    return atomic_load_explicit(&table->top, memory_order_acquire);
 }
 
 /* ---- Opening ---- */
@@ -272,6 +365,21 @@ enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *ou
     return got == size ? NK_OK : lsm_table_fault(table, NK_CORRUPT, offset, "table is truncated");
 }
 
+/* Starts reading a block in the background. Returns NK_WOULD_BLOCK, or an error if the file cannot
+ * be opened. */
+static enum nk_err prefetch_block(struct lsm_table *table, struct lsm_handle handle)
+{
+    struct nk_file *file = NULL;
+    struct nk_file *own = NULL;
+    enum nk_err err = begin_reading(table, &file, &own);
+    if (err != NK_OK) {
+        return err;
+    }
+    nk_fs_prefetch(table->io->fs, file, handle.offset, (size_t)handle.size + LSM_TRAILER_BYTES);
+    end_reading(table, &own);
+    return NK_WOULD_BLOCK;
+}
+
 static enum nk_err read_footer(struct lsm_table *table, struct lsm_footer *footer)
 {
     uint64_t size = table->meta.size_bytes;
@@ -296,24 +404,29 @@ static enum nk_err read_footer(struct lsm_table *table, struct lsm_footer *foote
 
 /* Publishes the footer. If several threads read it concurrently, all of them use the first
  * result. */
-static const struct lsm_footer *set_footer(struct lsm_table *table, const struct lsm_footer *footer)
+static struct layout *set_footer(struct lsm_table *table, const struct lsm_footer *footer)
 {
-    struct lsm_footer *copy = nk_alloc(sizeof *copy);
-    struct lsm_footer *present = NULL;
-    *copy = *footer;
-    if (atomic_compare_exchange_strong_explicit(&table->footer, &present, copy,
-                                                memory_order_acq_rel, memory_order_acquire)) {
-        return copy;
+    size_t count = lsm_footer_partition_count(footer);
+    struct layout *layout = nk_alloc(sizeof *layout + count * sizeof(pin));
+    layout->footer = *footer;
+    for (size_t i = 0; i < count; i++) {
+        atomic_init(&layout->partitions[i], NULL);
     }
-    nk_free(copy);
+    struct layout *present = NULL;
+    if (atomic_compare_exchange_strong_explicit(&table->layout, &present, layout,
+                                                memory_order_acq_rel, memory_order_acquire)) {
+        count_layout(table, footer, 1);
+        return layout;
+    }
+    nk_free(layout);
     return present;
 }
 
-enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
-                             const struct lsm_footer **out_footer)
+static enum nk_err load_layout(struct lsm_table *table, enum lsm_reach reach,
+                               struct layout **out_layout)
 {
-    *out_footer = atomic_load_explicit(&table->footer, memory_order_acquire);
-    if (*out_footer != NULL) {
+    *out_layout = atomic_load_explicit(&table->layout, memory_order_acquire);
+    if (*out_layout != NULL) {
         return NK_OK;
     }
     if (reach == LSM_MEMORY) {
@@ -322,7 +435,18 @@ enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
     struct lsm_footer footer;
     enum nk_err err = read_footer(table, &footer);
     if (err == NK_OK) {
-        *out_footer = set_footer(table, &footer);
+        *out_layout = set_footer(table, &footer);
+    }
+    return err;
+}
+
+enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
+                             const struct lsm_footer **out_footer)
+{
+    struct layout *layout = NULL;
+    enum nk_err err = load_layout(table, reach, &layout);
+    if (err == NK_OK) {
+        *out_footer = &layout->footer;
     }
     return err;
 }
@@ -379,16 +503,14 @@ enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
                             struct lsm_cached **out_block)
 {
     struct lsm_cache *cache = table->io->cache;
-    struct lsm_cached *block = class == LSM_CACHE_TRANSIENT
-                                   ? lsm_cache_peek(cache, table->cache_id, handle.offset)
-                                   : lsm_cache_find(cache, table->cache_id, handle.offset);
+    struct lsm_cached *block = lsm_cache_find(cache, table->cache_id, handle.offset, class);
     if (block != NULL) {
         lookup->hits++;
         *out_block = block;
         return NK_OK;
     }
-    if (lookup->reach == LSM_MEMORY) {
-        return NK_WOULD_BLOCK;
+    if (lookup->reach != LSM_DISK) {
+        return lookup->reach == LSM_PREFETCH ? prefetch_block(table, handle) : NK_WOULD_BLOCK;
     }
     enum nk_err err = read_block(table, handle, &block);
     if (err == NK_OK) {
@@ -401,17 +523,21 @@ enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
     return err;
 }
 
+void lsm_table_demote_block(struct lsm_table *table, struct lsm_cached *block)
+{
+    lsm_cache_demote(table->io->cache, block);
+}
+
 /* Pins a block, taking over the caller's reference. Returns false if the cache has no capacity or
  * the block is already pinned. */
-static bool try_pin_block(struct lsm_table *table, enum lsm_pinned_block which,
-                          struct lsm_cached *block)
+static bool try_pin_block(struct lsm_table *table, pin *slot, struct lsm_cached *block)
 {
     struct lsm_cached *expected = NULL;
     if (!lsm_cache_reserve(table->io->cache, block->size)) {
         return false;
     }
-    if (atomic_compare_exchange_strong_explicit(&table->pinned[which], &expected, block,
-                                                memory_order_acq_rel, memory_order_relaxed)) {
+    if (atomic_compare_exchange_strong_explicit(slot, &expected, block, memory_order_acq_rel,
+                                                memory_order_relaxed)) {
         return true;
     }
 
@@ -420,12 +546,13 @@ static bool try_pin_block(struct lsm_table *table, enum lsm_pinned_block which,
     return false;
 }
 
-enum nk_err lsm_table_pinned_block(struct lsm_table *table, enum lsm_pinned_block which,
-                                   struct lsm_handle handle, struct lsm_lookup *lookup,
-                                   struct lsm_cached **out_block, struct lsm_cached **out_reference)
+/* Returns the block of `slot`, and tries to pin it. See lsm_table_top for the results. */
+static enum nk_err load_pinnable_block(struct lsm_table *table, pin *slot, struct lsm_handle handle,
+                                       struct lsm_lookup *lookup, struct lsm_cached **out_block,
+                                       struct lsm_cached **out_reference)
 {
     *out_reference = NULL;
-    *out_block = atomic_load_explicit(&table->pinned[which], memory_order_acquire);
+    *out_block = atomic_load_explicit(slot, memory_order_acquire);
     if (*out_block != NULL) {
         lookup->hits++;
         return NK_OK;
@@ -436,11 +563,18 @@ enum nk_err lsm_table_pinned_block(struct lsm_table *table, enum lsm_pinned_bloc
         return err;
     }
     *out_block = *out_reference;
-    if (!lookup->bypass_cache && try_pin_block(table, which, *out_reference)) {
+    if (!lookup->bypass_cache && try_pin_block(table, slot, *out_reference)) {
         *out_reference = NULL;
         lsm_cache_erase(table->io->cache, table->cache_id, handle.offset);
     }
     return NK_OK;
+}
+
+enum nk_err lsm_table_top(struct lsm_table *table, struct lsm_handle handle,
+                          struct lsm_lookup *lookup, struct lsm_cached **out_block,
+                          struct lsm_cached **out_reference)
+{
+    return load_pinnable_block(table, &table->top, handle, lookup, out_block, out_reference);
 }
 
 enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
@@ -461,6 +595,46 @@ enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
     *out_raw = nk_buf_bytes(buffer);
     return err;
 }
+
+/* ---- Filters ---- */
+
+enum nk_err lsm_table_check_filter(struct lsm_table *table, enum lsm_filter_kind kind,
+                                   uint64_t hash, struct lsm_lookup *lookup)
+{
+    struct layout *layout = NULL;
+    enum nk_err err = load_layout(table, lookup->reach, &layout);
+    if (err != NK_OK || layout->footer.filters[kind].partition_count == 0) {
+        return err;
+    }
+    size_t number = lsm_footer_select_partition(&layout->footer, kind, &hash);
+    struct lsm_handle handle = lsm_footer_partition(&layout->footer, number);
+    struct lsm_cached *block = NULL;
+    struct lsm_cached *reference = NULL;
+    err =
+        load_pinnable_block(table, &layout->partitions[number], handle, lookup, &block, &reference);
+    if (err == NK_OK && !lsm_filter_may_contain(lsm_cached_bytes(block), hash)) {
+        err = NK_NOT_FOUND;
+    }
+    lsm_cached_release(&reference);
+    return err;
+}
+
+bool lsm_table_hash_range(const struct lsm_table *table, struct nk_key_range range,
+                          uint64_t *out_hash)
+{
+    if (nk_key_range_ends_after(range, table->meta.largest) ||
+        nk_bytes_compare(table->meta.smallest, range.start) >= 0) {
+        return false;
+    }
+    struct nk_bytes prefix = lsm_filter_prefix_of_range(range);
+    if (prefix.size == 0) {
+        return false;
+    }
+    *out_hash = lsm_filter_hash(prefix);
+    return true;
+}
+
+/* ---- New tables ---- */
 
 void lsm_table_adopt(struct lsm_table *table, struct nk_file **file,
                      const struct lsm_footer *footer)
@@ -487,11 +661,10 @@ void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk
     lsm_cached_release(&block);
 }
 
-void lsm_table_warm_pinned(struct lsm_table *table, enum lsm_pinned_block which,
-                           struct lsm_handle handle, struct nk_bytes raw)
+void lsm_table_warm_top(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw)
 {
     struct lsm_cached *block = copy_block(raw);
-    if (!try_pin_block(table, which, block)) {
+    if (!try_pin_block(table, &table->top, block)) {
         lsm_cache_insert(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_HIGH_PRIORITY,
                          &block);
         lsm_cached_release(&block);

@@ -12,6 +12,7 @@
 #include "services/shardhost/engine/lsm/ephemeral.h"
 #include "services/shardhost/engine/lsm/fault.h"
 #include "services/shardhost/engine/lsm/files.h"
+#include "services/shardhost/engine/lsm/filter.h"
 
 /* The engine resources that tables use. */
 struct lsm_io {
@@ -22,6 +23,9 @@ struct lsm_io {
 
     /* See lsm_directory_make_cached. */
     _Atomic uint64_t *durable_parent;
+
+    /* See lsm_engine_upgrade_format. */
+    atomic_bool format_upgraded;
 };
 
 /* This limit ensures that every offset in a table fits in an off_t. */
@@ -62,8 +66,12 @@ struct lsm_handle {
 
 struct lsm_footer {
     struct lsm_handle index;
-    struct lsm_handle filter;
     struct lsm_handle properties;
+
+    /* The partitions of all filters are consecutive blocks (see lsm_footer_partition). The offset
+     * is 0 if a table before version 4 has no filter. */
+    uint64_t filters_offset;
+    struct lsm_filter_shape filters[LSM_FILTER_KIND_COUNT];
     uint64_t file_size;
 
     /* The offset of the footer, which is also the end of the last block. */
@@ -165,6 +173,17 @@ size_t lsm_table_find(struct lsm_table *const *tables, size_t count, struct nk_b
 size_t lsm_table_find_overlapping(struct lsm_table *const *tables, size_t count,
                                   struct nk_key_range range, size_t *out_first);
 
+/* Returns NK_NOT_FOUND if a filter of the table rules out `hash`, and NK_OK if it does not or if
+ * the table has no such filter. May also return the errors of lsm_table_block. */
+NK_MUST_CHECK enum nk_err lsm_table_check_filter(struct lsm_table *table, enum lsm_filter_kind kind,
+                                                 uint64_t hash, struct lsm_lookup *lookup);
+
+/* Determines the hash with which the prefix filter can show that the table has no key in `range`.
+ * Returns false if the keys of the range share no prefix, or unless the table has keys on both
+ * sides of the range, because its key bounds then answer the question. */
+bool lsm_table_hash_range(const struct lsm_table *table, struct nk_key_range range,
+                          uint64_t *out_hash);
+
 /* Returns the statistics of the table's engine. */
 struct lsm_stats *lsm_table_stats(const struct lsm_table *table);
 
@@ -176,6 +195,10 @@ _Atomic uint64_t *lsm_table_skipped_count(struct lsm_table *table);
 /* These functions warm the table's own fields, and the lookup of a block (see lsm_cache_warm). */
 void lsm_table_warm_fields(const struct lsm_table *table);
 void lsm_table_warm_lookup(const struct lsm_table *table, struct lsm_handle handle, unsigned depth);
+
+/* Warms the memory that lsm_table_check_filter reads (common/base/warm.h). */
+void lsm_table_warm_filter(struct lsm_table *table, enum lsm_filter_kind kind, uint64_t hash,
+                           unsigned depth);
 
 /* Returns the top-level index, or NULL unless the table has pinned it. */
 const struct lsm_cached *lsm_table_pinned_top(struct lsm_table *table);
@@ -191,19 +214,15 @@ NK_MUST_CHECK enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_ha
                                           enum lsm_cache_class class, struct lsm_lookup *lookup,
                                           struct lsm_cached **out_block);
 
-/* The blocks that a table pins in memory if the block cache has enough capacity. */
-enum lsm_pinned_block {
-    LSM_PINNED_FILTER,
-    LSM_PINNED_TOP,
-    LSM_PINNED_COUNT,
-};
+/* Returns the top-level index at `handle`, like lsm_table_block. If the block could not be pinned,
+ * *out_reference is set to a reference that the caller must release. Otherwise the table owns the
+ * block. */
+NK_MUST_CHECK enum nk_err lsm_table_top(struct lsm_table *table, struct lsm_handle handle,
+                                        struct lsm_lookup *lookup, struct lsm_cached **out_block,
+                                        struct lsm_cached **out_reference);
 
-/* Returns a pinnable block, like lsm_table_block. If the block could not be pinned, *out_reference
- * is set to a reference that the caller must release. Otherwise the table owns the block. */
-NK_MUST_CHECK enum nk_err
-lsm_table_pinned_block(struct lsm_table *table, enum lsm_pinned_block which,
-                       struct lsm_handle handle, struct lsm_lookup *lookup,
-                       struct lsm_cached **out_block, struct lsm_cached **out_reference);
+/* Calls lsm_cache_demote for a block of the table. */
+void lsm_table_demote_block(struct lsm_table *table, struct lsm_cached *block);
 
 /* Reads exactly `size` bytes at `offset`. A short read means that the file is corrupt. Blocks on
  * disk I/O. */
@@ -228,5 +247,4 @@ enum nk_err lsm_table_fault(struct lsm_table *table, enum nk_err err, uint64_t o
 void lsm_table_adopt(struct lsm_table *table, struct nk_file **file,
                      const struct lsm_footer *footer);
 void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw);
-void lsm_table_warm_pinned(struct lsm_table *table, enum lsm_pinned_block which,
-                           struct lsm_handle handle, struct nk_bytes raw);
+void lsm_table_warm_top(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw);

@@ -1,7 +1,7 @@
-/* A table consists of the data blocks, the filter, the index blocks, the top-level index, the
+/* A table consists of the data blocks, the filters, the index blocks, the top-level index, the
  * properties and the footer, in that order.
  *
- * The index blocks and the filter are buffered in memory until all data has been written. They are
+ * The index blocks and the filters are buffered in memory until all data has been written. They are
  * also inserted into the cache, because a new table is read almost immediately. */
 
 #include "services/shardhost/engine/lsm/table_builder.h"
@@ -38,8 +38,8 @@ struct lsm_table_builder {
     struct lsm_block_builder index;
     struct lsm_block_builder top;
 
-    /* The 64-bit filter hashes of all keys. */
-    struct nk_buf hashes;
+    /* The 64-bit filter hashes of all keys, and of all distinct prefixes. */
+    struct nk_buf hashes[LSM_FILTER_KIND_COUNT];
 
     /* The concatenated, uncompressed index blocks, and a struct index_block for each of them. */
     struct nk_buf index_blocks;
@@ -170,6 +170,33 @@ static void count_record(struct lsm_table_builder *builder, const struct lsm_ent
     }
 }
 
+static size_t hash_count(const struct lsm_table_builder *builder, enum lsm_filter_kind kind)
+{
+    return builder->hashes[kind].size / sizeof(uint64_t);
+}
+
+static void add_hash(struct lsm_table_builder *builder, enum lsm_filter_kind kind,
+                     struct nk_bytes bytes)
+{
+    uint64_t hash = lsm_filter_hash(bytes);
+    nk_buf_append(&builder->hashes[kind], nk_bytes_of(&hash, sizeof hash));
+}
+
+/* Adds the next key to the filters. The keys with a given prefix are adjacent, so a prefix is new
+ * unless the previous key has it. */
+static void add_to_filters(struct lsm_table_builder *builder, struct nk_bytes key)
+{
+    add_hash(builder, LSM_FILTER_KEYS, key);
+    size_t sizes[LSM_FILTER_PREFIXES_MAX];
+    for (size_t i = lsm_filter_find_prefixes(key, sizes); i-- > 0;) {
+        struct nk_bytes prefix = nk_bytes_of(key.data, sizes[i]);
+        if (nk_bytes_starts_with(nk_buf_bytes(&builder->data.last_key), prefix)) {
+            break;
+        }
+        add_hash(builder, LSM_FILTER_PREFIXES, prefix);
+    }
+}
+
 void lsm_table_builder_set_time(struct lsm_table_builder *builder, uint64_t time_ms)
 {
     builder->time_ms = time_ms;
@@ -196,6 +223,9 @@ enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_b
     if (builder->meta.record_count == 0) {
         nk_buf_append(&builder->smallest, key);
     }
+    if (builder->options.filter_bits_per_key > 0) {
+        add_to_filters(builder, key);
+    }
     uint8_t head[LSM_ENTRY_BYTES_MAX];
     size_t head_size = lsm_entry_encode(entry, head);
     size_t size_before = lsm_block_builder_size(&builder->data);
@@ -205,10 +235,6 @@ enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_b
         builder->block_ephemeral_bytes += lsm_block_builder_size(&builder->data) - size_before;
     }
     count_record(builder, entry);
-    if (builder->options.filter_bits_per_key > 0) {
-        uint64_t hash = lsm_filter_hash(key);
-        nk_buf_append(&builder->hashes, nk_bytes_of(&hash, sizeof hash));
-    }
     return lsm_block_builder_size(&builder->data) >= LSM_BLOCK_BYTES ? finish_data_block(builder)
                                                                      : NK_OK;
 }
@@ -220,8 +246,8 @@ uint64_t lsm_table_builder_bytes(const struct lsm_table_builder *builder)
 
 bool lsm_table_builder_full(const struct lsm_table_builder *builder)
 {
-    size_t key_count = builder->hashes.size / sizeof(uint64_t);
-    return key_count * builder->options.filter_bits_per_key / 8 >= META_BLOCK_BYTES_MAX ||
+    size_t count = hash_count(builder, LSM_FILTER_KEYS) + hash_count(builder, LSM_FILTER_PREFIXES);
+    return count * builder->options.filter_bits_per_key / 8 >= META_BLOCK_BYTES_MAX ||
            builder->top_bytes >= META_BLOCK_BYTES_MAX;
 }
 
@@ -229,26 +255,56 @@ bool lsm_table_builder_full(const struct lsm_table_builder *builder)
 
 /* The blocks to preload into the cache, so that the first reads of the table avoid disk I/O. */
 struct warm {
-    struct lsm_handle filter;
-    struct nk_buf filter_bytes;
+    /* The partitions of all filters, without their trailers. */
+    struct nk_buf partitions;
 
     /* The struct lsm_handle of each index block. */
     struct nk_buf index_handles;
-    struct lsm_handle top;
     struct nk_bytes top_bytes;
     struct lsm_footer footer;
 };
 
-static enum nk_err put_filter(struct lsm_table_builder *builder, struct warm *warm)
+/* Returns the bits per prefix. A listing queries the prefix filter of every sorted run, so a small
+ * table causes as many false positives as a large one, but avoiding them costs it far less memory.
+ * A filter therefore gets up to twice the usual bits as long as it fits in one partition. */
+static uint32_t bits_per_prefix(const struct lsm_table_builder *builder)
 {
-    if (builder->hashes.size == 0) {
-        return NK_OK;
+    size_t bits = builder->options.filter_bits_per_key;
+    size_t fitting_bits = LSM_FILTER_PARTITION_LINES * LSM_FILTER_LINE_BYTES * 8 /
+                          nk_max_size(hash_count(builder, LSM_FILTER_PREFIXES), 1);
+    return (uint32_t)nk_min_size(nk_max_size(fitting_bits, bits), 2 * bits);
+}
+
+static void build_filter(const struct lsm_table_builder *builder, enum lsm_filter_kind kind,
+                         uint32_t bits, struct warm *warm)
+{
+    warm->footer.filters[kind] = lsm_filter_build(
+        (const uint64_t *)(const void *)builder->hashes[kind].data, hash_count(builder, kind), bits,
+        warm->footer.version > LSM_TABLE_VERSION_0_10, &warm->partitions);
+}
+
+static enum nk_err put_filters(struct lsm_table_builder *builder, struct warm *warm)
+{
+    struct lsm_footer *footer = &warm->footer;
+    bool is_upgraded = footer->version > LSM_TABLE_VERSION_0_10;
+    uint32_t bits = builder->options.filter_bits_per_key;
+    if (is_upgraded || bits > 0) {
+        footer->filters_offset = builder->written + builder->output.size;
     }
-    lsm_filter_build((const uint64_t *)(const void *)builder->hashes.data,
-                     builder->hashes.size / sizeof(uint64_t), builder->options.filter_bits_per_key,
-                     &warm->filter_bytes);
-    return put_block(builder, nk_buf_bytes(&warm->filter_bytes), LSM_COMPRESSION_NONE,
-                     &warm->filter);
+    if (bits > 0) {
+        build_filter(builder, LSM_FILTER_KEYS, bits, warm);
+    }
+    if (is_upgraded && bits > 0) {
+        build_filter(builder, LSM_FILTER_PREFIXES, bits_per_prefix(builder), warm);
+    }
+    enum nk_err err = NK_OK;
+    for (size_t i = 0, at = 0; err == NK_OK && i < lsm_footer_partition_count(footer); i++) {
+        struct lsm_handle handle = lsm_footer_partition(footer, i);
+        struct nk_bytes partition = nk_bytes_of(warm->partitions.data + at, handle.size);
+        err = put_block(builder, partition, LSM_COMPRESSION_NONE, &handle);
+        at += partition.size;
+    }
+    return err;
 }
 
 static const struct index_block *index_block_at(const struct lsm_table_builder *builder, size_t i)
@@ -276,27 +332,25 @@ static enum nk_err put_index(struct lsm_table_builder *builder, struct warm *war
                               nk_bytes_of(bytes, size), no_bytes());
     }
     warm->top_bytes = lsm_block_builder_finish(&builder->top);
-    return put_block(builder, warm->top_bytes, builder->options.compression, &warm->top);
+    return put_block(builder, warm->top_bytes, builder->options.compression, &warm->footer.index);
 }
 
 static enum nk_err put_properties_and_footer(struct lsm_table_builder *builder, struct warm *warm)
 {
     struct nk_buf properties = {0};
-    struct lsm_footer footer = {.index = warm->top, .filter = warm->filter};
+    struct lsm_footer *footer = &warm->footer;
     lsm_properties_encode(&builder->meta, &properties);
     enum nk_err err =
-        put_block(builder, nk_buf_bytes(&properties), LSM_COMPRESSION_NONE, &footer.properties);
+        put_block(builder, nk_buf_bytes(&properties), LSM_COMPRESSION_NONE, &footer->properties);
     nk_buf_deinit(&properties);
     if (err != NK_OK) {
         return err;
     }
-    footer.file_size = builder->written + builder->output.size + LSM_FOOTER_BYTES;
-    footer.start = footer.file_size - LSM_FOOTER_BYTES;
-    footer.version = builder->has_origins ? LSM_TABLE_VERSION : LSM_TABLE_VERSION_PLAIN;
-    footer.digest = builder->meta.digest;
-    builder->meta.size_bytes = footer.file_size;
-    lsm_footer_encode(&footer, nk_buf_extend(&builder->output, LSM_FOOTER_BYTES));
-    warm->footer = footer;
+    footer->file_size = builder->written + builder->output.size + LSM_FOOTER_BYTES;
+    footer->start = footer->file_size - LSM_FOOTER_BYTES;
+    footer->digest = builder->meta.digest;
+    builder->meta.size_bytes = footer->file_size;
+    lsm_footer_encode(footer, nk_buf_extend(&builder->output, LSM_FOOTER_BYTES));
     return write_output(builder);
 }
 
@@ -304,9 +358,10 @@ static void warm_table(struct lsm_table_builder *builder, const struct warm *war
                        struct lsm_table *table)
 {
     lsm_table_adopt(table, &builder->file, &warm->footer);
-    if (warm->filter.size > 0) {
-        lsm_table_warm_pinned(table, LSM_PINNED_FILTER, warm->filter,
-                              nk_buf_bytes(&warm->filter_bytes));
+    for (size_t i = 0, at = 0; i < lsm_footer_partition_count(&warm->footer); i++) {
+        struct lsm_handle handle = lsm_footer_partition(&warm->footer, i);
+        lsm_table_warm(table, handle, nk_bytes_of(warm->partitions.data + at, handle.size));
+        at += handle.size;
     }
     const struct lsm_handle *handles = (const void *)warm->index_handles.data;
     for (size_t i = 0; i < warm->index_handles.size / sizeof *handles; i++) {
@@ -314,7 +369,7 @@ static void warm_table(struct lsm_table_builder *builder, const struct warm *war
         lsm_table_warm(table, handles[i],
                        nk_bytes_of(builder->index_blocks.data + block->start, block->size));
     }
-    lsm_table_warm_pinned(table, LSM_PINNED_TOP, warm->top, warm->top_bytes);
+    lsm_table_warm_top(table, warm->footer.index, warm->top_bytes);
 }
 
 static enum nk_err write_remaining_blocks(struct lsm_table_builder *builder, struct warm *warm)
@@ -328,7 +383,7 @@ static enum nk_err write_remaining_blocks(struct lsm_table_builder *builder, str
         if (builder->index.count > 0) {
             finish_index_block(builder);
         }
-        err = put_filter(builder, warm);
+        err = put_filters(builder, warm);
     }
     if (err == NK_OK) {
         err = put_index(builder, warm);
@@ -349,7 +404,9 @@ enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
     NK_ASSERT(b->meta.record_count > 0);
     b->meta.smallest = nk_buf_bytes(&b->smallest);
     b->meta.largest = nk_buf_bytes(&b->data.last_key);
-    struct warm warm = {.filter = {0}};
+    bool is_upgraded =
+        b->has_origins || atomic_load_explicit(&b->io->format_upgraded, memory_order_relaxed);
+    struct warm warm = {.footer.version = is_upgraded ? LSM_TABLE_VERSION : LSM_TABLE_VERSION_0_10};
     enum nk_err err = write_remaining_blocks(b, &warm);
     if (err == NK_OK) {
         struct lsm_table *table = NULL;
@@ -358,7 +415,7 @@ enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
         lsm_table_builder_close(builder);
         *out_table = table;
     }
-    nk_buf_deinit(&warm.filter_bytes);
+    nk_buf_deinit(&warm.partitions);
     nk_buf_deinit(&warm.index_handles);
     return err;
 }
@@ -408,7 +465,9 @@ void lsm_table_builder_close(struct lsm_table_builder **builder)
     lsm_block_builder_deinit(&b->data);
     lsm_block_builder_deinit(&b->index);
     lsm_block_builder_deinit(&b->top);
-    nk_buf_deinit(&b->hashes);
+    for (size_t i = 0; i < LSM_FILTER_KIND_COUNT; i++) {
+        nk_buf_deinit(&b->hashes[i]);
+    }
     nk_buf_deinit(&b->index_blocks);
     nk_buf_deinit(&b->index_entries);
     nk_buf_deinit(&b->separator);

@@ -23,14 +23,14 @@ NK_MUST_CHECK enum nk_err lsm_table_builder_add(struct lsm_table_builder *builde
 /* Returns the approximate size of the file so far. */
 uint64_t lsm_table_builder_bytes(const struct lsm_table_builder *builder);
 
-/* Returns whether the filter or the top-level index is approaching the maximum block size. This can
- * happen before the table reaches its target size if it has many small records or long,
+/* Returns whether the filters or the top-level index are approaching the maximum block size. This
+ * can happen before the table reaches its target size if it has many small records or long,
  * compressible keys. */
 bool lsm_table_builder_full(const struct lsm_table_builder *builder);
 
 /* Finishes and syncs the file, which must contain at least one record. The caller must still sync
  * the directory with lsm_sync_directory. On success, frees the builder and returns the table, whose
- * index and filter are already cached. On failure, the builder must be abandoned. */
+ * index and filters are already cached. On failure, the builder must be abandoned. */
 NK_MUST_CHECK enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
                                                    struct lsm_table **out_table);
 

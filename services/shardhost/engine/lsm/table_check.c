@@ -1,6 +1,6 @@
 /* The digest covers the trailers of all blocks in file order:
  *
- *   data blocks | filter | index blocks | top-level index | properties
+ *   data blocks | filters | index blocks | top-level index | properties
  *
  * The check therefore traverses the index twice, first for the data blocks and then for the index
  * blocks. */
@@ -75,8 +75,8 @@ enum nk_err lsm_table_check(struct lsm_table *table)
     }
     check.footer = *footer;
     err = for_each_handle(&check, footer->index, verify_data_blocks);
-    if (err == NK_OK && footer->filter.size > 0) {
-        err = verify_block(&check, footer->filter);
+    for (size_t i = 0; err == NK_OK && i < lsm_footer_partition_count(footer); i++) {
+        err = verify_block(&check, lsm_footer_partition(footer, i));
     }
     if (err == NK_OK) {
         err = for_each_handle(&check, footer->index, verify_block);

@@ -5,14 +5,18 @@
 #include "common/base/assert.h"
 #include "common/base/crc32c.h"
 
-#define TRAILER_CRC_AT      5
+#define TRAILER_CRC_AT       5
 
-/* The offsets of the footer fields that follow the three block handles. */
-#define FOOTER_FILE_SIZE_AT 48
-#define FOOTER_DIGEST_AT    56
-#define FOOTER_VERSION_AT   60
-#define FOOTER_CRC_AT       64
-#define FOOTER_MAGIC_AT     68
+/* The offsets of the footer fields. */
+#define FOOTER_INDEX_AT      0
+#define FOOTER_FILTERS_AT    16
+#define FOOTER_LINES_AT      24
+#define FOOTER_PROPERTIES_AT 32
+#define FOOTER_FILE_SIZE_AT  48
+#define FOOTER_DIGEST_AT     56
+#define FOOTER_VERSION_AT    60
+#define FOOTER_CRC_AT        64
+#define FOOTER_MAGIC_AT      68
 
 static_assert(LSM_FOOTER_BYTES == FOOTER_MAGIC_AT + 8, "the magic number ends the file");
 
@@ -104,13 +108,71 @@ bool lsm_index_value_decode(struct nk_bytes bytes, uint64_t limit,
 
 /* ---- Footer ---- */
 
+struct lsm_handle lsm_footer_partition(const struct lsm_footer *footer, size_t number)
+{
+    uint64_t offset = footer->filters_offset;
+    struct lsm_filter_shape shape = footer->filters[LSM_FILTER_KEYS];
+    if (number >= shape.partition_count) {
+        number -= shape.partition_count;
+        offset += lsm_footer_filter_bytes(footer, LSM_FILTER_KEYS);
+        shape = footer->filters[LSM_FILTER_PREFIXES];
+    }
+    NK_ASSERT(number < shape.partition_count);
+    return (struct lsm_handle){offset + number * (shape.partition_bytes + LSM_TRAILER_BYTES),
+                               shape.partition_bytes};
+}
+
+static void put_handle(uint8_t *out, struct lsm_handle handle)
+{
+    nk_put_u64(out, handle.offset);
+    nk_put_u64(out + 8, handle.size);
+}
+
+static struct lsm_handle get_handle(const uint8_t *in)
+{
+    return (struct lsm_handle){nk_get_u64(in), nk_get_u64(in + 8)};
+}
+
+static void encode_filters(const struct lsm_footer *footer, uint8_t out[LSM_FOOTER_BYTES])
+{
+    nk_put_u64(out + FOOTER_FILTERS_AT, footer->filters_offset);
+    if (footer->version <= LSM_TABLE_VERSION_0_10) {
+        nk_put_u64(out + FOOTER_LINES_AT, footer->filters[LSM_FILTER_KEYS].partition_bytes);
+        return;
+    }
+    for (size_t i = 0; i < LSM_FILTER_KIND_COUNT; i++) {
+        nk_put_u32(out + FOOTER_LINES_AT + 4 * i, lsm_filter_line_count(footer->filters[i]));
+    }
+}
+
+/* Returns false unless the filters end before the footer. */
+static bool decode_filters(const uint8_t in[LSM_FOOTER_BYTES], struct lsm_footer *footer)
+{
+    if (footer->version <= LSM_TABLE_VERSION_0_10) {
+        struct lsm_handle handle = get_handle(in + FOOTER_FILTERS_AT);
+        if (handle.size == 0) {
+            return true;
+        }
+        footer->filters_offset = handle.offset;
+        footer->filters[LSM_FILTER_KEYS] = (struct lsm_filter_shape){1, (uint32_t)handle.size};
+        return handle_fits(handle, footer->start);
+    }
+    uint64_t bytes = 0;
+    for (enum lsm_filter_kind kind = 0; kind < LSM_FILTER_KIND_COUNT; kind++) {
+        footer->filters[kind] =
+            lsm_filter_shape_of(nk_get_u32(in + FOOTER_LINES_AT + 4 * (size_t)kind));
+        bytes += lsm_footer_filter_bytes(footer, kind);
+    }
+    footer->filters_offset = nk_get_u64(in + FOOTER_FILTERS_AT);
+    return footer->filters_offset <= footer->start &&
+           bytes <= footer->start - footer->filters_offset;
+}
+
 void lsm_footer_encode(const struct lsm_footer *footer, uint8_t out[LSM_FOOTER_BYTES])
 {
-    const struct lsm_handle handles[3] = {footer->index, footer->filter, footer->properties};
-    for (size_t i = 0; i < 3; i++) {
-        nk_put_u64(out + 16 * i, handles[i].offset);
-        nk_put_u64(out + 16 * i + 8, handles[i].size);
-    }
+    put_handle(out + FOOTER_INDEX_AT, footer->index);
+    encode_filters(footer, out);
+    put_handle(out + FOOTER_PROPERTIES_AT, footer->properties);
     nk_put_u64(out + FOOTER_FILE_SIZE_AT, footer->file_size);
     nk_put_u32(out + FOOTER_DIGEST_AT, footer->digest);
     nk_put_u32(out + FOOTER_VERSION_AT, footer->version);
@@ -132,22 +194,20 @@ enum nk_err lsm_footer_decode(const uint8_t in[LSM_FOOTER_BYTES], uint64_t file_
         return NK_FORMAT_TOO_NEW;
     }
     struct lsm_footer footer = {
+        .index = get_handle(in + FOOTER_INDEX_AT),
+        .properties = get_handle(in + FOOTER_PROPERTIES_AT),
         .file_size = nk_get_u64(in + FOOTER_FILE_SIZE_AT),
         .version = version,
         .digest = nk_get_u32(in + FOOTER_DIGEST_AT),
     };
-    struct lsm_handle *handles[3] = {&footer.index, &footer.filter, &footer.properties};
     if (version < LSM_TABLE_VERSION_MIN || footer.file_size != file_size ||
         file_size < LSM_FOOTER_BYTES) {
         return NK_CORRUPT;
     }
     footer.start = file_size - LSM_FOOTER_BYTES;
-    for (size_t i = 0; i < 3; i++) {
-        *handles[i] = (struct lsm_handle){nk_get_u64(in + 16 * i), nk_get_u64(in + 16 * i + 8)};
-        bool absent = i == 1 && handles[i]->size == 0;
-        if (!absent && !handle_fits(*handles[i], footer.start)) {
-            return NK_CORRUPT;
-        }
+    if (!handle_fits(footer.index, footer.start) || !handle_fits(footer.properties, footer.start) ||
+        !decode_filters(in, &footer)) {
+        return NK_CORRUPT;
     }
     *out_footer = footer;
     return NK_OK;

@@ -14,8 +14,9 @@
 #define LSM_HANDLE_BYTES_MAX      (2 * NK_VARINT_BYTES_MAX)
 #define LSM_INDEX_VALUE_BYTES_MAX (LSM_HANDLE_BYTES_MAX + LSM_ENTRY_BYTES_MAX)
 
-/* The version of a table in which no record has an origin. Release 0.10.0 can read it. */
-#define LSM_TABLE_VERSION_PLAIN   UINT32_C(3)
+/* The newest version that release 0.10.0 can read. It has no origins, no prefix filter and no
+ * filter partitions. */
+#define LSM_TABLE_VERSION_0_10    UINT32_C(3)
 
 /* The target size of a data or index block. */
 #define LSM_BLOCK_BYTES           ((size_t)4096)
@@ -64,6 +65,34 @@ size_t lsm_index_value_encode(const struct lsm_index_value *value,
  * starts at `limit`. */
 bool lsm_index_value_decode(struct nk_bytes bytes, uint64_t limit,
                             struct lsm_index_value *out_value);
+
+/* Returns the number of filter partitions in the table. */
+static inline size_t lsm_footer_partition_count(const struct lsm_footer *footer)
+{
+    return (size_t)footer->filters[LSM_FILTER_KEYS].partition_count +
+           footer->filters[LSM_FILTER_PREFIXES].partition_count;
+}
+
+/* Returns the size of a filter in the file, including the trailers of its partitions. */
+static inline uint64_t lsm_footer_filter_bytes(const struct lsm_footer *footer,
+                                               enum lsm_filter_kind kind)
+{
+    struct lsm_filter_shape shape = footer->filters[kind];
+    return shape.partition_count * ((uint64_t)shape.partition_bytes + LSM_TRAILER_BYTES);
+}
+
+/* Returns the number of the partition that a filter has for *hash, and replaces *hash with the hash
+ * to look up in that partition. Partitions are numbered in file order, across both filters. The
+ * filter must not be absent. */
+static inline size_t lsm_footer_select_partition(const struct lsm_footer *footer,
+                                                 enum lsm_filter_kind kind, uint64_t *hash)
+{
+    size_t first = kind == LSM_FILTER_KEYS ? 0 : footer->filters[LSM_FILTER_KEYS].partition_count;
+    return first + lsm_filter_select_partition(footer->filters[kind], hash);
+}
+
+/* Returns the handle of a filter partition. */
+struct lsm_handle lsm_footer_partition(const struct lsm_footer *footer, size_t number);
 
 void lsm_footer_encode(const struct lsm_footer *footer, uint8_t out[LSM_FOOTER_BYTES]);
 

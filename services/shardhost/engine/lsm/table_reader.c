@@ -5,10 +5,9 @@
 
 #include "services/shardhost/engine/lsm/table_reader.h"
 
-#include "services/shardhost/engine/lsm/filter.h"
 #include "services/shardhost/engine/lsm/table_format.h"
 
-static enum nk_err check_filter(struct lsm_table *table, uint64_t hash, struct lsm_lookup *lookup);
+static enum nk_err check_prefix_filter(struct lsm_table_cursor *cursor);
 static enum nk_err descend_to_key(struct lsm_table_cursor *cursor, struct nk_bytes key);
 static enum nk_err descend_to_last(struct lsm_table_cursor *cursor);
 static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward);
@@ -33,7 +32,7 @@ enum nk_err lsm_table_get(struct lsm_table *table, struct nk_bytes key, uint64_t
     if (nk_bytes_compare(key, meta->smallest) < 0 || nk_bytes_compare(key, meta->largest) > 0) {
         return NK_NOT_FOUND;
     }
-    enum nk_err err = check_filter(table, hash, lookup);
+    enum nk_err err = lsm_table_check_filter(table, LSM_FILTER_KEYS, hash, lookup);
     if (err != NK_OK) {
         return err;
     }
@@ -69,6 +68,7 @@ void lsm_table_cursor_init(struct lsm_table_cursor *cursor, struct lsm_table *ta
     cursor->lookup = NULL;
     cursor->scope = NULL;
     cursor->has_top = false;
+    cursor->has_prefetched = false;
     cursor->in_index = false;
     cursor->top = NULL;
     cursor->index = NULL;
@@ -93,7 +93,10 @@ static enum nk_err finish_move(struct lsm_table_cursor *cursor, enum nk_err err,
 
 enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor, struct nk_bytes key)
 {
-    enum nk_err err = descend_to_key(cursor, key);
+    enum nk_err err = check_prefix_filter(cursor);
+    if (err == NK_OK) {
+        err = descend_to_key(cursor, key);
+    }
     if (err != NK_OK || cursor->in_index) {
         return err;
     }
@@ -103,7 +106,11 @@ enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor, struct nk_byt
 enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor, const struct nk_bytes *key,
                                        bool inclusive)
 {
-    enum nk_err err = key == NULL ? NK_NOT_FOUND : descend_to_key(cursor, *key);
+    enum nk_err err = check_prefix_filter(cursor);
+    if (err != NK_OK) {
+        return err;
+    }
+    err = key == NULL ? NK_NOT_FOUND : descend_to_key(cursor, *key);
 
     /* All keys of the table are before `key`. */
     if (err == NK_NOT_FOUND) {
@@ -145,30 +152,39 @@ static enum nk_err decode_record(struct lsm_table_cursor *cursor)
 
 /* ---- Loading blocks ---- */
 
-/* Returns NK_NOT_FOUND if the table's filter rules out the key. */
-static enum nk_err check_filter(struct lsm_table *table, uint64_t hash, struct lsm_lookup *lookup)
-{
-    const struct lsm_footer *footer = NULL;
-    enum nk_err err = lsm_table_footer(table, lookup->reach, &footer);
-    if (err != NK_OK || footer->filter.size == 0) {
-        return err;
-    }
-    struct lsm_cached *filter = NULL;
-    struct lsm_cached *reference = NULL;
-    err = lsm_table_pinned_block(table, LSM_PINNED_FILTER, footer->filter, lookup, &filter,
-                                 &reference);
-    if (err == NK_OK && !lsm_filter_may_contain(lsm_cached_bytes(filter), hash)) {
-        err = NK_NOT_FOUND;
-    }
-    lsm_cached_release(&reference);
-    return err;
-}
-
-/* Returns the options for reading a block if the cursor has no `lookup`. */
+/* Returns the options for reading one block if the cursor has no `lookup`. */
 static struct lsm_lookup default_lookup(const struct lsm_table_cursor *cursor)
 {
-    return (struct lsm_lookup){.reach = cursor->scope != NULL ? cursor->scope->reach : LSM_DISK,
-                               .bypass_cache = cursor->ahead != NULL};
+    enum lsm_reach reach = cursor->scope != NULL ? cursor->scope->reach : LSM_DISK;
+    if (reach == LSM_PREFETCH && cursor->has_prefetched) {
+        reach = LSM_DISK;
+    }
+    return (struct lsm_lookup){.reach = reach, .bypass_cache = cursor->ahead != NULL};
+}
+
+/* Records the result of a read with default_lookup. */
+static void end_default_lookup(struct lsm_table_cursor *cursor, const struct lsm_lookup *lookup,
+                               enum nk_err err)
+{
+    if (err == NK_WOULD_BLOCK || lookup->misses > 0) {
+        cursor->has_prefetched = lookup->reach == LSM_PREFETCH;
+    }
+    lsm_lookup_end(lookup, err, lsm_table_stats(cursor->table));
+}
+
+/* Returns NK_NOT_FOUND if the prefix filter shows that the table has no key in the scope. */
+static enum nk_err check_prefix_filter(struct lsm_table_cursor *cursor)
+{
+    /* A cursor that has loaded the top-level index has already passed the filter. */
+    uint64_t hash = 0;
+    if (cursor->scope == NULL || cursor->has_top ||
+        !lsm_table_hash_range(cursor->table, cursor->scope->bounds, &hash)) {
+        return NK_OK;
+    }
+    struct lsm_lookup lookup = default_lookup(cursor);
+    enum nk_err err = lsm_table_check_filter(cursor->table, LSM_FILTER_PREFIXES, hash, &lookup);
+    end_default_lookup(cursor, &lookup, err);
+    return err;
 }
 
 static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
@@ -183,10 +199,9 @@ static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
     enum nk_err err = lsm_table_footer(cursor->table, lookup->reach, &footer);
     if (err == NK_OK) {
         cursor->block_offset = footer->index.offset;
-        err = lsm_table_pinned_block(cursor->table, LSM_PINNED_TOP, footer->index, lookup, &block,
-                                     &cursor->top);
+        err = lsm_table_top(cursor->table, footer->index, lookup, &block, &cursor->top);
     }
-    lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
+    end_default_lookup(cursor, &local, err);
     if (err == NK_OK) {
         err = must_exist(cursor, lsm_block_open(&cursor->at_top, lsm_cached_bytes(block)));
     }
@@ -214,7 +229,7 @@ static enum nk_err load_block(struct lsm_table_cursor *cursor, struct lsm_handle
     struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
     lsm_cached_release(block);
     enum nk_err err = lsm_table_block(cursor->table, handle, class, lookup, block);
-    lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
+    end_default_lookup(cursor, &local, err);
     return err == NK_OK ? must_exist(cursor, lsm_block_open(at, lsm_cached_bytes(*block))) : err;
 }
 
@@ -222,9 +237,21 @@ static enum nk_err load_index_block(struct lsm_table_cursor *cursor)
 {
     struct lsm_index_value target;
     enum nk_err err = decode_index_value(cursor, cursor->at_top.value, &target);
-    return err == NK_OK ? load_block(cursor, target.handle, LSM_CACHE_HIGH_PRIORITY, &cursor->index,
-                                     &cursor->at_index)
-                        : err;
+    if (err != NK_OK) {
+        return err;
+    }
+
+    /* A seek that is repeated after a prefetch must not make the block look popular. */
+    if (cursor->index != NULL && cursor->index_offset == target.handle.offset) {
+        return must_exist(cursor,
+                          lsm_block_open(&cursor->at_index, lsm_cached_bytes(cursor->index)));
+    }
+    cursor->index_offset = target.handle.offset;
+
+    /* A scan of many databases reads thousands of index blocks that it may never need again. */
+    enum lsm_cache_class class =
+        cursor->scope != NULL ? LSM_CACHE_LOW_PRIORITY : LSM_CACHE_HIGH_PRIORITY;
+    return load_block(cursor, target.handle, class, &cursor->index, &cursor->at_index);
 }
 
 /* Returns the stored bytes of the block at `handle`. If they are not already buffered, refills the
@@ -241,7 +268,8 @@ static enum nk_err read_ahead(struct lsm_table_cursor *cursor, struct lsm_handle
         if (err != NK_OK) {
             return err;
         }
-        uint64_t data_end = footer->filter.size > 0 ? footer->filter.offset : footer->index.offset;
+        uint64_t data_end =
+            footer->filters_offset > 0 ? footer->filters_offset : footer->index.offset;
         uint64_t end = nk_max_u64(handle.offset + needed, data_end);
         size_t size =
             (size_t)nk_min_u64(end - handle.offset, nk_max_size(ahead->size_bytes, needed));
@@ -258,12 +286,19 @@ static enum nk_err read_ahead(struct lsm_table_cursor *cursor, struct lsm_handle
     return NK_OK;
 }
 
+/* The block of a large record is not retained, because a seek stops at its index entry. */
+static bool retains_data_block(const struct lsm_table_cursor *cursor)
+{
+    return cursor->scope != NULL && cursor->scope->retains_blocks && !cursor->in_index;
+}
+
 static enum nk_err load_data_block(struct lsm_table_cursor *cursor, struct lsm_handle handle)
 {
     if (cursor->ahead == NULL) {
         /* Only point lookups have a `lookup`. */
-        enum lsm_cache_class class =
-            cursor->lookup != NULL ? LSM_CACHE_LOW_PRIORITY : LSM_CACHE_TRANSIENT;
+        enum lsm_cache_class class = cursor->lookup != NULL       ? LSM_CACHE_LOW_PRIORITY
+                                     : retains_data_block(cursor) ? LSM_CACHE_RETAINED
+                                                                  : LSM_CACHE_TRANSIENT;
         return load_block(cursor, handle, class, &cursor->data, &cursor->at_data);
     }
     const uint8_t *stored = NULL;
@@ -410,6 +445,9 @@ static enum nk_err previous_index_entry(struct lsm_table_cursor *cursor)
 /* Moves to the first entry of the next data block, or to the last entry of the previous one. */
 static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward)
 {
+    if (retains_data_block(cursor)) {
+        lsm_table_demote_block(cursor->table, cursor->data);
+    }
     enum nk_err err = forward ? next_index_entry(cursor) : previous_index_entry(cursor);
     if (err == NK_OK) {
         err = enter_data_block(cursor);

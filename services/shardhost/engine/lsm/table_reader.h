@@ -28,10 +28,13 @@ struct lsm_readahead {
 
 void lsm_readahead_deinit(struct lsm_readahead *ahead);
 
-/* The keys that an iterator reads, and whether it may read them from disk. */
+/* The keys that an iterator reads, and how it reads their blocks. */
 struct lsm_scope {
     struct nk_key_range bounds;
     enum lsm_reach reach;
+
+    /* See lsm_iter_retain_blocks. */
+    bool retains_blocks;
 };
 
 struct lsm_table_cursor {
@@ -45,12 +48,16 @@ struct lsm_table_cursor {
     struct lsm_lookup *lookup;
 
     /* The scope of an iterator, or NULL for other cursors. With a scope, the cursor returns
-     * NK_NOT_FOUND instead of stepping into a block that the index places outside the bounds, and
-     * it reads large records from the index. It may still return keys outside the bounds. */
+     * NK_NOT_FOUND instead of stepping into a block that the index places outside the bounds, or
+     * of seeking in a table that the prefix filter rules out. It may still return keys outside the
+     * bounds. It reads large records from the index. */
     const struct lsm_scope *scope;
 
     /* Whether at_top has been initialized. */
     bool has_top;
+
+    /* Set if the cursor has prefetched a block, which the next attempt will read. */
+    bool has_prefetched;
 
     /* Set if the current record was read from the index. `data` is then NULL and `value` is empty
      * until lsm_table_cursor_load_value is called. */
@@ -61,6 +68,9 @@ struct lsm_table_cursor {
     struct lsm_cached *top;
     struct lsm_cached *index;
     struct lsm_cached *data;
+
+    /* The offset of `index`, unless it is NULL. */
+    uint64_t index_offset;
 
     /* The offset of the most recently loaded block, for error reports. */
     uint64_t block_offset;

@@ -18,9 +18,11 @@ static const struct {
 
 _Static_assert(NK_COUNT_OF(groups) * NK_COUNT_OF(suffixes) <= ITEMS_MAX, "too many items");
 
-/* The prefixes of scans and watches. The first one contains every item. */
-static const char *const prefixes[] = {"item/",   "item/",  "item/{a}/", "item/{b}", "item/{a",
-                                       "item/{}", "item/1", "item/{",    "item/\xff"};
+/* The prefixes of scans and watches. The first one contains every item. A prefix filter can
+ * exclude those that end in a slash. */
+static const char *const prefixes[] = {"item/",     "item/",      "item/{a}/", "item/{b}",
+                                       "item/{a",   "item/{}",    "item/1",    "item/{",
+                                       "item/\xff", "item/{ab}/", "item/{b}/"};
 
 /* ---- Keys ---- */
 

@@ -48,8 +48,8 @@ struct table_scan {
     size_t block_capacity;
     struct nk_buf separators;
 
-    /* The table's filter, or empty if it has no usable filter. */
-    struct nk_buf filter;
+    /* The partitions of the filters, in file order. A partition is empty if it is unusable. */
+    struct nk_buf *partitions;
 
     /* The decompressed contents of the current block. */
     struct nk_buf buffer;
@@ -88,5 +88,5 @@ const char *scan_unpack_block(struct table_scan *scan, struct lsm_handle handle,
 /* Reports the contents of one block and adds them to the results of the scan. */
 void scan_block(struct table_scan *scan, const struct block_location *block);
 
-/* Loads the table's filter into scan->filter if it is readable. */
-void scan_load_filter(struct table_scan *scan);
+/* Loads a filter partition into scan->partitions if it is readable. */
+void scan_load_partition(struct table_scan *scan, size_t number);

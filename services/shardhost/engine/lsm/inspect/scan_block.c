@@ -105,7 +105,18 @@ static const char *check_restart(const struct lsm_block_cursor *cursor, uint32_t
     return NULL;
 }
 
-/* Checks a key against the previous key, the index and the filter. Returns a description of the
+static bool filter_matches(const struct table_scan *scan, enum lsm_filter_kind kind,
+                           struct nk_bytes key)
+{
+    if (scan->footer.filters[kind].partition_count == 0) {
+        return true;
+    }
+    uint64_t hash = lsm_filter_hash(key);
+    size_t number = lsm_footer_select_partition(&scan->footer, kind, &hash);
+    return lsm_filter_may_contain(nk_buf_bytes(&scan->partitions[number]), hash);
+}
+
+/* Checks a key against the previous key, the index and the filters. Returns a description of the
  * problem, or NULL. */
 static const char *check_key(const struct table_scan *scan, struct nk_bytes key)
 {
@@ -118,9 +129,14 @@ static const char *check_key(const struct table_scan *scan, struct nk_bytes key)
     if (scan->has_separator && nk_bytes_compare(nk_buf_bytes(&scan->separator), key) >= 0) {
         return "key is not after the index key of the previous block";
     }
-    if (scan->filter.size > 0 &&
-        !lsm_filter_may_contain(nk_buf_bytes(&scan->filter), lsm_filter_hash(key))) {
+    if (!filter_matches(scan, LSM_FILTER_KEYS, key)) {
         return "key is missing from the filter";
+    }
+    size_t sizes[LSM_FILTER_PREFIXES_MAX];
+    for (size_t i = lsm_filter_find_prefixes(key, sizes); i-- > 0;) {
+        if (!filter_matches(scan, LSM_FILTER_PREFIXES, nk_bytes_of(key.data, sizes[i]))) {
+            return "prefix is missing from the filter";
+        }
     }
     return NULL;
 }
@@ -253,12 +269,13 @@ static bool is_filter(struct nk_bytes raw)
            raw.data[raw.size - 1] <= LSM_FILTER_PROBES_MAX;
 }
 
-void scan_load_filter(struct table_scan *scan)
+void scan_load_partition(struct table_scan *scan, size_t number)
 {
     uint8_t type = 0;
     struct nk_bytes raw;
-    if (scan_unpack_block(scan, scan->footer.filter, &type, &raw) == NULL && is_filter(raw)) {
-        copy_bytes(&scan->filter, raw);
+    struct lsm_handle handle = lsm_footer_partition(&scan->footer, number);
+    if (scan_unpack_block(scan, handle, &type, &raw) == NULL && is_filter(raw)) {
+        copy_bytes(&scan->partitions[number], raw);
     }
 }
 

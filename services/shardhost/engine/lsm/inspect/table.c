@@ -62,8 +62,14 @@ static enum nk_err read_footer(struct table_scan *scan)
     report_number(report, "offset", footer->start);
     report_number(report, "version", footer->version);
     report_extent(report, "top", footer->index.offset, footer->index.size);
-    if (footer->filter.size > 0) {
-        report_extent(report, "filter", footer->filter.offset, footer->filter.size);
+    uint64_t filter_offset = footer->filters_offset;
+    for (enum lsm_filter_kind kind = 0; kind < LSM_FILTER_KIND_COUNT; kind++) {
+        uint64_t bytes = lsm_footer_filter_bytes(footer, kind);
+        if (bytes > 0) {
+            report_extent(report, kind == LSM_FILTER_KEYS ? "filter" : "prefix_filter",
+                          filter_offset, bytes - LSM_TRAILER_BYTES);
+        }
+        filter_offset += bytes;
     }
     report_extent(report, "properties", footer->properties.offset, footer->properties.size);
     report_hex(report, "digest", footer->digest);
@@ -93,7 +99,10 @@ enum nk_err inspect_table_bytes(struct report *report, struct nk_bytes file)
     }
     nk_free(scan.blocks);
     nk_buf_deinit(&scan.separators);
-    nk_buf_deinit(&scan.filter);
+    for (size_t i = 0; i < lsm_footer_partition_count(&scan.footer); i++) {
+        nk_buf_deinit(&scan.partitions[i]);
+    }
+    nk_free(scan.partitions);
     nk_buf_deinit(&scan.buffer);
     nk_buf_deinit(&scan.key);
     nk_buf_deinit(&scan.separator);
@@ -109,9 +118,11 @@ static void locate_blocks(struct table_scan *scan)
     if (!scan->has_footer) {
         return;
     }
-    if (scan->footer.filter.size > 0) {
-        add_block(scan, BLOCK_FILTER, scan->footer.filter, NULL);
-        scan_load_filter(scan);
+    size_t partition_count = lsm_footer_partition_count(&scan->footer);
+    scan->partitions = nk_alloc_zero(partition_count, sizeof *scan->partitions);
+    for (size_t i = 0; i < partition_count; i++) {
+        add_block(scan, BLOCK_FILTER, lsm_footer_partition(&scan->footer, i), NULL);
+        scan_load_partition(scan, i);
     }
     add_block(scan, BLOCK_PROPERTIES, scan->footer.properties, NULL);
     add_block(scan, BLOCK_TOP, scan->footer.index, NULL);

@@ -210,6 +210,7 @@ Test(kv_scan, random_pages_match_the_model)
             .range = {random_bound(&fixture, &prng), random_bound(&fixture, &prng)},
             .reverse = nk_prng_below(&prng, 2) == 0,
             .keys_only = nk_prng_below(&prng, 4) == 0,
+            .continued = i % 2 == 0,
             .items_max = random_limit(&prng, 50),
             .bytes_max = random_limit(&prng, 2000),
             .work_max = random_limit(&prng, 200),
@@ -273,6 +274,9 @@ Test(kv_scan, a_read_error_identifies_its_shard)
     store_close(&fixture.stores[3]);
     store_recover(&fixture.stores[3]);
     sim_fs_exhaust_descriptors(fixture.stores[3].fs, true);
+
+    /* This shard is waiting for a prefetched block when the other one fails. */
+    store_flush(&fixture.stores[1]);
     struct kv_scan_options options = unlimited_options();
     struct kv_scan *scan = open_scan(&fixture, &options);
     cr_expect_not(kv_scan_run_in_memory(scan, 1000));
@@ -295,6 +299,104 @@ Test(kv_scan, later_writes_are_not_visible)
     cr_expect_eq(read_page(&fixture, scan, 100)->n_items, 1);
     kv_scan_close(&scan);
     close_fixture(&fixture);
+}
+
+/* ---- Disk reads ---- */
+
+/* A 'p' for each prefetch and an 'r' for each read, in the order of the calls. */
+static struct nk_buf disk_calls;
+static const struct nk_fs_ops *real_ops;
+
+static void trace_prefetch(void *ctx, struct nk_file *file, uint64_t offset, size_t size)
+{
+    (void)ctx;
+    (void)file;
+    (void)offset;
+    (void)size;
+    nk_buf_append_u8(&disk_calls, 'p');
+}
+
+static enum nk_err trace_pread(void *ctx, struct nk_file *file, uint64_t offset, void *out_data,
+                               size_t size, size_t *out_read)
+{
+    nk_buf_append_u8(&disk_calls, 'r');
+    return real_ops->pread(ctx, file, offset, out_data, size, out_read);
+}
+
+Test(kv_scan, the_seeks_of_all_shards_and_runs_are_concurrent)
+{
+    static struct fixture fixture;
+    static struct nk_fs_ops ops;
+    open_fixture(&fixture);
+    for (size_t i = 0; i < 2 * SHARDS; i++) {
+        lsm_hold_compactions(fixture.stores[i % SHARDS].db, true);
+        put_key(&fixture, i, 0);
+        store_flush(&fixture.stores[i % SHARDS]);
+    }
+    real_ops = fixture.stores[0].handle.ops;
+    ops = *real_ops;
+    ops.prefetch = trace_prefetch;
+    ops.pread = trace_pread;
+    for (size_t i = 0; i < SHARDS; i++) {
+        fixture.stores[i].handle.ops = &ops;
+    }
+    struct kv_scan_options options = unlimited_options();
+    (void)check_page(&fixture, &options, 1000);
+    (void)check_page(&fixture, &options, 1);
+    nk_buf_append_u8(&disk_calls, 0);
+    cr_expect_str_eq((const char *)disk_calls.data, "pppppppppprrrrrrrrrr");
+    nk_buf_deinit(&disk_calls);
+    close_fixture(&fixture);
+}
+
+#define RUNS     60
+#define RUN_KEYS 100
+
+/* The blocks at which a page ends fill a quarter of the cache, which is more than scans may use for
+ * blocks that they have passed. */
+Test(kv_scan, a_long_scan_reads_each_block_about_once)
+{
+    static struct fixture fixture;
+    static char value[401];
+    memset(value, 'v', sizeof value - 1);
+    for (int reverse = 0; reverse <= 1; reverse++) {
+        open_fixture(&fixture);
+        struct store *store = &fixture.stores[0];
+        lsm_hold_compactions(store->db, true);
+        char key[16];
+        for (unsigned run = 0; run < RUNS; run++) {
+            for (unsigned i = 0; i < RUN_KEYS; i++) {
+                (void)snprintf(key, sizeof key, "k/%05u", i * RUNS + run);
+                (void)store_put(store, key, value);
+            }
+            store_flush(store);
+        }
+        struct lsm_stats *stats = lsm_engine_stats(store->engine);
+        uint64_t block_count = nk_counter_get(&stats->flushed_bytes) / 4096;
+
+        /* Fill the cache with popular blocks, so that it has no free space. */
+        for (unsigned i = 0; i < 3 * 400; i++) {
+            struct lsm_entry entry;
+            (void)snprintf(key, sizeof key, "kk/%05u", i / 3 / RUNS * 10 * RUNS + i / 3 % RUNS);
+            cr_assert_eq(lsm_get(store->db, nk_bytes_of_string(key), LSM_DISK, &entry, NULL),
+                         NK_OK);
+        }
+        uint64_t before = nk_counter_get(&stats->read_blocks);
+        struct kv_scan_options options = unlimited_options();
+        options.items_max = RUNS;
+        options.reverse = reverse;
+        for (unsigned page = 0; page < RUN_KEYS; page++) {
+            struct kv_scan *scan = open_scan(&fixture, &options);
+            cr_assert_eq(read_page(&fixture, scan, 100)->n_items, RUNS);
+            kv_scan_close(&scan);
+            (void)snprintf(key, sizeof key, "k/%05u",
+                           (reverse ? RUN_KEYS - 1 - page : page + 1) * RUNS);
+            *(reverse ? &options.range.end : &options.range.start) = nk_bytes_of_string(key);
+            options.continued = true;
+        }
+        cr_expect_leq(nk_counter_get(&stats->read_blocks) - before, block_count + RUNS);
+        close_fixture(&fixture);
+    }
 }
 
 /* ---- The cost of repeated scans ---- */

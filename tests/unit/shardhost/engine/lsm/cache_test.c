@@ -35,7 +35,7 @@ static void insert_block(uint64_t table, uint64_t offset, enum lsm_cache_class c
 
 static bool is_cached(uint64_t table, uint64_t offset)
 {
-    struct lsm_cached *block = lsm_cache_find(cache, table, offset);
+    struct lsm_cached *block = lsm_cache_find(cache, table, offset, LSM_CACHE_LOW_PRIORITY);
     bool intact = block != NULL && block->size == BLOCK && block->data[7] == offset % 251;
     cr_expect_eq(intact, block != NULL);
     lsm_cached_release(&block);
@@ -89,7 +89,7 @@ Test(lsm_cache, repeated_reads_by_iterators_do_not_evict_hot_blocks, .init = set
     }
     for (uint64_t offset = 0; offset < 2000; offset++) {
         insert_block(2, offset, LSM_CACHE_TRANSIENT);
-        struct lsm_cached *block = lsm_cache_peek(cache, 2, offset);
+        struct lsm_cached *block = lsm_cache_find(cache, 2, offset, LSM_CACHE_TRANSIENT);
         cr_expect_not_null(block);
         lsm_cached_release(&block);
     }
@@ -98,10 +98,72 @@ Test(lsm_cache, repeated_reads_by_iterators_do_not_evict_hot_blocks, .init = set
     }
 }
 
+#define HOT_BLOCKS 20
+
+static void insert_hot_blocks(void)
+{
+    for (uint64_t offset = 0; offset < HOT_BLOCKS; offset++) {
+        insert_block(1, offset, LSM_CACHE_HIGH_PRIORITY);
+    }
+}
+
+static void expect_hot_blocks(void)
+{
+    for (uint64_t offset = 0; offset < HOT_BLOCKS; offset++) {
+        cr_expect(is_cached(1, offset));
+    }
+}
+
+Test(lsm_cache, blocks_that_a_scan_holds_do_not_evict_hot_blocks, .init = setup, .fini = teardown)
+{
+    struct lsm_cached *held[200];
+    insert_hot_blocks();
+    for (size_t i = 0; i < NK_COUNT_OF(held); i++) {
+        held[i] = lsm_cached_new(BLOCK);
+        lsm_cache_insert(cache, 2, i, LSM_CACHE_TRANSIENT, &held[i]);
+    }
+    expect_hot_blocks();
+    for (size_t i = 0; i < NK_COUNT_OF(held); i++) {
+        lsm_cached_release(&held[i]);
+    }
+}
+
+Test(lsm_cache, retained_blocks_stay_until_they_are_demoted, .init = setup, .fini = teardown)
+{
+    insert_hot_blocks();
+    for (uint64_t offset = 0; offset < 2000; offset++) {
+        /* A block is retained when it is inserted, or when a later page finds it. */
+        insert_block(2, offset, offset % 2 == 0 ? LSM_CACHE_RETAINED : LSM_CACHE_TRANSIENT);
+        struct lsm_cached *block = lsm_cache_find(cache, 2, offset, LSM_CACHE_RETAINED);
+        lsm_cached_release(&block);
+        if (offset >= 25) {
+            block = lsm_cache_find(cache, 2, offset - 25, LSM_CACHE_RETAINED);
+            cr_assert_not_null(block);
+            lsm_cache_demote(cache, block);
+            lsm_cached_release(&block);
+        }
+    }
+    expect_hot_blocks();
+}
+
+Test(lsm_cache, a_scan_does_not_demote_hot_blocks, .init = setup, .fini = teardown)
+{
+    insert_hot_blocks();
+    for (uint64_t offset = 0; offset < HOT_BLOCKS; offset++) {
+        struct lsm_cached *block = lsm_cache_find(cache, 1, offset, LSM_CACHE_RETAINED);
+        lsm_cache_demote(cache, block);
+        lsm_cached_release(&block);
+    }
+    for (uint64_t offset = 0; offset < 200; offset++) {
+        insert_block(2, offset, LSM_CACHE_TRANSIENT);
+    }
+    expect_hot_blocks();
+}
+
 Test(lsm_cache, referenced_block_survives_erase, .init = setup, .fini = teardown)
 {
     insert_block(1, 1, LSM_CACHE_LOW_PRIORITY);
-    struct lsm_cached *block = lsm_cache_find(cache, 1, 1);
+    struct lsm_cached *block = lsm_cache_find(cache, 1, 1, LSM_CACHE_LOW_PRIORITY);
     cr_assert_not_null(block);
     lsm_cache_erase(cache, 1, 1);
     cr_expect_not(is_cached(1, 1));

@@ -117,7 +117,9 @@ static void record_table_offsets(struct file *file)
     struct lsm_footer footer;
     cr_assert_eq(lsm_footer_decode(file->bytes.data + footer_at, file->bytes.size, &footer), NK_OK);
     record_block_offsets(file, footer.index, 2);
-    record_offset(file, footer.filter.offset);
+    for (size_t i = 0; i < lsm_footer_partition_count(&footer); i++) {
+        record_offset(file, lsm_footer_partition(&footer, i).offset);
+    }
     record_offset(file, footer.properties.offset);
     record_offset(file, footer_at);
 }
@@ -292,6 +294,21 @@ static void check_scan(struct rig *rig, uint64_t entries, bool forward)
     lsm_snapshot_release(&snapshot);
 }
 
+/* Lists a prefix that no key has, which reads the prefix filters. */
+static void check_absent_prefix(struct rig *rig)
+{
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig->db);
+    struct lsm_iter *iter = NULL;
+    struct nk_bytes key;
+    struct lsm_entry entry;
+    lsm_iter_open(snapshot, nk_bytes_of_string("some/key/00010/"),
+                  nk_bytes_of_string("some/key/000100"), &iter);
+    enum nk_err err = lsm_iter_next(iter, &key, &entry, NULL);
+    cr_assert(err == NK_NOT_FOUND || is_corruption(err));
+    lsm_iter_close(&iter);
+    lsm_snapshot_release(&snapshot);
+}
+
 static void check_fault(const struct lsm_fault *fault, const struct file *flipped, uint64_t offset)
 {
     cr_assert_str_eq(fault->file, flipped->name);
@@ -317,6 +334,7 @@ static bool try_flip(const struct file *flipped, uint64_t offset, uint8_t mask, 
         return true;
     }
     check_gets(&rig, image.entries, stride);
+    check_absent_prefix(&rig);
     check_scan(&rig, image.entries, true);
     if (stride == 1) {
         check_scan(&rig, image.entries, false);

@@ -1,7 +1,8 @@
 /* Tests the golden databases in tests/golden/lsm, which exist for each supported format version and
  * compression type. They must always remain readable. Writing the uncompressed database again must
- * reproduce version 4 byte for byte, or version 3 if no record has an origin. Compressed output is
- * not compared, because it may change between versions of LZ4 and zstd. */
+ * reproduce version 4 byte for byte, or version 3 if the format has not been upgraded and no record
+ * has an origin. Compressed output is not compared, because it may change between versions of LZ4
+ * and zstd. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -98,7 +99,7 @@ static void rig_of(struct rig *rig, const struct variant *variant)
     options.filter_bits_per_key = variant->filter_bits_per_key;
     options.memtable_bytes = NK_MIB;
     options.write_buffer_total_bytes = NK_MIB;
-    rig_init(rig, 1, &options);
+    rig_init_before_upgrade(rig, 1, &options);
 }
 
 static void write_database(struct rig *rig)
@@ -303,6 +304,49 @@ Test(lsm_golden, compaction_preserves_origins)
     nk_buf_deinit(&value);
     rig_deinit(&rig);
 }
+
+/* ---- Partitioned filters ---- */
+
+#define PARTITIONED_KEYS 1100u
+
+/* Both filters of this database's only table have two partitions. */
+static const struct variant partitioned = {"partitioned", LSM_COMPRESSION_NONE, 32};
+
+Test(lsm_golden, partitioned_filters_match_newest_version)
+{
+    struct rig rig;
+    struct nk_buf golden = {0};
+    struct nk_buf written = {0};
+    rig_of(&rig, &partitioned);
+    lsm_engine_upgrade_format(rig.engine);
+    rig_must_open(&rig);
+    for (unsigned i = 1; i <= PARTITIONED_KEYS; i++) {
+        char key[16];
+        (void)snprintf(key, sizeof key, "p/%04u:k", i);
+        rig_put(&rig, i, key, "v");
+    }
+    rig_flush(&rig);
+    sim_fs_read(rig.sim, RIG_DIRECTORY "/0000000001.sst", &written);
+    read_golden(NEWEST, partitioned.name, names[1], &golden);
+    cr_assert(nk_bytes_equal(nk_buf_bytes(&golden), nk_buf_bytes(&written)));
+    struct lsm_footer footer;
+    cr_assert_eq(
+        lsm_footer_decode(golden.data + golden.size - LSM_FOOTER_BYTES, golden.size, &footer),
+        NK_OK);
+    cr_expect_eq(footer.filters[LSM_FILTER_KEYS].partition_count, 2);
+    cr_expect_eq(footer.filters[LSM_FILTER_PREFIXES].partition_count, 2);
+    rig_reopen(&rig);
+    for (unsigned i = 1; i <= PARTITIONED_KEYS; i++) {
+        char key[16];
+        (void)snprintf(key, sizeof key, "p/%04u:k", i);
+        cr_assert_str_eq(rig_get(&rig, key), "v");
+    }
+    nk_buf_deinit(&golden);
+    nk_buf_deinit(&written);
+    rig_deinit(&rig);
+}
+
+/* ---- Unsupported versions ---- */
 
 /* Checks that a manifest with the given format version is rejected and left unmodified. */
 static void check_rejected(uint32_t version, enum nk_err expected, const char *message)

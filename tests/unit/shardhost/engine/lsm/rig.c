@@ -20,7 +20,7 @@ struct lsm_options rig_options(void)
     return options;
 }
 
-void rig_init_on(struct rig *rig, struct sim_fs *sim, const struct lsm_options *options)
+static void open_engine(struct rig *rig, struct sim_fs *sim, const struct lsm_options *options)
 {
     memset(rig, 0, sizeof *rig);
     rig->fs = sim_fs_handle(sim);
@@ -28,11 +28,23 @@ void rig_init_on(struct rig *rig, struct sim_fs *sim, const struct lsm_options *
     lsm_engine_open(&rig->fs, options, &rig->engine);
 }
 
-void rig_init(struct rig *rig, uint64_t seed, const struct lsm_options *options)
+void rig_init_on(struct rig *rig, struct sim_fs *sim, const struct lsm_options *options)
+{
+    open_engine(rig, sim, options);
+    lsm_engine_upgrade_format(rig->engine);
+}
+
+void rig_init_before_upgrade(struct rig *rig, uint64_t seed, const struct lsm_options *options)
 {
     struct sim_fs *sim = sim_fs_new(seed);
-    rig_init_on(rig, sim, options);
+    open_engine(rig, sim, options);
     rig->sim = sim;
+}
+
+void rig_init(struct rig *rig, uint64_t seed, const struct lsm_options *options)
+{
+    rig_init_before_upgrade(rig, seed, options);
+    lsm_engine_upgrade_format(rig->engine);
 }
 
 void rig_deinit(struct rig *rig)

@@ -13,12 +13,13 @@ static struct rig rig;
 static struct lsm_stats *stats;
 static uint64_t last_index;
 
-static void open_rig(size_t block_cache_bytes)
+static void open_rig(size_t block_cache_bytes, uint32_t filter_bits_per_key)
 {
     struct lsm_options options = rig_options();
     options.memtable_bytes = 4 * NK_MIB;
     options.write_buffer_total_bytes = 16 * NK_MIB;
     options.block_cache_bytes = block_cache_bytes;
+    options.filter_bits_per_key = filter_bits_per_key;
     options.compression = LSM_COMPRESSION_NONE;
     options.table_bytes = 64 * NK_KIB;
     rig_init(&rig, 1, &options);
@@ -26,10 +27,11 @@ static void open_rig(size_t block_cache_bytes)
     stats = lsm_engine_stats(rig.engine);
 }
 
-/* The block cache is disabled, so every access to a block is counted as a read. */
+/* The block cache and the filters are disabled, so every access to an index or data block is
+ * counted as a read. */
 static void setup(void)
 {
-    open_rig(0);
+    open_rig(0, 0);
 }
 
 static void teardown(void)
@@ -144,7 +146,7 @@ Test(lsm_scan_cost, large_values_are_read_only_on_request)
 
 static void setup_with_cache(void)
 {
-    open_rig(32 * NK_MIB);
+    open_rig(32 * NK_MIB, 10);
 }
 
 TestSuite(lsm_probe, .timeout = 60, .init = setup_with_cache, .fini = teardown);
