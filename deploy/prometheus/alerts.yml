@@ -314,6 +314,17 @@ groups:
           action: "Raise the memory limit, or reduce the cache sizes that are set explicitly."
           runbook: deploy/docs/troubleshooting.md#a-node-is-running-out-of-memory
 
+      - alert: NorikvBlockCacheTooSmall
+        expr: >-
+          sum by (instance, node_id) (lsm_key_filter_bytes + lsm_prefix_filter_bytes + lsm_index_bytes)
+          / sum by (instance, node_id) (lsm_block_cache_capacity_bytes) > 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "the filters and indexes on {{ $labels.node_id }} need {{ $value | humanizePercentage }} of its block cache"
+          action: "Raise the memory limit or lsm.block_cache_bytes, or add nodes."
+          runbook: deploy/docs/troubleshooting.md#the-filters-and-indexes-do-not-fit-in-the-block-cache
+
       - alert: NorikvRequestsFail
         expr: >-
           sum(rate(kv_requests_total{status=~"not_leader|unavailable|timeout|overloaded|disk_full|error"}[5m]))

@@ -532,6 +532,28 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-node-is-running-out-of-memory
 
   - interval: 1m
+    name: NorikvBlockCacheTooSmall
+    input_series:
+      - {series: 'lsm_key_filter_bytes{instance="a",node_id="node0"}', values: '50x70'}
+      - {series: 'lsm_prefix_filter_bytes{instance="a",node_id="node0"}', values: '30x70'}
+      - {series: 'lsm_index_bytes{instance="a",node_id="node0"}', values: '40x70'}
+      - {series: 'lsm_block_cache_capacity_bytes{instance="a",node_id="node0"}', values: '100x70'}
+      - {series: 'lsm_key_filter_bytes{instance="b",node_id="node1"}', values: '50x70'}
+      - {series: 'lsm_prefix_filter_bytes{instance="b",node_id="node1"}', values: '30x70'}
+      - {series: 'lsm_index_bytes{instance="b",node_id="node1"}', values: '40x70'}
+      - {series: 'lsm_block_cache_capacity_bytes{instance="b",node_id="node1"}', values: '200x70'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: NorikvBlockCacheTooSmall, exp_alerts: []}
+      - eval_time: 65m
+        alertname: NorikvBlockCacheTooSmall
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, node_id: node0}
+            exp_annotations:
+              summary: "the filters and indexes on node0 need 120% of its block cache"
+              action: "Raise the memory limit or lsm.block_cache_bytes, or add nodes."
+              runbook: deploy/docs/troubleshooting.md#the-filters-and-indexes-do-not-fit-in-the-block-cache
+
+  - interval: 1m
     name: NorikvLeadersChange
     input_series:
       - {series: 'raft_leader_changes_total{node_id="node0",shard_id="3"}', values: '0+1x30'}
