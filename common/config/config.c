@@ -21,6 +21,24 @@ void nk_config_defaults(struct nk_config *out_config)
     config_memory_defaults(out_config);
 }
 
+/* Raises the default size of a log segment to half of the write buffer. Memtables are half full on
+ * average, so they span a log of twice their size. If that exceeded the log's limit of four
+ * segments, the log would force flushes before the write buffer is full. */
+static void fit_log_to_write_buffer(struct nk_settings *settings)
+{
+    struct nk_config *config = &settings->values;
+    for (size_t i = 0; i < config_key_count(); i++) {
+        const struct config_key *key = config_key_at(i);
+        uint64_t bytes = nk_min_u64(config->lsm.write_buffer_total_bytes / 2, key->max);
+        if (key->offset == offsetof(struct nk_config, raft.segment_bytes) &&
+            settings->origins[i].source == CONFIG_FROM_DEFAULT &&
+            bytes > config->raft.segment_bytes) {
+            config->raft.segment_bytes = bytes / NK_MIB * NK_MIB;
+            settings->origins[i].name = "raised to fit lsm.write_buffer_total_bytes";
+        }
+    }
+}
+
 enum nk_err nk_settings_load(const struct nk_config_input *input, struct nk_settings **out_settings,
                              struct nk_config_error *out_error)
 {
@@ -47,6 +65,7 @@ enum nk_err nk_settings_load(const struct nk_config_input *input, struct nk_sett
         nk_settings_free(&settings);
         return err;
     }
+    fit_log_to_write_buffer(settings);
     *out_settings = settings;
     return NK_OK;
 }

@@ -165,3 +165,22 @@ Test(config_memory, a_limit_that_is_too_small_is_rejected)
     cr_expect_eq(loading.err, NK_OK);
     loading_end(&loading);
 }
+
+Test(config_memory, the_default_log_segment_grows_with_the_write_buffer)
+{
+    static const struct {
+        const char *file;
+        uint64_t segment_mib;
+    } cases[] = {
+        {"lsm: {write_buffer_total_bytes: 64MiB}", 128},
+        {"lsm: {write_buffer_total_bytes: 1GiB}", 512},
+        {"lsm: {write_buffer_total_bytes: 16GiB}", 4096},
+        {"lsm: {write_buffer_total_bytes: 1GiB}\nraft: {segment_bytes: 128MiB}", 128},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct loading loading = load("server", 65536, cases[i].file);
+        cr_expect_eq(loading.config->raft.segment_bytes, cases[i].segment_mib * NK_MIB, "case %zu",
+                     i);
+        loading_end(&loading);
+    }
+}
