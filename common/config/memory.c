@@ -163,7 +163,12 @@ static void raise_default(struct nk_settings *settings, size_t offset, uint64_t 
 
 static void raise_defaults(struct nk_settings *settings)
 {
-    uint64_t bytes = settings->values.memory.limit_bytes / GROWTH_DIVISOR;
+    /* Ordinary reads fill the cache, so it must not grow with a limit that exceeds the memory. */
+    uint64_t bytes = settings->values.memory.limit_bytes;
+    if (settings->values.memory.available_bytes != 0) {
+        bytes = nk_min_u64(bytes, settings->values.memory.available_bytes);
+    }
+    bytes /= GROWTH_DIVISOR;
     raise_default(settings, offsetof(struct nk_config, lsm.block_cache_bytes), bytes);
     raise_default(settings, offsetof(struct nk_config, lsm.write_buffer_total_bytes),
                   nk_min_u64(bytes, WRITE_BUFFER_GROWN_MAX));

@@ -55,16 +55,17 @@ void env_posix_exit_on_eof(int fd);
  * The result is at least 1. */
 unsigned env_posix_cpu_count(void);
 
-/* Returns the lowest memory limit of this process's cgroup (v1 or v2) and its ancestors, or
- * UINT64_MAX if there is no limit. /proc and /sys are read under `root`, which is "" except in
- * tests. */
-uint64_t env_posix_cgroup_memory_limit(const char *root);
+/* Returns the memory limit of this process's cgroup (v1 or v2), or UINT64_MAX if there is no limit.
+ * If `inherited` is set, the limits of its ancestors count too. /proc and /sys are read under
+ * `root`, which is "" except in tests. */
+uint64_t env_posix_cgroup_memory_limit(const char *root, bool inherited);
 
 /* Returns the cgroup's memory limit or seven eighths of the machine's memory, whichever is smaller.
  * Returns 0 if both are unknown. */
 uint64_t env_posix_available_memory(void);
 
-/* Returns whether the cgroup's memory limit is less than the machine's memory. */
+/* Returns whether the process's own cgroup has a limit below the machine's memory. The limit of an
+ * ancestor, such as the cgroup of all Kubernetes pods, is shared with other programs. */
 bool env_posix_has_memory_limit(void);
 
 /* The state of env_posix_trim_heap, which must initially be zero. */

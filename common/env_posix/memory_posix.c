@@ -45,10 +45,10 @@ static uint64_t read_number(const char *directory, const char *name, const char 
     return number;
 }
 
-/* Returns the lowest limit of the cgroup `path` and its ancestors. A container without a cgroup
- * namespace sees its path on the host, although its own cgroup is mounted as the root. Missing
- * directories are therefore skipped. */
-static uint64_t lowest_limit(const char *root, const char *mount, const char *path)
+/* Returns the lowest limit of the cgroup `path` and, if `inherited` is set, of its ancestors. A
+ * container without a cgroup namespace sees its path on the host, although its own cgroup is
+ * mounted as the root. Missing directories are therefore skipped. */
+static uint64_t lowest_limit(const char *root, const char *mount, const char *path, bool inherited)
 {
     char directory[PATH_BYTES];
     int size = snprintf(directory, sizeof directory, "%s%s%s", root, mount, path);
@@ -60,6 +60,9 @@ static uint64_t lowest_limit(const char *root, const char *mount, const char *pa
         limit = nk_min_u64(limit, read_number(directory, "memory.max", ""));
         limit = nk_min_u64(limit, read_number(directory, "memory.high", ""));
         limit = nk_min_u64(limit, read_number(directory, "memory.limit_in_bytes", ""));
+        if (!inherited && access(directory, F_OK) == 0) {
+            return limit;
+        }
 
         /* In cgroup v1, this value also covers the ancestors that a container cannot see. */
         limit =
@@ -72,7 +75,7 @@ static uint64_t lowest_limit(const char *root, const char *mount, const char *pa
     }
 }
 
-uint64_t env_posix_cgroup_memory_limit(const char *root)
+uint64_t env_posix_cgroup_memory_limit(const char *root, bool inherited)
 {
     char line[PATH_BYTES];
     (void)snprintf(line, sizeof line, "%s/proc/self/cgroup", root);
@@ -89,9 +92,10 @@ uint64_t env_posix_cgroup_memory_limit(const char *root)
             continue;
         }
         if (path == controllers + 1) {
-            limit = nk_min_u64(limit, lowest_limit(root, "/sys/fs/cgroup", path + 1));
+            limit = nk_min_u64(limit, lowest_limit(root, "/sys/fs/cgroup", path + 1, inherited));
         } else if (memmem(controllers, (size_t)(path - controllers), "memory", 6) != NULL) {
-            limit = nk_min_u64(limit, lowest_limit(root, "/sys/fs/cgroup/memory", path + 1));
+            limit =
+                nk_min_u64(limit, lowest_limit(root, "/sys/fs/cgroup/memory", path + 1, inherited));
         }
     }
     (void)fclose(file);
@@ -108,7 +112,7 @@ static uint64_t machine_memory(void)
 uint64_t env_posix_available_memory(void)
 {
     uint64_t machine_bytes = machine_memory();
-    uint64_t bytes = env_posix_cgroup_memory_limit("");
+    uint64_t bytes = env_posix_cgroup_memory_limit("", true);
     if (machine_bytes > 0) {
         bytes = nk_min_u64(bytes, machine_bytes - machine_bytes / SYSTEM_DIVISOR);
     }
@@ -117,7 +121,7 @@ uint64_t env_posix_available_memory(void)
 
 bool env_posix_has_memory_limit(void)
 {
-    return env_posix_cgroup_memory_limit("") < machine_memory();
+    return env_posix_cgroup_memory_limit("", false) < machine_memory();
 }
 
 /* Returns the resident anonymous memory, or 0 if it cannot be read. */

@@ -133,6 +133,12 @@ Test(config_memory, the_cache_and_the_write_buffer_grow_with_an_explicit_or_cgro
     expect_sizes(cgroup, 512, 512);
 }
 
+Test(config_memory, the_defaults_do_not_grow_with_memory_that_is_not_available)
+{
+    expect_sizes(load("server", 4096, "memory: {limit_bytes: 64GiB}"), 512, 512);
+    expect_sizes(load("server", 0, "memory: {limit_bytes: 64GiB}"), 8192, 1024);
+}
+
 Test(config_memory, a_raised_default_shrinks_for_an_explicit_setting)
 {
     struct loading loading =

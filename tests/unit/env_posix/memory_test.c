@@ -41,21 +41,23 @@ static void write_file(const char *name, const char *text)
 
 Test(env_posix_memory, cgroup_v2_has_the_lowest_limit_of_its_ancestors)
 {
-    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root), UINT64_MAX);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, true), UINT64_MAX);
     write_file("proc/self/cgroup", "0::/a.slice/b.service\n");
     write_file("sys/fs/cgroup/a.slice/b.service/memory.max", "max\n");
-    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root), UINT64_MAX);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, true), UINT64_MAX);
     write_file("sys/fs/cgroup/a.slice/memory.max", "3000\n");
-    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root), 3000);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, true), 3000);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, false), UINT64_MAX);
     write_file("sys/fs/cgroup/a.slice/b.service/memory.high", "2000\n");
-    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root), 2000);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, true), 2000);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, false), 2000);
 }
 
 Test(env_posix_memory, a_container_sees_its_cgroup_as_the_root)
 {
     write_file("proc/self/cgroup", "0::/\n");
     write_file("sys/fs/cgroup/memory.max", "4000\n");
-    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root), 4000);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, true), 4000);
 }
 
 Test(env_posix_memory, cgroup_v1_is_found_without_a_namespace)
@@ -63,9 +65,10 @@ Test(env_posix_memory, cgroup_v1_is_found_without_a_namespace)
     write_file("proc/self/cgroup", "5:cpu,cpuacct:/other\n4:memory:/docker/1234\n0::/\n");
     write_file("sys/fs/cgroup/memory/other/memory.limit_in_bytes", "1\n");
     write_file("sys/fs/cgroup/memory/memory.limit_in_bytes", "5000\n");
-    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root), 5000);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, true), 5000);
     write_file("sys/fs/cgroup/memory/memory.stat", "cache 1\nhierarchical_memory_limit 4500\n");
-    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root), 4500);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, true), 4500);
+    cr_expect_eq(env_posix_cgroup_memory_limit(dir.root, false), 5000);
 }
 
 static uint64_t anonymous_bytes(void)
