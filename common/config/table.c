@@ -302,7 +302,8 @@ static const struct config_key keys[] = {
      .default_text = "128MiB",
      .min = 4 * NK_MIB,
      .max = 4 * NK_GIB,
-     .help = "Size of each Raft log segment file. All shards on a node share one log"},
+     .help = "Size of each Raft log segment file. All shards on a node share one log. "
+             "The default grows to half of lsm.write_buffer_total_bytes"},
 
     {.name = "lsm.fanout",
      .type = CONFIG_NUMBER,
@@ -310,7 +311,7 @@ static const struct config_key keys[] = {
      .default_text = "10",
      .min = 2,
      .max = 100,
-     .help = "Size ratio between adjacent levels of the LSM tree"},
+     .help = "Maximum size ratio between adjacent levels of the LSM tree"},
     {.name = "lsm.max_levels",
      .type = CONFIG_NUMBER,
      FIELD(lsm.max_levels),
@@ -324,7 +325,8 @@ static const struct config_key keys[] = {
      .default_text = "6",
      .min = 1,
      .max = 1000,
-     .help = "Writes to a shard are throttled when it has this many files in level 0"},
+     .help = "Number of files in level 0 at which their compaction takes priority. A higher "
+             "value also lets writes run further ahead of compactions before they are throttled"},
     {.name = "lsm.l0_stop_files",
      .type = CONFIG_NUMBER,
      FIELD(lsm.l0_stop_files),

@@ -32,6 +32,10 @@
  * is assumed to have been stepped. */
 #define CLOCK_STEP_MS        ((uint64_t)500)
 
+/* The disk counts as idle while the clients write and read less than this per interval, which is
+ * about one percent of what a slow disk can do. */
+#define IDLE_DISK_BYTES      NK_MIB
+
 struct housekeeping {
     uint64_t started_us;
 
@@ -41,6 +45,9 @@ struct housekeeping {
 
     /* The offset of the wall clock from the monotonic clock at `last_scan_us`. */
     uint64_t wall_offset_ms;
+
+    /* The cumulative disk traffic of the clients at `last_run_us`. */
+    uint64_t client_disk_bytes;
 
     bool removed;
 };
@@ -54,6 +61,15 @@ static void shorten_support(struct host *host)
         identity_shorten_support(host->config, &host->identity)) {
         identity_write_async(host->config, &host->identity, &host->identity_value);
     }
+}
+
+static void update_disk_idleness(struct host *host)
+{
+    uint64_t bytes = nk_counter_get(&raftlog_stats(host->log)->bytes) +
+                     nk_counter_get(&lsm_engine_stats(host->engine)->cache_miss_bytes);
+    lsm_engine_set_idle(host->engine,
+                        bytes - host->housekeeping->client_disk_bytes < IDLE_DISK_BYTES);
+    host->housekeeping->client_disk_bytes = bytes;
 }
 
 static void update_size_metrics(struct host *host)
@@ -144,6 +160,7 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
     destroy_log_summary(host);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
+    update_disk_idleness(host);
     log_truncation_check(host, now_us);
     if (shard_scan_is_due(host, now_us, wall_ms)) {
         run_shard_housekeeping(host, now_us, wall_ms);

@@ -318,7 +318,7 @@ static uint64_t destroy_next_us(const struct host *host)
     return destroy_in_progress(host) ? host_now_us(host) + POLL_INTERVAL_US : UINT64_MAX;
 }
 
-/* No flush or compaction starts during a shutdown. */
+/* No compaction starts during a shutdown. */
 static uint64_t compaction_next_us(const struct host *host)
 {
     return host->stopping ? UINT64_MAX : lsm_engine_next_us(host->engine);

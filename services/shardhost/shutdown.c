@@ -2,12 +2,14 @@
 
 #include "common/base/alloc.h"
 #include "services/shardhost/control/evacuation.h"
+#include "services/shardhost/maintenance/compaction.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/replica/replica.h"
 
-/* How long a graceful shutdown waits for the disk. */
+/* How long a graceful shutdown starts flushes, and how long it waits for a disk that has stopped
+ * completing them. */
 #define SHUTDOWN_TIMEOUT_US (3 * NK_US_PER_SEC)
 
 /* How long a graceful shutdown keeps redirecting gateways to the new leaders. */
@@ -19,7 +21,13 @@ struct shutdown {
     /* The last time during the shutdown at which the host led a shard or had a pending request. */
     uint64_t busy_us;
 
-    /* Whether SHUTDOWN_TIMEOUT_US has passed. The shutdown then waits only for the log. */
+    /* The time until which flushes are started, or 0 if the next start needs no flushes. */
+    uint64_t flush_deadline_us;
+
+    /* The time by which the log must have been written. */
+    uint64_t deadline_us;
+
+    /* Whether the deadline has passed. The shutdown then waits only for the log. */
     bool timed_out;
 
     /* Whether the final checkpoint of the log has been requested. */
@@ -73,6 +81,15 @@ static bool leaders_are_transferred(const struct host *host)
     return true;
 }
 
+/* Starts the pending flushes. Each successful slice restarts the timeout, because the log is
+ * written again after the last one. */
+static void continue_flushing(struct host *host)
+{
+    host->shutdown->deadline_us =
+        nk_max_u64(host->shutdown->deadline_us, host->slice_succeeded_us + SHUTDOWN_TIMEOUT_US);
+    compaction_begin_flushes(host);
+}
+
 /* Ends the log with a checkpoint. It waits until all other disk work has completed, so that an
  * unresponsive disk does not turn this optional write into a failed shutdown. */
 static void write_final_checkpoint(struct host *host)
@@ -93,6 +110,9 @@ uint64_t shutdown_tick(struct host *host)
     if (!host->stopping) {
         return UINT64_MAX;
     }
+    if (now_us < host->shutdown->flush_deadline_us) {
+        continue_flushing(host);
+    }
     if (!host->shutdown->timed_out) {
         clock_anchors_save(host);
         write_final_checkpoint(host);
@@ -100,7 +120,7 @@ uint64_t shutdown_tick(struct host *host)
     if (!leaders_are_transferred(host) || host->pending.count > 0) {
         host->shutdown->busy_us = now_us;
     }
-    if (host->shutdown->timed_out || now_us < host->shutdown->started_us + SHUTDOWN_TIMEOUT_US) {
+    if (host->shutdown->timed_out || now_us < host->shutdown->deadline_us) {
         return UINT64_MAX;
     }
     host->shutdown->timed_out = true;
@@ -154,6 +174,10 @@ void shutdown_start(struct host *host)
     host->stopping = true;
     host->shutdown->started_us = host_now_us(host);
     host->shutdown->busy_us = host->shutdown->started_us;
+    host->shutdown->deadline_us = host->shutdown->started_us + SHUTDOWN_TIMEOUT_US;
+    if (log_truncation_avoid_replay(host)) {
+        host->shutdown->flush_deadline_us = host->shutdown->deadline_us;
+    }
     fencing_stop(host);
     start_leader_transfers(host);
 }
@@ -167,7 +191,7 @@ uint64_t shutdown_next_us(const struct host *host)
     if (host_now_us(host) < shutdown->busy_us + REDIRECT_PERIOD_US) {
         return shutdown->busy_us + REDIRECT_PERIOD_US;
     }
-    return shutdown->timed_out ? UINT64_MAX : shutdown->started_us + SHUTDOWN_TIMEOUT_US;
+    return shutdown->timed_out ? UINT64_MAX : shutdown->deadline_us;
 }
 
 enum nk_err shutdown_fault(const struct host *host)
@@ -182,8 +206,10 @@ void shutdown_explain_fault(const struct host *host, struct nk_text *reason)
                         : fault == NK_BUSY
                             ? "the process is out of file descriptors or kernel memory"
                             : "the disk is not responding";
-    nk_text_printf(reason,
-                   "failed to write the Raft log within %u s of starting the shutdown: %s; "
-                   "unacknowledged writes may be lost",
-                   (unsigned)(SHUTDOWN_TIMEOUT_US / NK_US_PER_SEC), cause);
+    nk_text_printf(
+        reason,
+        "failed to write the Raft log within %u s of starting the shutdown: %s; "
+        "unacknowledged writes may be lost",
+        (unsigned)((host->shutdown->deadline_us - host->shutdown->started_us) / NK_US_PER_SEC),
+        cause);
 }

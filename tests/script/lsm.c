@@ -2,7 +2,7 @@
  * decisions.
  *
  *   settings fanout=10 levels=7 trigger=4 slowdown=6 table=16MiB
- *   given batch=128MiB time=1000 subcompactions=2 cost=3 overwrites=0
+ *   given batch=128MiB time=1000 subcompactions=2 cost=3 overwrites=0 stagger=0
  *   level 0 a-z:32MiB c-t:32MiB          Sets the tables of a level, newest first.
  *   level 6 a-f:16MiB g-z:16MiB,dead=60  60% of the records are tombstones.
  *   level 5 a-f:9MiB,expire=100..200     All records expire between these times.
@@ -52,6 +52,7 @@ struct script {
     uint64_t time_ms;
     uint64_t subcompactions_max;
     uint64_t cost_max;
+    uint32_t stagger;
     bool overwrites;
     struct lsm_pick_request request;
 };
@@ -241,6 +242,8 @@ static bool set_number(struct script *script, const char *word)
         script->overwrites = number != 0;
     } else if (nk_bytes_equal(name, nk_bytes_of_string("cost"))) {
         script->cost_max = number;
+    } else if (nk_bytes_equal(name, nk_bytes_of_string("stagger"))) {
+        script->stagger = (uint32_t)number;
     } else if (nk_bytes_equal(name, nk_bytes_of_string("request"))) {
         script->request.index = number;
     } else if (nk_bytes_equal(name, nk_bytes_of_string("number"))) {
@@ -263,6 +266,7 @@ static void make_input(const struct script *script, struct lsm_pick_input *input
     input->batch_bytes = script->batch_bytes;
     input->time_ms = script->time_ms;
     input->subcompactions_max = script->subcompactions_max;
+    input->stagger = script->stagger;
     input->cost_max = script->cost_max;
     input->overwrites = script->overwrites;
     input->request = script->request;
@@ -315,7 +319,7 @@ static void describe_reason(const struct lsm_pick_settings *settings,
         break;
     case LSM_PICK_LEVEL_SIZE:
         lsm_pick_level_bytes(input, level_bytes);
-        lsm_targets_of(settings, level_bytes, input->batch_bytes, &targets);
+        lsm_targets_of(settings, level_bytes, input->batch_bytes, input->stagger, &targets);
         nk_text_printf(out, "level %u has ", pick->from);
         add_size(out, level_bytes[pick->from]);
         nk_text_add(out, ", target is ");
@@ -398,12 +402,11 @@ static void print_targets(struct script *script, bool debt)
     struct nk_text line;
     make_input(script, &input);
     lsm_pick_level_bytes(&input, level_bytes);
-    lsm_targets_of(&script->settings, level_bytes, input.batch_bytes, &targets);
+    lsm_targets_of(&script->settings, level_bytes, input.batch_bytes, input.stagger, &targets);
     nk_text_init(&line, memory, sizeof memory);
     if (debt) {
         nk_text_add(&line, "debt ");
-        add_kib(&line,
-                lsm_debt_of(&script->settings, &targets, level_bytes, input.levels[0].count));
+        add_kib(&line, lsm_pick_debt(&script->settings, &input));
     } else {
         nk_text_printf(&line, "base level %u", targets.base);
     }

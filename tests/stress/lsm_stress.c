@@ -389,9 +389,8 @@ static bool may_write(void)
 {
     uint64_t now_us = nk_mono_us(&stress.clock);
     uint64_t limit = AHEAD + (uint64_t)stress.reads_done * ENTRIES / READS;
-    return stress.index < ENTRIES && stress.index < limit &&
-           lsm_write_wait_us(stress.db, 0, now_us) == 0 &&
-           lsm_engine_write_wait_us(stress.engine, 0, now_us) == 0;
+    return stress.index < ENTRIES && stress.index < limit && !lsm_level0_is_full(stress.db) &&
+           lsm_engine_memory_wait_us(stress.engine, 0, now_us) == 0;
 }
 
 static void run_loop(void)

@@ -19,8 +19,8 @@
 #include "services/shardhost/replica/table_read.h"
 #include "common/base/alloc.h"
 
-/* How far writes may run ahead of the LSM rate limit, so that a group commit can batch several of
- * them. */
+/* How far writes may run ahead of the LSM rate limit. Throttled writes resume at half of this
+ * distance, so that a group commit batches many of them. */
 #define WRITE_AHEAD_US        (20 * NK_US_PER_MS)
 
 /* New writes are rejected once a proposal has waited this long for a quorum or a disk. */
@@ -36,8 +36,14 @@
 #define TXN_OPS_FIELD         1
 
 struct write {
-    /* Whether writes are waiting for the log or for memory, so that new writes must wait too. */
+    /* Whether writes are waiting for the log or the LSM engine, so that new writes wait too. */
     bool backlogged;
+
+    /* Whether the LSM rate limit has deferred a write, and has not accepted one since. */
+    bool throttled;
+
+    /* The size of the new writes that may still overtake the deferred ones. */
+    size_t overtaking_bytes;
 
     /* The time at which the LSM trees accept the next write, or UINT64_MAX if it is unknown. */
     uint64_t throttled_until_us;
@@ -45,21 +51,35 @@ struct write {
 
 static enum nk_err check_write_admission(const struct request *write, const char **out_message);
 static bool host_accepts_write(struct host *host);
-static bool shard_accepts_write(struct replica *replica);
+static bool shard_accepts_write(const struct replica *replica);
 static enum nk_err defer_write(const struct request *write, const char **out_message);
 static void reject_deferred_writes(struct host *host);
 static void propose_write(const struct request *write);
 static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes keys,
                                    const char **out_message);
 
+/* Returns whether a new write need not wait for the host. Each resumed write lets new writes of
+ * half its size overtake the deferred ones, so that small writes, such as lock renewals, do not
+ * wait for the many large values of a bulk load. */
+static bool host_admits_new_write(const struct request *write)
+{
+    struct host *host = write->replica->host;
+    if (!host->write->backlogged) {
+        return nk_list_empty(&write->replica->requests.deferred) && host_accepts_write(host);
+    }
+    if (write->bytes.size > host->write->overtaking_bytes) {
+        return false;
+    }
+    host->write->overtaking_bytes -= write->bytes.size;
+    return true;
+}
+
 void write_serve(const struct request *write)
 {
     struct host *host = write->replica->host;
     const char *message;
     enum nk_err err = check_write_admission(write, &message);
-    if (err == NK_OK && !host->write->backlogged &&
-        nk_list_empty(&write->replica->requests.deferred) && host_accepts_write(host) &&
-        shard_accepts_write(write->replica)) {
+    if (err == NK_OK && shard_accepts_write(write->replica) && host_admits_new_write(write)) {
         propose_write(write);
         return;
     }
@@ -91,6 +111,7 @@ bool write_resume(struct host *host)
         if (pending != NULL) {
             /* Move the shard to the end of the list for fairness. */
             work_queue_add(replica, WORK_PROPOSE);
+            host->write->overtaking_bytes = pending->request.bytes.size / 2;
             pending_resume(pending);
             propose_write(&pending->request);
             pending_free(&host->pending, &pending);
@@ -227,32 +248,29 @@ static enum nk_err check_write_admission(const struct request *write, const char
 
 /* ---- Backpressure ---- */
 
-static bool lsm_accepts_write(struct host *host, uint64_t wait_us, uint64_t now_us)
-{
-    if (wait_us > WRITE_AHEAD_US) {
-        host->write->throttled_until_us =
-            nk_min_u64(host->write->throttled_until_us, now_us + wait_us - WRITE_AHEAD_US);
-    }
-    return wait_us <= WRITE_AHEAD_US;
-}
-
 static bool host_accepts_write(struct host *host)
 {
+    if (group_commit_full(host->group_commit)) {
+        return false;
+    }
     uint64_t now_us = host_now_us(host);
-    return !group_commit_full(host->group_commit) &&
-           lsm_accepts_write(
-               host, lsm_engine_write_wait_us(host->engine, host->totals.entry_bytes, now_us),
-               now_us);
+    uint64_t wait_us =
+        nk_max_u64(lsm_engine_memory_wait_us(host->engine, host->totals.entry_bytes, now_us),
+                   lsm_engine_debt_wait_us(host->engine, now_us));
+    struct write *write = host->write;
+    write->throttled = wait_us > (write->throttled ? WRITE_AHEAD_US / 2 : WRITE_AHEAD_US);
+    if (write->throttled) {
+        write->throttled_until_us =
+            nk_min_u64(write->throttled_until_us, now_us + wait_us - WRITE_AHEAD_US / 2);
+    }
+    return !write->throttled;
 }
 
-static bool shard_accepts_write(struct replica *replica)
+static bool shard_accepts_write(const struct replica *replica)
 {
-    uint64_t now_us = host_now_us(replica->host);
     return !replica->transferring &&
            replica->log.entry_bytes + 2 * NK_REQUEST_BYTES_MAX <= REPLICA_ENTRY_BYTES_MAX &&
-           lsm_accepts_write(replica->host,
-                             lsm_write_wait_us(replica->db, replica->log.entry_bytes, now_us),
-                             now_us);
+           !lsm_level0_is_full(replica->db);
 }
 
 /* ---- Deferred writes ---- */

@@ -5,12 +5,14 @@
  * To apply backpressure, a write is deferred while any of the following is true:
  *
  *   - The next group commit is full.
- *   - The memtables are near their memory limit, or level 0 of the shard's tree is growing
- *     (lsm_engine_write_wait_us, lsm_write_wait_us).
+ *   - The memtables are near their memory limit, or writes are outpacing the compactions of the
+ *     host (lsm_engine_memory_wait_us, lsm_engine_debt_wait_us).
+ *   - Level 0 of the shard's tree is full.
  *   - The shard has REPLICA_ENTRY_BYTES_MAX of unapplied entries.
  *
  * The deferred writes of a shard are proposed in arrival order. Shards are served round-robin, so a
- * slow shard does not delay the others. Gets are never deferred.
+ * slow shard does not delay the others. New writes can overtake the deferred writes if they are
+ * much smaller. Gets are never deferred.
  *
  * A deferred write has had no effect yet. It is rejected with NK_BUSY when only a quarter of its
  * timeout remains, because committing also takes time. It is rejected immediately if the host shuts

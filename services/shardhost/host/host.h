@@ -81,6 +81,9 @@ struct host {
     /* The worker jobs in progress, not counting the group commit. */
     struct job_counter jobs;
 
+    /* The monotonic time at which a slice of a flush or compaction last succeeded, or 0. */
+    uint64_t slice_succeeded_us;
+
     /* Whether a graceful shutdown has started. Only shutdown_start sets it. */
     bool stopping;
 

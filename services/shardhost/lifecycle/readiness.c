@@ -93,8 +93,9 @@ static bool is_complete_elsewhere(const struct host *host, uint32_t id)
     return others >= nk_cluster_registry_replication_factor(registry, id);
 }
 
-/* Returns whether the replica has caught up. For a follower, raft_fresh_ms is nonzero only after
- * the follower has applied the entries up to a commit index received from the leader. */
+/* Returns whether the replica has replayed its log and has caught up. For a follower, raft_fresh_ms
+ * is nonzero only after the follower has applied the entries up to a commit index received from the
+ * leader. */
 static bool is_caught_up(const struct replica *replica)
 {
     struct raft_status status;
@@ -102,12 +103,17 @@ static bool is_caught_up(const struct replica *replica)
         /* A removed replica may be replaced by a new replica on this host. */
         return replica->state != REPLICA_REMOVED;
     }
+    raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
+
+    /* A leader may have replaced the end of the recovered log with fewer entries. */
+    if (status.applied < nk_min_u64(replica->apply.recovered_index, status.last)) {
+        return false;
+    }
     if (!replica_has_peers(replica)) {
         /* A new replica may not have received the group's configuration yet, or may know only the
          * first member. */
         return is_fully_promoted(replica);
     }
-    raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
     uint64_t fresh_ms = raft_fresh_ms(replica->raft);
     return (status.established || fresh_ms > replica->host->readiness->full_ms) &&
            is_fully_promoted(replica);

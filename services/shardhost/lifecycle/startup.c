@@ -480,6 +480,7 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
         enum nk_err err = open_shard(host, id, recovered);
         if (err == NK_OK) {
             struct lsm_sequence applied = replay->applied;
+            host->by_shard[id]->apply.recovered_index = replay_last_contiguous(replay);
             if (has_tables) {
                 raftlog_release(host->log, id, applied.index, applied.term);
             } else {

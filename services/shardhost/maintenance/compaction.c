@@ -26,10 +26,11 @@ static void set_tree_full(struct replica *replica, bool full)
 static void compaction_job_run(struct nk_job *job);
 static void compaction_job_done(struct nk_job *job);
 
-uint64_t compaction_begin(struct host *host)
+static void start_jobs(struct host *host,
+                       struct lsm_db *(*pick)(struct lsm_engine *engine, uint64_t now_us))
 {
     struct lsm_db *db;
-    while (!host->stopping && (db = lsm_engine_pick(host->engine, host_now_us(host))) != NULL) {
+    while ((db = pick(host->engine, host_now_us(host))) != NULL) {
         struct compaction_job *work = nk_alloc_zero(1, sizeof *work);
         work->job.run = compaction_job_run;
         work->job.done = compaction_job_done;
@@ -39,12 +40,24 @@ uint64_t compaction_begin(struct host *host)
             nk_free(work);
 
             /* The next tick retries. */
-            return UINT64_MAX;
+            return;
         }
         work->replica->compaction.running_count++;
         job_counter_begin(&host->jobs);
     }
+}
+
+uint64_t compaction_begin(struct host *host)
+{
+    if (!host->stopping) {
+        start_jobs(host, lsm_engine_pick);
+    }
     return UINT64_MAX;
+}
+
+void compaction_begin_flushes(struct host *host)
+{
+    start_jobs(host, lsm_engine_pick_flush);
 }
 
 static void compaction_job_run(struct nk_job *job)
@@ -64,6 +77,9 @@ static void compaction_job_done(struct nk_job *job)
     nk_free(work);
     job_counter_end(&host->jobs);
     replica->compaction.running_count--;
+    if (err == NK_OK) {
+        host->slice_succeeded_us = host_now_us(host);
+    }
     if (err == NK_BUSY) {
         replica->compaction.paused = true;
         disk_report_shortage(&host->disk, "flush or compaction");

@@ -5,8 +5,11 @@
 
 #include "services/shardhost/replica/replica.h"
 
-/* Starts pending work on the idle workers. */
+/* Starts pending work on the idle workers, unless the host is stopping. */
 uint64_t compaction_begin(struct host *host);
+
+/* Starts only the pending flushes, even if the host is stopping. */
+void compaction_begin_flushes(struct host *host);
 
 /* Retries work that failed because the disk was full. Call it once per second. */
 void compaction_retry(struct host *host);

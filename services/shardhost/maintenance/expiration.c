@@ -212,8 +212,8 @@ static bool may_propose(struct replica *replica)
     return !host->stopping && !replica->transferring &&
            disk_pressure_check_write(replica, false, &message) == NK_OK &&
            group_commit_check_writable(host->group_commit, &message) == NK_OK &&
-           lsm_write_wait_us(replica->db, 0, now_us) < LSM_WRITE_WAIT_US_MAX &&
-           lsm_engine_write_wait_us(host->engine, 0, now_us) < LSM_WRITE_WAIT_US_MAX;
+           !lsm_level0_is_full(replica->db) &&
+           lsm_engine_memory_wait_us(host->engine, 0, now_us) < LSM_WRITE_WAIT_US_MAX;
 }
 
 static void propose_sweep(struct replica *replica, struct shard_sweeps *shard,

@@ -4,6 +4,7 @@
 #include "common/base/injected_bug.h"
 #include "common/placement/placement.h"
 #include "common/service/version.h"
+#include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/replica.h"
 #include "common/base/alloc.h"
@@ -42,6 +43,10 @@
 #define RETAIN_US             (60 * NK_US_PER_SEC)
 #define RETAIN_DISK_SHARE     10
 
+/* A replay is repeated instead of avoided by flushes if it reads less than this share of a
+ * segment. */
+#define CHEAP_REPLAY_SHARE    2
+
 /* The maximum number of flushes requested per tick. */
 #define FLUSH_REQUESTS_MAX    16
 
@@ -58,6 +63,9 @@ struct log_truncation {
 
     /* Whether memtables are being flushed until no memtable pins a closed segment. */
     bool flushing;
+
+    /* Whether the log that was found at startup has been replayed. */
+    bool replayed;
 
     /* The time of the next flush of an idle log, or UINT64_MAX if no such flush is scheduled. */
     uint64_t idle_flush_us;
@@ -180,8 +188,30 @@ static uint64_t flush_idle_log(struct host *host)
     return truncation->idle_flush_us;
 }
 
+bool log_truncation_avoid_replay(struct host *host)
+{
+    struct nk_gauge *table_reads = &lsm_engine_stats(host->engine)->replay_read_bytes;
+    uint64_t replay_bytes = needed_bytes(host) + (uint64_t)nk_gauge_get(table_reads);
+    if (replay_bytes < host->config->raft.segment_bytes / CHEAP_REPLAY_SHARE || host->disk.full ||
+        disk_stalled(&host->disk)) {
+        return false;
+    }
+
+    /* The next segment must not be a recycled one, because a start reads the newest file to its
+     * end. */
+    host->log_truncation->recycled_max = 0;
+    raftlog_set_recycled_max(host->log, 0);
+    raftlog_close_segment(host->log);
+    log_truncation_request_flush(host);
+    return true;
+}
+
 uint64_t log_truncation_tick(struct host *host)
 {
+    if (!host->log_truncation->replayed && readiness_was_ready(host)) {
+        host->log_truncation->replayed = true;
+        (void)log_truncation_avoid_replay(host);
+    }
     if (!host->log_truncation->flushing) {
         limit_log_to_free_space(host);
     }
@@ -220,7 +250,8 @@ static void update_recycling(struct host *host, uint64_t written, bool interval_
     uint64_t segments = written / (host->config->raft.segment_bytes / 2);
     bool space_is_low =
         bytes_above_reserve(&host->disk) / RECYCLE_FREE_SEGMENTS < host->config->raft.segment_bytes;
-    uint32_t count = space_is_low ? 0 : (uint32_t)nk_min_u64(segments, RECYCLED_MAX);
+    uint32_t count =
+        space_is_low || host->stopping ? 0 : (uint32_t)nk_min_u64(segments, RECYCLED_MAX);
     if (count > truncation->recycled_max || interval_elapsed || space_is_low) {
         truncation->recycled_max = count;
         raftlog_set_recycled_max(host->log, count);

@@ -4,7 +4,7 @@
  *
  * A segment is deleted when its entries are durable in tables. compaction.c releases the entries
  * after each flush (raftlog_release), and the next group commit drops the segment. A memtable that
- * never fills up would pin its segments forever, so this module requests flushes according to three
+ * never fills up would pin its segments forever, so this module requests flushes according to four
  * rules:
  *
  *   1. Keep the log within four segments by flushing the memtables that pin the oldest segment. The
@@ -15,6 +15,9 @@
  *      small segment would cost more in compactions than it frees.
  *   3. When the log uses more than half of the free space above the reserve, apply rule 2
  *      immediately and at full speed. This keeps the log small as the disk fills up.
+ *   4. When the host has replayed its log, and when it shuts down, close the active segment and
+ *      flush at full speed, unless the next start would read less than half a segment or the
+ *      disk is full or stalled.
  *
  * While the disk is nearly full, rule 3 applies every few seconds regardless of load. Obsolete
  * segments are recycled only under load, and only if the disk has space for many more.
@@ -45,6 +48,9 @@ void log_truncation_checkpoint(struct host *host);
 /* Flushes the memtables that the rules select. Call it once per tick. Returns the monotonic time
  * in microseconds at which it must be called again, or UINT64_MAX if no timer is needed. */
 uint64_t log_truncation_tick(struct host *host);
+
+/* Applies rule 4. Returns whether it has started to flush. */
+bool log_truncation_avoid_replay(struct host *host);
 
 /* Returns the number of bytes that flushing all memtables would free. This is the size of the log
  * minus `memtable_bytes`, which would move into tables. */

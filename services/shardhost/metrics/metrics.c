@@ -357,9 +357,24 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                         "Total number of bytes written to table files by compactions.",
                         &lsm->compacted_bytes);
     nk_registry_gauge(registry, "lsm_compaction_debt_bytes",
-                      "Estimated number of bytes that compactions must write to bring every level "
+                      "Estimated number of bytes that compactions must merge to bring every level "
                       "within its target size.",
                       &lsm->compaction_debt_bytes);
+    struct nk_metric debt_time = {
+        .name = "lsm_compaction_debt_seconds",
+        .help = "Estimated time in seconds that compactions need to repay their debt. The longer "
+                "it is, the more writes are throttled.",
+        .scale = NK_SCALE_US_AS_SECONDS,
+    };
+    (void)nk_registry_add_gauge(registry, &debt_time, &lsm->compaction_debt_us);
+    nk_registry_counter(registry, "lsm_idle_compactions_total",
+                        "Number of compactions that were started to reclaim space because the "
+                        "disk was idle.",
+                        &lsm->idle_compactions);
+    nk_registry_gauge(registry, "lsm_replay_read_bytes",
+                      "Estimated number of bytes that a restart would read from tables to replay "
+                      "the unflushed deletes and conditional writes.",
+                      &lsm->replay_read_bytes);
     add_compaction_times(registry, lsm);
 }
 

@@ -98,13 +98,16 @@ uint64_t apply_next_us(const struct host *host)
 /* Returns whether a replica must stop applying entries until compaction has caught up. A follower
  * can apply backpressure only here, and its leader slows down once the follower rejects further
  * entries. A leader applies backpressure before proposing. It stops here only after touches, whose
- * values may have grown since they were proposed. */
+ * values may have grown since they were proposed.
+ *
+ * The compaction debt does not delay a follower. Its entries could otherwise use up the allowed
+ * write rate, and starve the shards that this host leads. */
 static bool compaction_is_behind(struct replica *replica)
 {
     const struct host *host = replica->host;
     uint64_t now_us = host_now_us(host);
-    return lsm_write_wait_us(replica->db, 0, now_us) >= LSM_WRITE_WAIT_US_MAX ||
-           lsm_engine_write_wait_us(host->engine, 0, now_us) >= LSM_WRITE_WAIT_US_MAX;
+    return lsm_level0_is_full(replica->db) ||
+           lsm_engine_memory_wait_us(host->engine, 0, now_us) >= LSM_WRITE_WAIT_US_MAX;
 }
 
 static void apply_batch(struct replica *replica)

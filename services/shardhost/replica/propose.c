@@ -29,6 +29,8 @@ enum nk_err replica_propose(const struct request *write, enum kv_op op,
                                 log->retained_bytes);
     }
     if (err == NK_OK) {
+        lsm_engine_admit_write(host->engine, write->bytes.size + rewrite_bytes);
+
         /* The entry cannot have been applied yet, because it must first go through a group
          * commit. */
         struct request proposed = *write;

@@ -44,6 +44,9 @@ struct replica_requests {
 
     /* Requests for which a worker is reading tables. */
     struct nk_list awaiting_tables;
+
+    /* The time since which the imports of a key range have lacked disk space, or 0. */
+    uint64_t import_lacks_space_us;
 };
 
 /* The follow-up work that the last Raft step requested. The pointers belong to Raft and are valid
@@ -117,6 +120,9 @@ struct replica_apply {
 
     /* Whether the touches of the last batch have rewritten much data. */
     bool rewrote_values;
+
+    /* The last entry that was recovered from the log at startup, or 0. */
+    raft_index recovered_index;
 
     /* The last entry that has changed a user key, or zeros. Until the first such change after the
      * tables were opened, it is their last entry of any kind. */

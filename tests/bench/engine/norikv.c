@@ -4,7 +4,7 @@
  * flushes and compactions run on the background lane with one thread per core, and the log is
  * truncated after each flush. A put is appended to the log and then inserted into the memtable, a
  * get tries memory before reading from disk through a snapshot, and writers honor
- * lsm_write_wait_us.
+ * the engine's throttles.
  *
  * To make the work comparable with RocksDB and LevelDB, the setup differs from a shardhost in these
  * ways:
@@ -238,6 +238,7 @@ static void apply_entry(struct engine *engine, uint64_t index, struct nk_bytes k
                         struct nk_bytes value)
 {
     const struct lsm_record record = {.key = key, .value = value, .sequence = {TERM, index}};
+    lsm_engine_admit_write(engine->tables, key.size + value.size);
     lsm_write(engine->db, &record);
     lsm_commit(engine->db, record.sequence, 0, nk_bytes_of(NULL, 0));
 }
@@ -414,8 +415,11 @@ static void put(struct engine *engine, struct nk_bytes key, struct nk_bytes valu
 static uint64_t put_wait_us(struct engine *engine)
 {
     uint64_t now_us = nk_mono_us(&engine->env.clock);
-    return nk_max_u64(lsm_write_wait_us(engine->db, 0, now_us),
-                      lsm_engine_write_wait_us(engine->tables, 0, now_us));
+    if (lsm_level0_is_full(engine->db)) {
+        return LSM_WRITE_WAIT_US_MAX;
+    }
+    return nk_max_u64(lsm_engine_debt_wait_us(engine->tables, now_us),
+                      lsm_engine_memory_wait_us(engine->tables, 0, now_us));
 }
 
 /* ---- Reading ---- */

@@ -106,6 +106,15 @@ uint64_t process_written_bytes(void)
     return read_number("/proc/self/io", "write_bytes:");
 }
 
+struct process_io process_io(void)
+{
+    return (struct process_io){
+        .read_calls = read_number("/proc/self/io", "syscr:"),
+        .read_bytes = read_number("/proc/self/io", "rchar:"),
+        .written_bytes = read_number("/proc/self/io", "wchar:"),
+    };
+}
+
 uint64_t process_memory_bytes(void)
 {
     return read_number("/proc/self/status", "VmRSS:") * 1024;

@@ -21,6 +21,14 @@ uint64_t process_cpu_us(void);
 /* Returns write_bytes from /proc/self/io. The kernel counts a page each time it becomes dirty. */
 uint64_t process_written_bytes(void);
 
+/* The totals of the system calls with which this process has read and written. */
+struct process_io {
+    uint64_t read_calls;
+    uint64_t read_bytes;
+    uint64_t written_bytes;
+};
+struct process_io process_io(void);
+
 /* Returns the current resident set size (VmRSS). */
 uint64_t process_memory_bytes(void);
 

@@ -172,8 +172,9 @@ void store_settle(struct store *store)
 bool store_may_put(struct store *store, size_t database)
 {
     uint64_t now_us = nk_mono_us(&store->env.clock);
-    return lsm_write_wait_us(store->databases[database], 0, now_us) <= WRITE_AHEAD_US &&
-           lsm_engine_write_wait_us(store->engine, 0, now_us) <= WRITE_AHEAD_US;
+    return !lsm_level0_is_full(store->databases[database]) &&
+           lsm_engine_debt_wait_us(store->engine, now_us) <= WRITE_AHEAD_US &&
+           lsm_engine_memory_wait_us(store->engine, 0, now_us) <= WRITE_AHEAD_US;
 }
 
 void store_put(struct store *store, size_t database, uint64_t id, struct nk_prng *prng)
@@ -187,6 +188,7 @@ void store_put(struct store *store, size_t database, uint64_t id, struct nk_prng
         .value = nk_bytes_of(value, sizeof value),
         .sequence = {1, ++store->indexes[database]},
     };
+    lsm_engine_admit_write(store->engine, sizeof key + sizeof value);
     lsm_write(store->databases[database], &record);
     lsm_commit(store->databases[database], record.sequence, 0, nk_bytes_of(NULL, 0));
 }

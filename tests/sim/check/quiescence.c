@@ -12,10 +12,13 @@
 /* The maximum number of log segments on an idle node. It allows for the segments that log
  * truncation normally leaves, the segments that a running flush still needs, and the segments
  * retained for offline followers (see cluster/profile.c). */
-#define SEGMENTS_MAX       12
+#define SEGMENTS_MAX        12
 
 /* The largest size of a shard's STATE record in the Raft log, with three members. */
-#define STATE_RECORD_BYTES 128
+#define STATE_RECORD_BYTES  128
+
+/* The limit on the table reads of a replay, as a multiple of the write buffer. */
+#define REPLAY_READ_BUDGETS 4
 
 static bool is_healthy(struct sim_process *process, struct nk_text *reason)
 {
@@ -131,10 +134,17 @@ static bool node_is_quiescent(struct sim_node *node, struct nk_text *reason)
         reason->size = size;
         reason->data[size] = '\0';
     }
+    struct sim_process *shardhost = &node->processes[SIM_SHARDHOST];
+    const struct nk_config *config = shardhost->context.config;
+
+    /* A debt that no compaction repays would throttle the writes forever. */
     return status_pages_mention_node(node, reason) &&
+           metric_at_most(shardhost, "lsm_compaction_debt_bytes", 0, reason) &&
+           metric_at_most(shardhost, "lsm_replay_read_bytes",
+                          (double)(REPLAY_READ_BUDGETS * config->lsm.write_buffer_total_bytes),
+                          reason) &&
            metric_at_most(&node->processes[SIM_GATEWAY], "gateway_inflight_requests", 1, reason) &&
-           metric_at_most(&node->processes[SIM_SHARDHOST], "wal_segment_count",
-                          segments_max(node->processes[SIM_SHARDHOST].context.config), reason);
+           metric_at_most(shardhost, "wal_segment_count", segments_max(config), reason);
 }
 
 bool sim_is_quiescent(struct sim_world *world, struct nk_text *reason)

@@ -188,7 +188,7 @@ void test_host_restart(struct test_host *node)
     start_role(node);
 }
 
-void test_host_register(struct test_host *node)
+void test_host_deliver_registration(struct test_host *node)
 {
     nk_peer link = fake_env_link(&node->fake, "ipc://run/gossip.bus");
     cr_assert_neq(link, 0);
@@ -199,6 +199,11 @@ void test_host_register(struct test_host *node)
     registered.lease_ms = 600000;
     registered.publish_address = (char *)(uintptr_t)"fake://gossip.pub";
     fake_env_deliver(&shardhost_role_ops, node->role, link, NK_FRAME_REGISTERED, &registered.base);
+}
+
+void test_host_register(struct test_host *node)
+{
+    test_host_deliver_registration(node);
     test_host_settle(node);
 }
 

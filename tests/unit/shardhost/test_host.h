@@ -84,7 +84,9 @@ enum nk_err test_host_fault(struct test_host *node, const char **out_reason);
 /* Connects the fake gateway after test_host_try_start. */
 void test_host_connect_gateway(struct test_host *node);
 
-/* Makes gossip accept the role's registration, so that it starts sending reports. */
+/* Makes gossip accept the role's registration, so that it starts sending reports. Only
+ * test_host_register then runs the host until it is idle. */
+void test_host_deliver_registration(struct test_host *node);
 void test_host_register(struct test_host *node);
 
 /* Returns the shard that owns `key` according to the host's configuration. */

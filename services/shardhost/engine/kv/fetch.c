@@ -139,6 +139,8 @@ static enum nk_err read_record(struct kv *kv, const struct kv_key *key, bool who
     }
     if (err == NK_WOULD_BLOCK) {
         add_key(kv->missing, key, whole);
+    } else if (err == NK_OK && out_entry->sequence.index <= lsm_durable(kv->db).index) {
+        lsm_count_replay_read(kv->db);
     }
     return err;
 }

@@ -119,6 +119,9 @@ struct lsm_compaction {
     uint64_t record_count;
     _Atomic uint64_t records_done;
 
+    /* The part of pick.bytes that the event loop has added to engine->merged_bytes. */
+    uint64_t merged_bytes;
+
     /* Set if the compaction was canceled or a subcompaction failed. The others then stop
      * merging. */
     _Atomic bool failed;

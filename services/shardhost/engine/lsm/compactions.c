@@ -5,9 +5,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "services/shardhost/engine/lsm/reclaim.h"
-
-#define L0_TRIGGER           4
 
 /* The upper-level inputs of a compaction are limited to 1/FREE_SHARE of the free disk space. */
 #define FREE_SHARE           4
@@ -28,7 +25,7 @@ static struct lsm_pick_settings settings_of(const struct lsm_engine *engine)
     struct lsm_pick_settings settings = {
         .fanout = options->fanout,
         .level_count = options->level_count,
-        .l0_trigger = (uint32_t)nk_min_u64(L0_TRIGGER, options->l0_slowdown_files),
+        .l0_trigger = (uint32_t)nk_min_u64(LSM_L0_TRIGGER, options->l0_slowdown_files),
         .l0_slowdown = options->l0_slowdown_files,
         .table_bytes = options->table_bytes,
     };
@@ -64,21 +61,13 @@ static void build_pick_input(const struct lsm_db *db, const struct lsm_table_met
             .largest = pick->largest,
         };
     }
-    uint64_t flush_bytes = db->flush_bytes_mean;
-    const struct lsm_level *l0 = &db->versions.current->levels[0];
-    if (flush_bytes == 0 && l0->count > 0) {
-        for (size_t t = 0; t < l0->count; t++) {
-            flush_bytes += lsm_table_meta(l0->tables[t])->size_bytes / l0->count;
-        }
-    }
-    input->batch_bytes = flush_bytes * settings_of(db->engine).l0_trigger;
+    input->batch_bytes = db->batch_bytes;
     input->time_ms = lsm_compaction_time_ms(&db->engine->options, &db->versions.durable);
     input->subcompactions_max = 1;
     input->request = db->request;
     input->stagger = db->stagger;
     input->upper_max = (db->engine->free_bytes + FREE_SHARE - 1) / FREE_SHARE;
     input->overwrites = db->engine->space_short;
-    input->cost_max = db->engine->space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;
 }
 
 static size_t count_idle_subcompaction_jobs(const struct lsm_db *db)
@@ -90,17 +79,32 @@ static size_t count_idle_subcompaction_jobs(const struct lsm_db *db)
     return count;
 }
 
+static void update_batch_bytes(struct lsm_db *db, uint32_t l0_trigger)
+{
+    const struct lsm_level *l0 = &db->versions.current->levels[0];
+    if (l0->count >= l0_trigger) {
+        uint64_t bytes = 0;
+        for (size_t i = 0; i < l0->count; i++) {
+            bytes += lsm_table_meta(l0->tables[i])->size_bytes;
+        }
+        db->batch_bytes = bytes * l0_trigger / l0->count;
+    }
+}
+
 /* Picks the next compaction and updates the size statistics. Returns false if no compaction is
  * needed. */
-static bool pick_and_update_stats(struct lsm_db *db, struct lsm_pick *out_pick)
+static bool pick_and_update_stats(struct lsm_db *db, uint64_t cost_max, struct lsm_pick *out_pick)
 {
     struct lsm_pick_settings settings = settings_of(db->engine);
-    const struct lsm_table_meta **metas = nk_alloc(
-        (lsm_version_table_count(db->versions.current) + 1) * sizeof(struct lsm_table_meta *));
+    size_t table_count = lsm_version_table_count(db->versions.current);
+    const struct lsm_table_meta **metas =
+        nk_alloc((table_count + 1) * sizeof(struct lsm_table_meta *));
     struct lsm_pick_span spans[LSM_JOB_COUNT];
     struct lsm_pick_input input;
     NK_ASSERT(db->compaction_count <= LSM_JOB_COUNT);
+    update_batch_bytes(db, settings.l0_trigger);
     build_pick_input(db, NULL, metas, spans, &input);
+    input.cost_max = cost_max;
     size_t subcompactions_free =
         db->engine->options.max_background_jobs - db->engine->subcompactions_open;
     if (db->engine->free_bytes > 0) {
@@ -113,17 +117,16 @@ static bool pick_and_update_stats(struct lsm_db *db, struct lsm_pick *out_pick)
     if (!lsm_pick_request_pending(&settings, &input)) {
         db->request = (struct lsm_pick_request){0};
     }
-    uint64_t level_bytes[LSM_LEVEL_COUNT];
-    struct lsm_targets targets;
-    lsm_pick_level_bytes(&input, level_bytes);
-    lsm_targets_of(&settings, level_bytes, input.batch_bytes, &targets);
-    uint64_t debt = lsm_debt_of(&settings, &targets, level_bytes, input.levels[0].count);
+    uint64_t debt = lsm_pick_debt(&settings, &input);
     nk_gauge_add(&db->engine->stats.compaction_debt_bytes, (int64_t)debt - (int64_t)db->debt_bytes);
     db->debt_bytes = debt;
     uint64_t table_bytes = 0;
-    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        table_bytes += level_bytes[i];
+    uint64_t record_count = 0;
+    for (size_t i = 0; i < table_count; i++) {
+        table_bytes += metas[i]->size_bytes;
+        record_count += metas[i]->record_count;
     }
+    db->record_bytes_mean = table_bytes / nk_max_u64(record_count, 1);
     NK_LIST_FOR_EACH (const struct lsm_compaction, compaction, &db->compactions, node) {
         table_bytes -= nk_min_u64(lsm_compaction_duplicate_bytes(compaction), table_bytes);
     }
@@ -138,7 +141,8 @@ static bool pick_and_update_stats(struct lsm_db *db, struct lsm_pick *out_pick)
 void lsm_db_update_score(struct lsm_db *db)
 {
     struct lsm_pick pick;
-    db->due_score = pick_and_update_stats(db, &pick) ? pick.score : 0;
+    db->due_score =
+        pick_and_update_stats(db, lsm_engine_reclaim_cost(db->engine), &pick) ? pick.score : 0;
     lsm_db_changed(db);
 }
 
@@ -204,7 +208,7 @@ static struct lsm_table_meta active_as_table(const struct lsm_db *db)
     };
 }
 
-bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min)
+bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min, uint64_t cost_max)
 {
     struct lsm_pick_settings settings = settings_of(db->engine);
     const struct lsm_table_meta **metas = nk_alloc(
@@ -219,16 +223,25 @@ bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min)
     build_pick_input(db, has_records ? &active : NULL, metas, spans, &input);
     input.time_ms = lsm_compaction_time_ms(&db->engine->options, &db->position);
     input.freed_min = freed_min;
+    input.cost_max = cost_max;
     bool frees = lsm_pick_frees_space(&settings, &input);
     nk_free(metas);
     return frees;
+}
+
+/* Returns the next log time at which a compaction of the table becomes worthwhile, either for an
+ * idle disk or in the engine's current state. */
+static uint64_t table_reclaim_time_ms(const struct lsm_db *db, const struct lsm_table_meta *meta)
+{
+    uint64_t now_ms = db->position.time_ms;
+    return nk_min_u64(lsm_reclaim_table_time_ms(meta, lsm_engine_reclaim_cost(db->engine), now_ms),
+                      lsm_reclaim_table_time_ms(meta, LSM_RECLAIM_COST_MAX_IDLE, now_ms));
 }
 
 uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
 {
     uint64_t now_ms = db->position.time_ms;
     bool space_short = db->engine->space_short;
-    uint64_t cost_max = space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;
     const struct lsm_memtable_totals *totals = lsm_memtable_totals(db->active);
     struct lsm_table_meta active = {
         .record_count = lsm_memtable_count(db->active),
@@ -237,13 +250,12 @@ uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
         .expire_max_ms = totals->expire_max_ms,
         .ephemeral = totals->ephemeral,
     };
-    uint64_t earliest_ms = lsm_reclaim_table_time_ms(&active, cost_max, now_ms);
+    uint64_t earliest_ms = table_reclaim_time_ms(db, &active);
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
         const struct lsm_level *level = &db->versions.current->levels[i];
         for (size_t t = 0; t < level->count; t++) {
             const struct lsm_table_meta *meta = lsm_table_meta(level->tables[t]);
-            earliest_ms =
-                nk_min_u64(earliest_ms, lsm_reclaim_table_time_ms(meta, cost_max, now_ms));
+            earliest_ms = nk_min_u64(earliest_ms, table_reclaim_time_ms(db, meta));
         }
     }
     if (earliest_ms == UINT64_MAX) {
@@ -254,10 +266,11 @@ uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
 
 /* ---- Starting and finishing ---- */
 
-bool lsm_db_start_compaction(struct lsm_db *db)
+bool lsm_db_start_compaction(struct lsm_db *db, uint64_t cost_max)
 {
     struct lsm_pick pick;
-    if (lsm_job_idle_subcompaction(db->jobs) == NULL || !pick_and_update_stats(db, &pick)) {
+    if (lsm_job_idle_subcompaction(db->jobs) == NULL ||
+        !pick_and_update_stats(db, cost_max, &pick)) {
         lsm_db_update_score(db);
         return false;
     }
@@ -278,14 +291,20 @@ bool lsm_db_start_compaction(struct lsm_db *db)
     return true;
 }
 
+/* Reports that the compaction has merged `permille` thousandths of its input. */
+static void report_progress(struct lsm_db *db, struct lsm_compaction *compaction, uint64_t permille)
+{
+    uint64_t bytes = compaction->pick.bytes * nk_min_u64(permille, 1000) / 1000;
+    db->engine->merged_bytes += bytes - compaction->merged_bytes;
+    compaction->merged_bytes = bytes;
+}
+
 /* Applies the result of a compaction after all of its subcompactions have finished. */
 static void finish_compaction(struct lsm_db *db, struct lsm_compaction *compaction)
 {
     bool installed = compaction->result != NULL;
-    if (installed && compaction->pick.from == 0) {
-        db->l0_compacted += compaction->pick.upper_count;
-    }
     if (installed) {
+        report_progress(db, compaction, 1000);
         nk_counter_add(&db->engine->stats.compactions, 1);
         lsm_compaction_discard_inputs(compaction);
         lsm_db_finish_install(db, NULL, &compaction->result);
@@ -312,6 +331,8 @@ void lsm_db_subcompaction_returned(struct lsm_db *db, struct lsm_job *job, bool 
 {
     struct lsm_subcompaction *sub = job->sub;
     struct lsm_compaction *compaction = sub->compaction;
+    uint64_t records = atomic_load_explicit(&compaction->records_done, memory_order_relaxed);
+    report_progress(db, compaction, records * 1000 / nk_max_u64(compaction->record_count, 1));
     if (sub->result != NULL) {
         lsm_subcompaction_discard_step(sub);
         lsm_db_finish_install(db, NULL, &sub->result);

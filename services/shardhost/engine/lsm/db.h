@@ -16,8 +16,12 @@
 #include "services/shardhost/engine/lsm/flush.h"
 #include "services/shardhost/engine/lsm/ingest.h"
 #include "services/shardhost/engine/lsm/job.h"
+#include "services/shardhost/engine/lsm/reclaim.h"
 #include "services/shardhost/engine/lsm/snapshot.h"
 #include "services/shardhost/engine/lsm/throttle.h"
+
+/* The number of level-0 tables that triggers a compaction, unless l0_slowdown_files is lower. */
+#define LSM_L0_TRIGGER 4
 
 /* A token bucket that limits the write rate of compactions. */
 struct lsm_rate {
@@ -62,7 +66,18 @@ struct lsm_engine {
     _Atomic uint64_t flushing_bytes;
 
     /* Slows down writers when memtables approach the memory budget. */
-    struct lsm_throttle throttle;
+    struct lsm_throttle memory_throttle;
+
+    /* The compaction debt of the databases that are allowed to compact. */
+    uint64_t debt_bytes;
+
+    /* The cumulative input size of all compactions, and the cumulative time during which a
+     * compaction was due or running. */
+    uint64_t merged_bytes;
+    uint64_t merging_us;
+
+    /* Slows down writers in proportion to `debt_bytes`. */
+    struct lsm_throttle debt_throttle;
 
     /* FIFO queues of the databases that have a runnable flush, obsolete files to delete, a runnable
      * ingestion, a runnable subcompaction, or a new compaction to start. */
@@ -71,6 +86,9 @@ struct lsm_engine {
     struct nk_list ingests;
     struct nk_list subcompactions;
     struct nk_list due;
+
+    /* The databases that have yet to be checked for space that an idle disk can reclaim. */
+    struct nk_list reclaimable;
 
     /* The number of busy workers, at most options.max_background_jobs. */
     size_t workers;
@@ -87,8 +105,9 @@ struct lsm_engine {
     /* The total size of the current tables of all databases. */
     uint64_t table_bytes;
 
-    /* See lsm_engine_set_space_short and lsm_engine_set_free_bytes. */
+    /* See lsm_engine_set_space_short, lsm_engine_set_idle and lsm_engine_set_free_bytes. */
     bool space_short;
+    bool idle;
     uint64_t free_bytes;
 
     /* The time at which the memtables were last checked for reclaimable space. */
@@ -131,6 +150,7 @@ struct lsm_db {
     struct nk_list ingests_node;
     struct nk_list subcompactions_node;
     struct nk_list due_node;
+    struct nk_list reclaimable_node;
 
     struct lsm_version_set versions;
 
@@ -177,20 +197,24 @@ struct lsm_db {
     /* The score of the next compaction, or 0 if no compaction is needed. */
     uint64_t due_score;
 
-    /* The estimated number of bytes that pending compactions must write. See lsm_debt_of. */
+    /* The mean size of the records in the tables. */
+    uint64_t record_bytes_mean;
+
+    /* This database's contribution to stats.replay_read_bytes. */
+    uint64_t replay_read_bytes;
+
+    /* Whether the idle disk has caused a flush since the database joined engine->reclaimable. */
+    bool flushed_to_reclaim;
+
+    /* The result of lsm_pick_debt, and this database's contribution to engine->debt_bytes. */
     uint64_t debt_bytes;
+    uint64_t payable_debt_bytes;
 
     /* This database's contribution to engine->table_bytes. */
     uint64_t table_bytes;
 
-    /* Slows down writers when level 0 has too many tables. */
-    struct lsm_throttle throttle;
-
-    /* The cumulative number of tables that compactions have removed from level 0. */
-    uint64_t l0_compacted;
-
-    /* A moving average of the size of flushed tables, or 0 if it is unknown. */
-    uint64_t flush_bytes_mean;
+    /* The size of l0_trigger flushes when level 0 was last full, or 0 if it is unknown. */
+    uint64_t batch_bytes;
 
     /* Set after a background error or by lsm_pause_work. */
     bool paused;
@@ -255,6 +279,9 @@ void lsm_db_switch_memtable(struct lsm_db *db);
 /* Returns whether records have been written since the last commit. */
 bool lsm_db_has_uncommitted(const struct lsm_db *db);
 
+/* Removes the database's contribution from stats.replay_read_bytes. */
+void lsm_db_reset_replay_reads(struct lsm_db *db);
+
 /* Discards all memtables and their records. */
 void lsm_db_drop_memtables(struct lsm_db *db);
 
@@ -268,13 +295,21 @@ void lsm_db_update_score(struct lsm_db *db);
  * request. */
 void lsm_db_request_compaction(struct lsm_db *db, uint64_t table_number);
 
-/* Returns whether flushing now would allow a compaction to reclaim more than `freed_min` bytes. A
- * flush can enable this by adding tombstones or by advancing the durable log time. */
-bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min);
+/* Returns the number of bytes that a compaction may write for each byte that it reclaims, unless
+ * the disk is idle. */
+static inline uint64_t lsm_engine_reclaim_cost(const struct lsm_engine *engine)
+{
+    return engine->space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;
+}
 
-/* Starts the next compaction, leaving its subcompactions waiting for workers. Returns false if no
- * compaction is needed. */
-bool lsm_db_start_compaction(struct lsm_db *db);
+/* Returns whether flushing now would allow a compaction to reclaim more than `freed_min` bytes,
+ * while writing at most `cost_max` bytes for each. A flush can enable this by adding tombstones or
+ * by advancing the durable log time. */
+bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min, uint64_t cost_max);
+
+/* Starts the next compaction, leaving its subcompactions waiting for workers. To reclaim space, it
+ * may write `cost_max` bytes per byte. Returns false if no compaction is needed. */
+bool lsm_db_start_compaction(struct lsm_db *db, uint64_t cost_max);
 
 /* Returns the job of a runnable subcompaction, or NULL. Subcompactions that would merge records are
  * considered only if `may_merge` is set. */
@@ -300,6 +335,11 @@ void lsm_db_compact_skipped_table(struct lsm_db *db);
 
 /* Discards the reports of all scans, because the contents of the database have been replaced. */
 void lsm_db_reset_scan_feedback(struct lsm_db *db);
+
+/* ---- throttle.c ---- */
+
+/* Sets engine->now_us, and updates the measured rate of compactions. */
+void lsm_engine_advance_clock(struct lsm_engine *engine, uint64_t now_us);
 
 /* ---- engine.c ---- */
 

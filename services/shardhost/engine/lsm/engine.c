@@ -2,7 +2,10 @@
  *
  * All memtables share one memory budget. When the active memtables use more than three quarters of
  * it, the largest one is flushed, because that frees the most memory per table written. The
- * remaining quarter is for immutable memtables that are being flushed. */
+ * remaining quarter is for immutable memtables that are being flushed.
+ *
+ * A log entry that reads a record, such as a delete, is small but slow to replay. The same rule
+ * therefore applies to the reads that a replay would repeat, with a larger budget. */
 
 #include "services/shardhost/engine/lsm/db.h"
 
@@ -15,6 +18,10 @@
 #define L0_SLOWDOWN_DEFAULT 6
 #define L0_STOP_DEFAULT     12
 #define JOBS_DEFAULT        2
+
+/* The budget for the reads of a replay, as a multiple of the memory budget. A smaller one would
+ * make the flushes of deletes so small that they cost more than the reads that they save. */
+#define REPLAY_READ_BUDGETS 4
 
 /* The rate limit allows bursts of an eighth of a second. */
 #define RATE_SLICES_PER_S   8
@@ -85,6 +92,7 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
     nk_list_init(&engine->ingests);
     nk_list_init(&engine->subcompactions);
     nk_list_init(&engine->due);
+    nk_list_init(&engine->reclaimable);
     *out_engine = engine;
 }
 
@@ -116,6 +124,11 @@ void lsm_engine_set_space_short(struct lsm_engine *engine, bool is_short)
     NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
         lsm_db_update_score(db);
     }
+}
+
+void lsm_engine_set_idle(struct lsm_engine *engine, bool is_idle)
+{
+    engine->idle = is_idle;
 }
 
 void lsm_engine_set_free_bytes(struct lsm_engine *engine, uint64_t free_bytes)
@@ -193,18 +206,30 @@ static bool can_ingest(const struct lsm_db *db)
            !atomic_load_explicit(&db->versions.installing, memory_order_relaxed);
 }
 
-/* Updates the database's membership in the engine's work queues. */
+static bool can_start_compaction(struct lsm_db *db)
+{
+    return !db->paused && !db->compactions_held && db->ingest == NULL && !lsm_db_is_clearing(db) &&
+           lsm_job_idle_subcompaction(db->jobs) != NULL;
+}
+
+/* Updates the database's membership in the engine's work queues, and its share of the debt. */
 static void update_lists(struct lsm_db *db)
 {
     struct lsm_engine *engine = db->engine;
+
+    /* Slowing down the writers would not reduce the debt of a database that cannot compact, for
+     * example because the disk has no space for the output. */
+    bool compacts =
+        !db->paused && !db->compactions_held && (db->due_score > 0 || db->compaction_count > 0);
+    engine->debt_bytes -= db->payable_debt_bytes;
+    db->payable_debt_bytes = compacts ? db->debt_bytes : 0;
+    engine->debt_bytes += db->payable_debt_bytes;
     set_queued(&engine->flushes, &db->flushes_node, can_flush(db));
     set_queued(&engine->purges, &db->purges_node, can_purge(db));
     set_queued(&engine->ingests, &db->ingests_node, can_ingest(db));
     set_queued(&engine->subcompactions, &db->subcompactions_node,
                lsm_db_runnable_subcompaction(db, true) != NULL);
-    bool may_start = !db->paused && !db->compactions_held && db->ingest == NULL &&
-                     !lsm_db_is_clearing(db) && lsm_job_idle_subcompaction(db->jobs) != NULL;
-    set_queued(&engine->due, &db->due_node, db->due_score > 0 && may_start);
+    set_queued(&engine->due, &db->due_node, db->due_score > 0 && can_start_compaction(db));
 }
 
 static void update_changed(struct lsm_engine *engine)
@@ -216,32 +241,47 @@ static void update_changed(struct lsm_engine *engine)
     }
 }
 
-/* Returns the database with the largest active memtable that can be switched now, or NULL. */
-static struct lsm_db *find_victim(struct lsm_engine *engine)
+static bool can_switch_memtable(const struct lsm_db *db)
 {
+    return !db->paused && db->ingest == NULL && db->immutable_count == 0 &&
+           !lsm_db_has_uncommitted(db);
+}
+
+/* Starts the flush of the active memtable that uses the most of a budget that is exceeded. */
+static void enforce_budgets(struct lsm_engine *engine)
+{
+    uint64_t budget = engine->options.write_buffer_total_bytes;
+    bool for_memory = engine->memtable_bytes - engine->immutable_bytes > budget - budget / 4;
+    if (!for_memory &&
+        (uint64_t)nk_gauge_get(&engine->stats.replay_read_bytes) <= REPLAY_READ_BUDGETS * budget) {
+        return;
+    }
     struct lsm_db *victim = NULL;
-    size_t victim_bytes = 0;
+    uint64_t victim_bytes = 0;
     NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
-        size_t bytes = lsm_memtable_bytes(db->active);
-        if (bytes > victim_bytes && !db->paused && db->ingest == NULL && db->immutable_count == 0 &&
-            !lsm_db_has_uncommitted(db)) {
+        uint64_t bytes = for_memory ? lsm_memtable_bytes(db->active) : db->replay_read_bytes;
+        if (bytes > victim_bytes && can_switch_memtable(db)) {
             victim = db;
             victim_bytes = bytes;
         }
     }
-    return victim;
+    if (victim != NULL) {
+        lsm_db_switch_memtable(victim);
+        update_changed(engine);
+    }
 }
 
-static bool over_budget(const struct lsm_engine *engine)
+static bool can_flush_to_reclaim(const struct lsm_db *db, uint64_t freed_min, uint64_t cost_max)
 {
-    size_t budget = engine->options.write_buffer_total_bytes;
-    return engine->memtable_bytes - engine->immutable_bytes > budget - budget / 4;
+    return can_switch_memtable(db) &&
+           db->position.applied.index > db->versions.durable.applied.index &&
+           lsm_db_flush_frees_space(db, freed_min, cost_max);
 }
 
 /* Periodically flushes the memtables that would allow a compaction to reclaim space. Deletes and
  * expirations free no space until they are flushed, and a memtable that receives no more writes
  * never fills up. Most sweeps require SWEEP_FREED_MIN reclaimable bytes, but every fifth sweep
- * accepts any amount. */
+ * accepts any amount, and queues the databases for pick_idle_work. */
 static void sweep_memtables(struct lsm_engine *engine)
 {
     uint64_t every_us = engine->space_short ? SWEEP_SHORT_US : SWEEP_US;
@@ -252,11 +292,12 @@ static void sweep_memtables(struct lsm_engine *engine)
     engine->sweep_count++;
     bool any = engine->space_short || engine->sweep_count % FULL_SWEEP_PERIOD == 0;
     NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
-        if (!db->paused && db->ingest == NULL && db->immutable_count == 0 &&
-            !lsm_db_has_uncommitted(db) &&
-            db->position.applied.index > db->versions.durable.applied.index &&
-            lsm_db_flush_frees_space(db, any ? 0 : SWEEP_FREED_MIN)) {
+        if (can_flush_to_reclaim(db, any ? 0 : SWEEP_FREED_MIN, lsm_engine_reclaim_cost(engine))) {
             lsm_db_switch_memtable(db);
+        }
+        if (any) {
+            db->flushed_to_reclaim = false;
+            set_queued(&engine->reclaimable, &db->reclaimable_node, true);
         }
     }
 }
@@ -367,11 +408,31 @@ static struct lsm_db *pick_compaction(struct lsm_engine *engine)
         if (highest == NULL) {
             return NULL;
         }
-        if (lsm_db_start_compaction(highest)) {
+        if (lsm_db_start_compaction(highest, lsm_engine_reclaim_cost(engine))) {
             return schedule_job(highest, lsm_db_runnable_subcompaction(highest, true));
         }
         update_changed(engine);
     }
+}
+
+/* Schedules a flush or a compaction that reclaims space at a cost that only an idle disk justifies.
+ * The tombstones of a database are flushed first, so that its tables are rewritten only once. */
+static struct lsm_db *pick_idle_work(struct lsm_engine *engine)
+{
+    NK_LIST_FOR_EACH_SAFE (struct lsm_db, db, &engine->reclaimable, reclaimable_node) {
+        if (!db->flushed_to_reclaim && can_flush_to_reclaim(db, 0, LSM_RECLAIM_COST_MAX_IDLE)) {
+            db->flushed_to_reclaim = true;
+            lsm_db_switch_memtable(db);
+            update_changed(engine);
+            return start_flush(engine);
+        }
+        if (can_start_compaction(db) && lsm_db_start_compaction(db, LSM_RECLAIM_COST_MAX_IDLE)) {
+            nk_counter_add(&engine->stats.idle_compactions, 1);
+            return schedule_job(db, lsm_db_runnable_subcompaction(db, true));
+        }
+        nk_list_remove(&db->reclaimable_node);
+    }
+    return NULL;
 }
 
 /* Returns whether flushes already occupy their share of the workers. Flushes have priority on only
@@ -386,8 +447,7 @@ static bool flushes_at_quota(const struct lsm_engine *engine)
 
 struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us)
 {
-    NK_ASSERT(now_us >= engine->now_us);
-    engine->now_us = now_us;
+    lsm_engine_advance_clock(engine, now_us);
     lsm_engine_adopt_opened(engine);
     lsm_chunk_pool_shrink(&engine->chunks);
     if (engine->workers >= engine->options.max_background_jobs) {
@@ -395,12 +455,8 @@ struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us)
     }
     sweep_memtables(engine);
     update_changed(engine);
-    if (nk_list_empty(&engine->flushes) && over_budget(engine)) {
-        struct lsm_db *victim = find_victim(engine);
-        if (victim != NULL) {
-            lsm_db_switch_memtable(victim);
-            update_changed(engine);
-        }
+    if (nk_list_empty(&engine->flushes)) {
+        enforce_budgets(engine);
     }
     struct lsm_db *db = flushes_at_quota(engine) ? NULL : start_flush(engine);
     if (db != NULL) {
@@ -420,5 +476,19 @@ struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us)
         engine->subcompactions_open < engine->options.max_background_jobs) {
         db = pick_compaction(engine);
     }
-    return db != NULL ? db : start_flush(engine);
+    if (db == NULL) {
+        db = start_flush(engine);
+    }
+    if (db == NULL && engine->idle && may_write && engine->workers == 0 &&
+        engine->subcompactions_open == 0) {
+        db = pick_idle_work(engine);
+    }
+    return db;
+}
+
+struct lsm_db *lsm_engine_pick_flush(struct lsm_engine *engine, uint64_t now_us)
+{
+    lsm_engine_advance_clock(engine, now_us);
+    update_changed(engine);
+    return engine->workers < engine->options.max_background_jobs ? start_flush(engine) : NULL;
 }

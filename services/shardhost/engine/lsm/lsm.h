@@ -75,14 +75,14 @@ struct lsm_options {
     /* The target size of an output table. Default: 16 MiB. */
     size_t table_bytes;
 
-    /* The size ratio between adjacent levels. Default: 10. */
+    /* The maximum size ratio between adjacent levels. Default: 10. */
     uint32_t fanout;
 
     /* The number of levels, from 2 to 7. Default: 7. */
     uint32_t level_count;
 
-    /* The number of level-0 tables at which writes are slowed down (see lsm_write_wait_us).
-     * Default: 6. */
+    /* The number of level-0 tables at which their compaction takes priority. A higher number also
+     * lets writes run further ahead of compactions. Default: 6. */
     uint32_t l0_slowdown_files;
 
     /* The number of level-0 tables at which writes are stopped. Default: 12. */
@@ -119,6 +119,9 @@ struct lsm_stats {
      * retried with LSM_DISK. */
     struct nk_counter cache_hits;
     struct nk_counter cache_misses;
+
+    /* The stored size of the blocks that lookups and iterators have read from disk. */
+    struct nk_counter cache_miss_bytes;
     struct nk_gauge memtable_bytes;
 
     /* The size of all table files on disk, including unfinished and obsolete ones. */
@@ -140,6 +143,9 @@ struct lsm_stats {
     /* The number of ranges that were compacted because of lsm_report_skipped_records. */
     struct nk_counter scan_compactions;
 
+    /* The number of compactions that were started because of lsm_engine_set_idle. */
+    struct nk_counter idle_compactions;
+
     /* The number of bytes that compactions have written. */
     struct nk_counter compacted_bytes;
 
@@ -147,6 +153,13 @@ struct lsm_stats {
      * success, 1 for failure). The caller sets the bucket bounds. */
     struct nk_histogram compaction_us[LSM_LEVEL_COUNT][2];
     struct nk_gauge compaction_debt_bytes;
+
+    /* The time that repaying the debt takes at the current rate of compactions. */
+    struct nk_gauge compaction_debt_us;
+
+    /* The estimated size of the reads that lsm_count_replay_read has counted for the active
+     * memtables. */
+    struct nk_gauge replay_read_bytes;
 
     /* The number of blocks read individually from disk, including those read by compactions. */
     struct nk_counter read_blocks;
@@ -233,6 +246,10 @@ void lsm_write(struct lsm_db *db, const struct lsm_record *record);
  * flush, which removes all tables atomically with the new position. */
 void lsm_clear(struct lsm_db *db);
 
+/* Reports that the next commit depends on a record in a table, which a replay of the log would
+ * have to read again. The engine bounds the total size of these reads by flushing memtables. */
+void lsm_count_replay_read(struct lsm_db *db);
+
 /* Warms the memory that reads, writes and commits use (common/base/warm.h). */
 void lsm_warm(const struct lsm_db *db, unsigned depth);
 
@@ -296,10 +313,13 @@ uint64_t lsm_reclaim_time_ms(const struct lsm_db *db);
 /* Returns the database that most urgently needs a worker, or NULL. In order of priority, the work
  * consists of flushing a full memtable (or the largest one if the memory budget is exceeded),
  * deleting obsolete files, continuing a compaction, and starting the compaction with the highest
- * score.
+ * score. Any other work takes priority over the work of an idle disk (lsm_engine_set_idle).
  *
  * `now_us` is a monotonic time and must not decrease between calls. */
 struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us);
+
+/* Returns a database like lsm_engine_pick, but only for a flush that is already pending. */
+struct lsm_db *lsm_engine_pick_flush(struct lsm_engine *engine, uint64_t now_us);
 
 /* Returns the time at which lsm_engine_pick should be called again even if nothing else happens, or
  * UINT64_MAX. This is necessary when the rate limit delays work, or when idle memtable memory
@@ -313,7 +333,7 @@ void lsm_request_flush(struct lsm_db *db);
 /* Returns whether a full memtable or a requested flush is not yet durable. */
 bool lsm_flush_pending(const struct lsm_db *db);
 
-/* Requests a manual compaction, which moves the records of all current tables to the last level and
+/* Requests a manual compaction, which rewrites all current tables into the last level and
  * drops deleted and expired records. Automatic compactions take priority. */
 void lsm_request_compaction(struct lsm_db *db);
 
@@ -340,6 +360,10 @@ void lsm_work_ended(struct lsm_db *db, uint64_t now_us);
 /* Sets whether disk space is low. While it is, the engine reclaims dead records within seconds
  * instead of minutes, at the cost of higher write amplification. */
 void lsm_engine_set_space_short(struct lsm_engine *engine, bool is_short);
+
+/* Sets whether the caller's clients leave the disk idle. The engine then also reclaims dead records
+ * that would otherwise cost too many writes, with one flush or compaction at a time. */
+void lsm_engine_set_idle(struct lsm_engine *engine, bool is_idle);
 
 /* Sets the amount of free disk space, or 0 if it is unknown. The engine limits the size of new
  * compactions accordingly. A compaction that runs out of space would leave duplicate records in two
@@ -372,21 +396,30 @@ bool lsm_work_is_paused(const struct lsm_db *db);
 void lsm_hold_compactions(struct lsm_db *db, bool held);
 bool lsm_compaction_is_due(const struct lsm_db *db);
 
-/* The next two functions return how long a writer should wait before writing, in microseconds. A
- * writer should honor both. lsm_write_wait_us throttles writes as level 0 of the database
- * approaches l0_slowdown_files, and lsm_engine_write_wait_us as the memtables of all databases
- * approach write_buffer_total_bytes.
+/* ---- Backpressure ----
  *
- * The delay increases gradually until the write rate matches the rate of background work. It
- * accounts for past writes and for `pending_bytes`, which the caller is committed to writing. A
- * result of LSM_WRITE_WAIT_US_MAX means that the caller should check again after that time, and is
- * returned continuously at l0_stop_files or when the memory budget is exhausted.
- *
- * The delay is advisory, because lsm_write always succeeds. `now_us` is a monotonic time, but need
- * not be ordered with the times that are passed to lsm_engine_pick. */
+ * All limits are advisory, because lsm_write always succeeds. A delay is in microseconds, and grows
+ * gradually until the write rate matches the rate of background work. LSM_WRITE_WAIT_US_MAX means
+ * that the caller should check again after that time. `now_us` is a monotonic time, but need not be
+ * ordered with the times that are passed to lsm_engine_pick. */
+
 #define LSM_WRITE_WAIT_US_MAX ((uint64_t)100000)
-uint64_t lsm_write_wait_us(struct lsm_db *db, size_t pending_bytes, uint64_t now_us);
-uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t pending_bytes, uint64_t now_us);
+
+/* Returns how long a writer should wait because the memtables of all databases are approaching
+ * write_buffer_total_bytes. The delay accounts for past writes and for `pending_bytes`, which the
+ * caller is committed to writing. It remains at its maximum while the budget is exhausted. */
+uint64_t lsm_engine_memory_wait_us(struct lsm_engine *engine, size_t pending_bytes,
+                                   uint64_t now_us);
+
+/* Returns how long a writer should wait because of the compaction debt of all databases. The delay
+ * accounts only for the writes that were passed to lsm_engine_admit_write. */
+uint64_t lsm_engine_debt_wait_us(struct lsm_engine *engine, uint64_t now_us);
+
+/* Reports that the caller has accepted a write of `bytes` bytes, which it may apply later. */
+void lsm_engine_admit_write(struct lsm_engine *engine, size_t bytes);
+
+/* Returns whether level 0 has reached l0_stop_files, so that writes to the database should stop. */
+bool lsm_level0_is_full(const struct lsm_db *db);
 
 /* ---- Reading ---- */
 
@@ -722,7 +755,7 @@ struct lsm_shape {
     size_t table_count;
     uint64_t table_bytes;
 
-    /* An estimate of the number of bytes that pending compactions must write. */
+    /* An estimate of the number of bytes that pending compactions must merge. */
     uint64_t debt_bytes;
 
     /* An estimate of the number of live keys, excluding ephemeral records. It is exact if the

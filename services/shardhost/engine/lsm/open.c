@@ -19,6 +19,7 @@ static struct lsm_db *db_new(struct lsm_engine *engine, const char *directory)
     nk_list_init(&db->ingests_node);
     nk_list_init(&db->subcompactions_node);
     nk_list_init(&db->due_node);
+    nk_list_init(&db->reclaimable_node);
     nk_list_init(&db->compactions);
     lsm_version_set_init(&db->versions, &engine->io, directory);
     lsm_engine_new_memtable(engine, &db->active);
@@ -95,8 +96,11 @@ void lsm_close(struct lsm_db **db)
     nk_list_remove(&(*db)->ingests_node);
     nk_list_remove(&(*db)->subcompactions_node);
     nk_list_remove(&(*db)->due_node);
+    nk_list_remove(&(*db)->reclaimable_node);
+    lsm_db_reset_replay_reads(*db);
     nk_gauge_add(&engine->stats.compaction_debt_bytes, -(int64_t)(*db)->debt_bytes);
     atomic_fetch_sub_explicit(&engine->flushing_bytes, (*db)->flushing_bytes, memory_order_relaxed);
+    engine->debt_bytes -= (*db)->payable_debt_bytes;
     engine->table_bytes -= (*db)->table_bytes;
     engine->memtable_bytes -= (*db)->memtable_bytes;
     engine->immutable_bytes -= (*db)->memtable_bytes - lsm_memtable_bytes((*db)->active);

@@ -476,15 +476,17 @@ static bool pick_level(const struct picker *picker, uint32_t number, struct lsm_
 
 /* ---- Reclaiming space ---- */
 
-/* The total size of a set of tables, and the number of records in them, excluding tombstones. */
+/* The total size of a set of tables, and their numbers of tombstones and of other records. */
 struct amount {
     uint64_t bytes;
+    uint64_t tombstones;
     uint64_t records;
 };
 
 static void add_amount(struct amount *amount, const struct lsm_table_meta *table)
 {
     amount->bytes += table->size_bytes;
+    amount->tombstones += table->tombstone_count;
     amount->records += table->record_count - table->tombstone_count;
 }
 
@@ -528,8 +530,9 @@ static bool frees_enough(const struct picker *picker, const struct lsm_pick *pic
     uint64_t all_bytes = below.bytes;
     uint64_t freed = 0;
 
-    /* The number of records that shadow an older record. */
-    uint64_t replacing = 0;
+    /* The number of records that shadow an older record. The deeper tombstones count, because the
+     * cost includes their levels, and no single level may have enough of them. */
+    uint64_t replacing = below.tombstones;
     for (size_t i = 0; i < pick->upper_count; i++) {
         const struct lsm_table_meta *table =
             picker->input->levels[pick->from].tables[pick->upper[i]];
@@ -618,7 +621,9 @@ static bool pick_dead(const struct picker *picker, struct lsm_pick *out_pick)
 /* ---- Requested compactions ---- */
 
 /* Returns whether a table must be compacted for the request. Records that predate the
- * request move down level by level, and a table in the last level is rewritten at most once. */
+ * request move down level by level, and a table in the last level is rewritten at most once. A
+ * manual compaction rewrites even a table without dead records, so that all tables have the current
+ * format and compression afterward. */
 static bool is_requested(const struct picker *picker, uint32_t number, size_t at)
 {
     const struct lsm_pick_request *request = &picker->input->request;
@@ -630,7 +635,8 @@ static bool is_requested(const struct picker *picker, uint32_t number, size_t at
         return table->index_min <= request->index;
     }
     bool has_expired = table->expire_count > 0 && table->expire_min_ms <= picker->input->time_ms;
-    return table->number < request->number_next && (table->tombstone_count > 0 || has_expired);
+    return table->number < request->number_next &&
+           (request->table_number == 0 || table->tombstone_count > 0 || has_expired);
 }
 
 static bool pick_requested_l0(const struct picker *picker, struct lsm_pick *out_pick)
@@ -744,7 +750,51 @@ static void picker_init(struct picker *picker, const struct lsm_pick_settings *s
     NK_ASSERT(input->subcompactions_max > 0);
     *picker = (struct picker){.settings = settings, .input = input};
     lsm_pick_level_bytes(input, picker->level_bytes);
-    lsm_targets_of(settings, picker->level_bytes, input->batch_bytes, &picker->targets);
+    lsm_targets_of(settings, picker->level_bytes, input->batch_bytes, input->stagger,
+                   &picker->targets);
+}
+
+/* Returns the size of the tables in level `lower` that overlap the key range of the levels above
+ * it. If keys are written in ascending order, this is a small part of the level. */
+static uint64_t overlapped_bytes(const struct picker *picker, uint32_t lower)
+{
+    const struct lsm_pick_level *levels = picker->input->levels;
+    struct range range = {0};
+    for (uint32_t i = 0; i < lower; i++) {
+        for (size_t t = 0; t < levels[i].count; t++) {
+            range = range.largest.size == 0 ? range_of(levels[i].tables[t]) : range;
+            extend_range(&range, levels[i].tables[t]);
+        }
+    }
+    size_t first = 0;
+    size_t count = 0;
+    find_overlapping(&levels[lower], range, &first, &count);
+    return bytes_of(&levels[lower], first, count);
+}
+
+uint64_t lsm_pick_debt(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input)
+{
+    struct picker picker;
+    picker_init(&picker, settings, input);
+    const struct lsm_targets *targets = &picker.targets;
+    uint64_t debt = 0;
+
+    /* The number of bytes that the level above will move into the current level. */
+    uint64_t moved = 0;
+    if (input->levels[0].count >= settings->l0_trigger) {
+        moved = picker.level_bytes[0];
+        debt = moved + overlapped_bytes(&picker, targets->base);
+    }
+    for (uint32_t i = targets->base; i < targets->bottom; i++) {
+        uint64_t bytes = picker.level_bytes[i] + moved;
+        moved = 0;
+        if (bytes > targets->bytes[i]) {
+            /* At least one table moves, and is merged with its share of the next level. */
+            moved = nk_max_u64(bytes - targets->bytes[i], nk_min_u64(bytes, settings->table_bytes));
+            debt += moved + overlapped_bytes(&picker, i + 1) / (bytes * 1000 / moved) * 1000;
+        }
+    }
+    return debt;
 }
 
 bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,

@@ -63,7 +63,7 @@ struct lsm_pick_input {
     size_t subcompactions_max;
     struct lsm_pick_request request;
 
-    /* A number that differs among the databases of an engine. It varies the table counts that
+    /* A number that differs among the databases of an engine. It varies the thresholds that
      * trigger compactions, so that equally loaded databases do not all compact at the same time. */
     uint32_t stagger;
 };
@@ -127,6 +127,11 @@ bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,
 /* Returns whether any table remains to be compacted for input->request. */
 bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,
                               const struct lsm_pick_input *input);
+
+/* Estimates the compaction debt, the number of bytes that compactions must merge to bring every
+ * level within its target. */
+uint64_t lsm_pick_debt(const struct lsm_pick_settings *settings,
+                       const struct lsm_pick_input *input);
 
 /* Computes the total size of each level. */
 void lsm_pick_level_bytes(const struct lsm_pick_input *input, uint64_t out_bytes[LSM_LEVEL_COUNT]);

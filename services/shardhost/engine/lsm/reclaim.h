@@ -6,8 +6,10 @@
 #include "services/shardhost/engine/lsm/table.h"
 
 /* The maximum number of bytes that a compaction may write for each byte that it reclaims. The
- * higher limit applies when disk space is low. */
+ * higher limits apply when the disk is idle and when its space is low. An idle disk may spend about
+ * as many writes on removing a record as a very large database spends on storing it. */
 #define LSM_RECLAIM_COST_MAX       3
+#define LSM_RECLAIM_COST_MAX_IDLE  20
 #define LSM_RECLAIM_COST_MAX_SHORT 30
 
 /* Estimates the number of records in the table that have expired at `time_ms`, assuming that expiry

@@ -516,6 +516,7 @@ enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
     if (err == NK_OK) {
         lookup->misses++;
         if (!lookup->bypass_cache) {
+            nk_counter_add(&table->io->stats->cache_miss_bytes, handle.size);
             lsm_cache_insert(cache, table->cache_id, handle.offset, class, &block);
         }
         *out_block = block;
@@ -653,11 +654,11 @@ static struct lsm_cached *copy_block(struct nk_bytes raw)
     return block;
 }
 
-void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw)
+void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, enum lsm_cache_class class,
+                    struct nk_bytes raw)
 {
     struct lsm_cached *block = copy_block(raw);
-    lsm_cache_insert(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_HIGH_PRIORITY,
-                     &block);
+    lsm_cache_insert(table->io->cache, table->cache_id, handle.offset, class, &block);
     lsm_cached_release(&block);
 }
 

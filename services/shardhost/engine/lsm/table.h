@@ -246,5 +246,6 @@ enum nk_err lsm_table_fault(struct lsm_table *table, enum nk_err err, uint64_t o
  * threads. */
 void lsm_table_adopt(struct lsm_table *table, struct nk_file **file,
                      const struct lsm_footer *footer);
-void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw);
+void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, enum lsm_cache_class class,
+                    struct nk_bytes raw);
 void lsm_table_warm_top(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw);

@@ -354,19 +354,24 @@ static enum nk_err put_properties_and_footer(struct lsm_table_builder *builder, 
     return write_output(builder);
 }
 
+/* Preloads the filters and the index. If the cache cannot hold all of them, an unused key filter is
+ * evicted first, because a get needs a few filters, whereas a listing needs thousands. */
 static void warm_table(struct lsm_table_builder *builder, const struct warm *warm,
                        struct lsm_table *table)
 {
     lsm_table_adopt(table, &builder->file, &warm->footer);
     for (size_t i = 0, at = 0; i < lsm_footer_partition_count(&warm->footer); i++) {
         struct lsm_handle handle = lsm_footer_partition(&warm->footer, i);
-        lsm_table_warm(table, handle, nk_bytes_of(warm->partitions.data + at, handle.size));
+        bool is_key_filter = i < warm->footer.filters[LSM_FILTER_KEYS].partition_count;
+        lsm_table_warm(table, handle,
+                       is_key_filter ? LSM_CACHE_LOW_PRIORITY : LSM_CACHE_HIGH_PRIORITY,
+                       nk_bytes_of(warm->partitions.data + at, handle.size));
         at += handle.size;
     }
     const struct lsm_handle *handles = (const void *)warm->index_handles.data;
     for (size_t i = 0; i < warm->index_handles.size / sizeof *handles; i++) {
         const struct index_block *block = index_block_at(builder, i);
-        lsm_table_warm(table, handles[i],
+        lsm_table_warm(table, handles[i], LSM_CACHE_HIGH_PRIORITY,
                        nk_bytes_of(builder->index_blocks.data + block->start, block->size));
     }
     lsm_table_warm_top(table, warm->footer.index, warm->top_bytes);

@@ -29,12 +29,7 @@ struct lsm_targets {
 
 /* Computes the targets from the current size of each level, ignoring level_bytes[0]. `batch_bytes`
  * is the typical input size of a level-0 compaction, which is l0_trigger flushes, or 0 if it is
- * unknown. */
+ * unknown. See struct lsm_pick_input for `stagger`. */
 void lsm_targets_of(const struct lsm_pick_settings *settings,
                     const uint64_t level_bytes[LSM_LEVEL_COUNT], uint64_t batch_bytes,
-                    struct lsm_targets *out_targets);
-
-/* Estimates the compaction debt, the number of bytes that must be written to bring every level
- * within its target. */
-uint64_t lsm_debt_of(const struct lsm_pick_settings *settings, const struct lsm_targets *targets,
-                     const uint64_t level_bytes[LSM_LEVEL_COUNT], size_t l0_count);
+                    uint32_t stagger, struct lsm_targets *out_targets);

@@ -8,7 +8,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-/* A leaky bucket. Each database has one for level 0, and the engine has one for memtable memory. */
+/* A leaky bucket. The engine has one for the compaction debt and one for memtable memory. */
 struct lsm_throttle {
     /* Set while writes are being throttled. Writes are charged to the bucket only in this state. */
     bool active;
@@ -21,6 +21,9 @@ struct lsm_throttle {
 
     /* The smoothed rate of background work in bytes per second, or 0 if it is unknown. */
     uint64_t rate;
+
+    /* The length of the period over which `rate` is averaged. */
+    uint64_t measured_us;
 
     /* The cumulative number of bytes that background work had processed at sampled_us. */
     uint64_t drained;

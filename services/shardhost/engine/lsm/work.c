@@ -68,8 +68,7 @@ void lsm_work_ended(struct lsm_db *db, uint64_t now_us)
 {
     struct lsm_engine *engine = db->engine;
     NK_ASSERT(db->workers > 0);
-    NK_ASSERT(now_us >= engine->now_us);
-    engine->now_us = now_us;
+    lsm_engine_advance_clock(engine, now_us);
     db->workers--;
     engine->workers--;
     bool done = false;
@@ -142,12 +141,6 @@ static void finish_flush(struct lsm_db *db)
     struct lsm_position position = oldest->position;
     db->immutable_count--;
     memmove(db->immutable, db->immutable + 1, db->immutable_count * sizeof *db->immutable);
-    const struct lsm_level *l0 = &db->flush.result->levels[0];
-    if (l0->count > db->versions.current->levels[0].count) {
-        uint64_t bytes = lsm_table_meta(l0->tables[0])->size_bytes;
-        db->flush_bytes_mean =
-            db->flush_bytes_mean == 0 ? bytes : (3 * db->flush_bytes_mean + bytes) / 4;
-    }
     lsm_db_finish_install(db, &position, &db->flush.result);
     lsm_db_update_score(db);
     lsm_db_compact_skipped_table(db);
@@ -188,7 +181,7 @@ static void finish_ingest(struct lsm_db *db)
     lsm_db_reset_scan_feedback(db);
     db->position = position;
     db->index_written = position.applied.index;
-    db->flush_bytes_mean = 0;
+    db->batch_bytes = 0;
     lsm_db_finish_install(db, &position, &db->ingest->result);
     lsm_ingest_free(&db->ingest);
     lsm_db_update_score(db);

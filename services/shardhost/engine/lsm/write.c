@@ -11,6 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/warm.h"
+#include "services/shardhost/engine/lsm/table_format.h"
 
 void lsm_write(struct lsm_db *db, const struct lsm_record *record)
 {
@@ -27,8 +28,7 @@ void lsm_write(struct lsm_db *db, const struct lsm_record *record)
     size_t grown = lsm_memtable_bytes(db->active) - before;
     db->memtable_bytes += grown;
     db->engine->memtable_bytes += grown;
-    lsm_throttle_charge(&db->throttle, record->key.size + record->value.size);
-    lsm_throttle_charge(&db->engine->throttle, record->key.size + record->value.size);
+    lsm_throttle_charge(&db->engine->memory_throttle, record->key.size + record->value.size);
     db->index_written = record->sequence.index;
     if (!record->tombstone) {
         lsm_empty_ranges_remove_key(&db->empty_ranges, record->key);
@@ -41,6 +41,21 @@ void lsm_clear(struct lsm_db *db)
     db->flush_requested = true;
 }
 
+void lsm_count_replay_read(struct lsm_db *db)
+{
+    /* A replay reads a block for each record, but no more than all tables. */
+    uint64_t unread_bytes = db->table_bytes - nk_min_u64(db->replay_read_bytes, db->table_bytes);
+    uint64_t bytes = nk_min_u64(nk_max_u64(LSM_BLOCK_BYTES, db->record_bytes_mean), unread_bytes);
+    db->replay_read_bytes += bytes;
+    nk_gauge_add(&db->engine->stats.replay_read_bytes, (int64_t)bytes);
+}
+
+void lsm_db_reset_replay_reads(struct lsm_db *db)
+{
+    nk_gauge_add(&db->engine->stats.replay_read_bytes, -(int64_t)db->replay_read_bytes);
+    db->replay_read_bytes = 0;
+}
+
 void lsm_warm(const struct lsm_db *db, unsigned depth)
 {
     if (depth == 0) {
@@ -49,7 +64,6 @@ void lsm_warm(const struct lsm_db *db, unsigned depth)
         nk_warm(&db->active, 2 * NK_CACHE_LINE_BYTES);
         nk_warm(&db->index_written,
                 offsetof(struct lsm_db, compactions) - offsetof(struct lsm_db, index_written));
-        nk_warm(&db->throttle, sizeof db->throttle);
     } else if (depth == 1) {
         nk_warm(db->versions.current, offsetof(struct lsm_version, levels[1]));
         nk_warm(db->superversion, sizeof *db->superversion);
@@ -83,6 +97,7 @@ void lsm_db_switch_memtable(struct lsm_db *db)
 {
     NK_ASSERT(!lsm_db_has_uncommitted(db));
     db->flush_requested = false;
+    lsm_db_reset_replay_reads(db);
     if (db->position.applied.index == immutable_index(db)) {
         NK_ASSERT(lsm_memtable_count(db->active) == 0 && !db->clear_requested);
         return;
@@ -164,6 +179,7 @@ void lsm_db_drop_memtables(struct lsm_db *db)
     engine->memtable_bytes -= db->memtable_bytes;
     engine->freed_bytes += db->memtable_bytes;
     db->memtable_bytes = 0;
+    lsm_db_reset_replay_reads(db);
     for (size_t i = 0; i < db->immutable_count; i++) {
         lsm_memtable_release(&db->immutable[i].memtable);
     }

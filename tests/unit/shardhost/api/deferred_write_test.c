@@ -3,6 +3,7 @@
 
 #include <criterion/criterion.h>
 
+#include "services/shardhost/engine/lsm/db.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/shardhost.h"
 
@@ -66,6 +67,34 @@ Test(shardhost_deferred, defers_writes_in_order_until_memory_is_available)
     }
     expect_value(&node, "a", "2");
     expect_value(&node, "b", "");
+    test_host_close(&node);
+}
+
+Test(shardhost_deferred, small_write_overtakes_large_writes_that_the_debt_delays)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct host *host = node.role;
+
+    /* This debt allows about one large value every 100 ms. */
+    host->engine->debt_bytes += 8 * node.fake.config.lsm.memtable_bytes;
+    for (size_t i = 0; i < 4; i++) {
+        (void)test_host_send_put(&node, "large", test_host_large_value());
+    }
+    node.shard = (node.shard + 1) % host->total_shards;
+    cr_assert_eq(host->pending.deferred.count, 3);
+    while (host->pending.deferred.count == 3) {
+        fake_env_advance(&node.fake, 10);
+        (void)fake_env_run_jobs(&node.fake);
+        test_host_tick(&node);
+    }
+    uint64_t small_put = test_host_send_put(&node, "small", "1");
+    for (size_t i = 0; i < 3; i++) {
+        test_host_tick(&node);
+        (void)fake_env_run_jobs(&node.fake);
+    }
+    cr_expect_eq(test_host_err(&node, small_put), NK_OK);
+    cr_expect_eq(host->pending.deferred.count, 2);
     test_host_close(&node);
 }
 

@@ -16,13 +16,19 @@ TestSuite(lsm_compact, .timeout = 60);
 static struct rig rig;
 static uint64_t last_index;
 
-static void setup(void)
+static void open_rig(uint32_t level_count)
 {
     struct lsm_options options = rig_options();
+    options.level_count = level_count;
     options.table_bytes = 4 * NK_KIB;
     rig_init(&rig, 1, &options);
     rig_must_open(&rig);
     last_index = 0;
+}
+
+static void setup(void)
+{
+    open_rig(LSM_LEVEL_COUNT);
 }
 
 static void teardown(void)
@@ -452,13 +458,15 @@ static void put_many_random(void)
     }
 }
 
-Test(lsm_compact, runs_subcompactions_on_two_workers, .init = setup, .fini = teardown)
+Test(lsm_compact, runs_subcompactions_on_two_workers, .fini = teardown)
 {
+    /* With two levels, level 0 is merged directly into the many tables of the last level. */
+    open_rig(2);
     put_many_random();
     do {
         flush_wide();
     } while (level_tables(0) > 0);
-    cr_assert_gt(level_tables(6), 10);
+    cr_assert_gt(level_tables(1), 10);
     flush_until_due(rig.db, "a");
     bool more;
     for (int i = 0; i < 2; i++) {

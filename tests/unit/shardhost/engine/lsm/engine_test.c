@@ -55,6 +55,7 @@ static void write_record(size_t i, struct nk_prng *prng)
         .value = nk_bytes_of(value, sizeof value),
         .sequence = {1, ++indexes[i]},
     };
+    lsm_engine_admit_write(engine, record.key.size + record.value.size);
     lsm_write(databases[i], &record);
     lsm_commit(databases[i], record.sequence, 0, nk_bytes_of(NULL, 0));
 }
@@ -104,8 +105,8 @@ Test(lsm_engine, memtables_stay_within_budget_under_load)
             bytes_seen = bytes;
         }
         size_t i = (size_t)nk_prng_below(&prng, DATABASES);
-        if (lsm_write_wait_us(databases[i], 0, now_us) == 0 &&
-            lsm_engine_write_wait_us(engine, 0, now_us) == 0) {
+        if (!lsm_level0_is_full(databases[i]) &&
+            lsm_engine_memory_wait_us(engine, 0, now_us) == 0) {
             write_record(i, &prng);
             writes++;
         }
@@ -278,10 +279,10 @@ static uint64_t write_all(uint32_t worker_count, uint64_t until_us)
             run_worker(&workers[i], now_us);
         }
         size_t i = (size_t)nk_prng_below(&prng, DATABASES);
-        if (lsm_engine_write_wait_us(engine, 0, now_us) > 0) {
+        if (lsm_engine_memory_wait_us(engine, 0, now_us) > 0) {
             continue;
         }
-        if (lsm_write_wait_us(databases[i], 0, now_us) == 0) {
+        if (!lsm_level0_is_full(databases[i])) {
             write_record(i, &prng);
             waits_since_us[i] = 0;
         } else if (waits_since_us[i] == 0) {
@@ -317,6 +318,51 @@ Test(lsm_engine, flushes_do_not_starve_compactions)
     }
 }
 
+/* The flushes alone would keep up with five times the write rate that the compactions allow. */
+Test(lsm_engine, debt_of_many_databases_levels_off_without_stopping_writes)
+{
+    const size_t count = 32;
+    struct lsm_options options = rig_options();
+    options.memtable_bytes = 256 * NK_KIB;
+    options.write_buffer_total_bytes = NK_MIB;
+    options.table_bytes = NK_MIB;
+    options.max_background_jobs = WORKERS;
+    options.compression = LSM_COMPRESSION_NONE;
+    open_all(&options);
+    struct worker workers[WORKERS] = {0};
+    struct nk_prng prng;
+    nk_prng_init(&prng, 3);
+    uint64_t debt_max = 0;
+    uint64_t idle_us = 0;
+    uint64_t now_us = 1000;
+    for (uint64_t written = 0; written < 150000; now_us += 10) {
+        for (size_t i = 0; i < WORKERS; i++) {
+            run_worker(&workers[i], now_us);
+            idle_us += written > 30000 && workers[i].db == NULL ? 10 : 0;
+        }
+        uint64_t wait_us = lsm_engine_debt_wait_us(engine, now_us);
+        cr_assert_lt(wait_us, LSM_WRITE_WAIT_US_MAX);
+        if (wait_us == 0 && lsm_engine_memory_wait_us(engine, 0, now_us) == 0) {
+            size_t i = (size_t)nk_prng_below(&prng, count);
+            cr_assert_not(lsm_level0_is_full(databases[i]));
+            write_record(i, &prng);
+            written++;
+            debt_max = nk_max_u64(debt_max, engine->debt_bytes);
+        }
+    }
+
+    /* The allowance is five memtables, and each byte is merged fewer than eight times. */
+    cr_expect_leq(debt_max, 8 * 5 * options.memtable_bytes, "debt of %llu bytes",
+                  (unsigned long long)debt_max);
+    cr_expect_leq(idle_us, now_us / 100, "the throttle must keep the workers busy");
+    for (size_t i = 0; i < WORKERS; i++) {
+        if (workers[i].db != NULL) {
+            lsm_work_ended(workers[i].db, now_us);
+        }
+    }
+    close_all();
+}
+
 /* Flushes the first `count` databases, and runs all background work. */
 static void flush_databases(size_t count)
 {
@@ -346,6 +392,37 @@ Test(lsm_engine, equally_loaded_databases_compact_in_different_rounds)
         flush_databases(count);
         cr_expect_eq(nk_counter_get(&lsm_engine_stats(engine)->compactions), round * count / 4);
     }
+    close_all();
+}
+
+Test(lsm_engine, flushes_bound_the_reads_of_a_replay)
+{
+    struct lsm_options options = rig_options();
+    options.memtable_bytes = NK_MIB;
+    options.write_buffer_total_bytes = NK_MIB;
+    options.table_bytes = 16 * NK_MIB;
+    open_all(&options);
+    struct lsm_stats *stats = lsm_engine_stats(engine);
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    for (size_t i = 0; i < 20000; i++) {
+        write_record(i == 0, &prng);
+    }
+    flush_databases(2);
+
+    /* The second database is so small that its reads can never exceed the budget. */
+    uint64_t small_durable = lsm_durable(databases[1]).index;
+    uint64_t flushes = nk_counter_get(&stats->flushes);
+    for (size_t i = 0; i < 5000; i++) {
+        lsm_count_replay_read(databases[i % 2]);
+        if (i % 10 < 2) {
+            write_record(i % 2, &prng);
+        }
+        flush_databases(0);
+        cr_assert_leq(nk_gauge_get(&stats->replay_read_bytes), (int64_t)(4 * NK_MIB));
+    }
+    cr_expect_eq(nk_counter_get(&stats->flushes), flushes + 2);
+    cr_expect_eq(lsm_durable(databases[1]).index, small_durable);
     close_all();
 }
 

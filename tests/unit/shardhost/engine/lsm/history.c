@@ -301,7 +301,11 @@ static void restart(struct history *history, enum shutdown_kind shutdown_kind)
 static void run_work_slice(struct history *history)
 {
     struct nk_prng *prng = &history->prng;
-    history->now_us += nk_prng_below(prng, 50000);
+    uint64_t step_us = nk_prng_below(prng, 50000);
+
+    /* A pause of a minute lets the engine reclaim space, often as it would on an idle disk. */
+    history->now_us += step_us % 16 == 0 ? 60 * NK_US_PER_SEC : step_us;
+    lsm_engine_set_idle(history->engine, step_us % 3 != 0);
     if (history->workers == 0 ||
         (history->workers < HISTORY_WORKERS_MAX && nk_prng_chance(prng, 300000))) {
         history->workers += lsm_engine_pick(history->engine, history->now_us) != NULL;

@@ -57,14 +57,62 @@ Test(lsm_reclaim, reclaim_time_is_when_enough_has_expired)
 {
     open_rig();
     write_expiring(1000, 1000000, 2000000);
+
+    /* An idle disk reclaims 5% of the records, and a busy one 25%. */
+    uint64_t idle_ms = lsm_reclaim_time_ms(rig.db);
+    cr_expect(idle_ms > 1040000 && idle_ms < 1100000, "%llu", (unsigned long long)idle_ms);
+    commit_at(1001, idle_ms);
     for (size_t flushed = 0; flushed < 2; flushed++) {
         uint64_t time_ms = lsm_reclaim_time_ms(rig.db);
         cr_expect_gt(time_ms, 1200000, "flushed %zu: %llu", flushed, (unsigned long long)time_ms);
         cr_expect_lt(time_ms, 1500000, "flushed %zu: %llu", flushed, (unsigned long long)time_ms);
         rig_flush(&rig);
     }
-    commit_at(1001, 2000000);
+    commit_at(1002, 2000000);
     cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX, "all records have already expired");
+    rig_deinit(&rig);
+}
+
+/* Lets the periodic sweeps of five minutes run, and returns the size of the tables. */
+static uint64_t table_bytes_after_sweeps(void)
+{
+    for (size_t minute = 0; minute < 5; minute++) {
+        rig.now_us += 60 * NK_US_PER_SEC;
+        cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
+    }
+    return lsm_engine_space(rig.engine).table_bytes;
+}
+
+Test(lsm_reclaim, only_an_idle_disk_reclaims_a_tenth_of_the_data)
+{
+    struct lsm_options options = rig_options();
+    options.memtable_bytes = 4 * NK_MIB;
+    options.write_buffer_total_bytes = 16 * NK_MIB;
+    options.compression = LSM_COMPRESSION_NONE;
+    rig_init(&rig, 1, &options);
+    rig_must_open(&rig);
+    write_expiring(2000, 0, 0);
+    rig_flush(&rig);
+    uint64_t full_bytes = lsm_engine_space(rig.engine).table_bytes;
+    for (unsigned i = 0; i < 200; i++) {
+        char key[16];
+        (void)snprintf(key, sizeof key, "k%06u", 10 * i);
+        rig_delete(&rig, 2001 + i, key);
+    }
+    cr_expect_eq(table_bytes_after_sweeps(), full_bytes);
+
+    /* The queued work starts as soon as the disk is idle, but uses only one of the workers. */
+    lsm_engine_set_idle(rig.engine, true);
+    cr_assert_eq(lsm_engine_pick(rig.engine, rig.now_us), rig.db);
+    cr_expect_null(lsm_engine_pick(rig.engine, rig.now_us));
+    lsm_work_ended(rig.db, rig.now_us);
+    cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
+    cr_expect_lt(lsm_engine_space(rig.engine).table_bytes, full_bytes / 100 * 91);
+
+    /* A single tombstone is not worth a compaction. */
+    uint64_t reclaimed_bytes = lsm_engine_space(rig.engine).table_bytes;
+    rig_delete(&rig, 3000, "k000001");
+    cr_expect_eq(table_bytes_after_sweeps(), reclaimed_bytes);
     rig_deinit(&rig);
 }
 

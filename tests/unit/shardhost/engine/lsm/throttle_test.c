@@ -6,6 +6,7 @@
 
 #include "common/base/prng.h"
 #include "common/base/units.h"
+#include "services/shardhost/engine/lsm/db.h"
 #include "tests/unit/shardhost/engine/lsm/rig.h"
 
 TestSuite(lsm_throttle, .timeout = 60);
@@ -126,6 +127,7 @@ static void write_one(struct storm *storm)
         value[i] = (char)nk_prng_between(&storm->prng, 33, 126);
     }
     value[sizeof value - 1] = '\0';
+    lsm_engine_admit_write(storm->rig.engine, strlen(key) + strlen(value));
     rig_put(&storm->rig, ++storm->index, key, value);
 }
 
@@ -143,8 +145,11 @@ static void run_storm(struct storm *storm, uint64_t until_us)
     while (storm->now_us < until_us) {
         run_worker(storm);
         uint64_t wait_us =
-            nk_max_u64(lsm_write_wait_us(storm->rig.db, 0, storm->now_us),
-                       lsm_engine_write_wait_us(storm->rig.engine, 0, storm->now_us));
+            nk_max_u64(lsm_engine_debt_wait_us(storm->rig.engine, storm->now_us),
+                       lsm_engine_memory_wait_us(storm->rig.engine, 0, storm->now_us));
+        if (lsm_level0_is_full(storm->rig.db)) {
+            wait_us = LSM_WRITE_WAIT_US_MAX;
+        }
         if (wait_us == 0) {
             uint64_t waited_us = storm->now_us - last_write_us;
             storm->wait_us_max = nk_max_u64(storm->wait_us_max, waited_us);
@@ -167,6 +172,7 @@ Test(lsm_throttle, write_storm_is_slowed_but_never_stopped)
     options.write_buffer_total_bytes = 256 * NK_KIB;
     options.table_bytes = 64 * NK_KIB;
     options.compression = LSM_COMPRESSION_NONE;
+    options.max_background_jobs = 1;
     memset(&storm, 0, sizeof storm);
     rig_init(&storm.rig, 1, &options);
     rig_must_open(&storm.rig);
@@ -183,4 +189,59 @@ Test(lsm_throttle, write_storm_is_slowed_but_never_stopped)
         lsm_work_ended(storm.rig.db, storm.now_us);
     }
     rig_deinit(&storm.rig);
+}
+
+/* Opens a database whose level 0 is due for compaction, with its compactions held. */
+static void open_with_debt(struct rig *rig)
+{
+    struct lsm_options options = rig_options();
+    rig_init(rig, 1, &options);
+    rig_must_open(rig);
+    lsm_hold_compactions(rig->db, true);
+    static char value[8000];
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    for (uint64_t index = 1; index <= 4; index++) {
+        for (size_t i = 0; i < sizeof value - 1; i++) {
+            value[i] = (char)nk_prng_between(&prng, 1, 255);
+        }
+        rig_put(rig, index, "key", value);
+        rig_flush(rig);
+    }
+    cr_assert_gt(nk_gauge_get(&lsm_engine_stats(rig->engine)->compaction_debt_bytes), 0);
+}
+
+Test(lsm_throttle, compactions_without_progress_do_not_stop_writes)
+{
+    struct rig rig;
+    open_with_debt(&rig);
+    lsm_hold_compactions(rig.db, false);
+    struct lsm_throttle *throttle = &rig.engine->debt_throttle;
+    *throttle = (struct lsm_throttle){.rate = NK_MIB, .measured_us = NK_US_PER_SEC};
+    for (size_t i = 0; i < 600; i++) {
+        cr_assert_null(lsm_engine_pick_flush(rig.engine, rig.now_us += 100 * NK_US_PER_MS));
+    }
+    cr_assert_lt(throttle->rate, 100);
+    cr_expect_eq(lsm_engine_debt_wait_us(rig.engine, rig.now_us), 0);
+    lsm_engine_admit_write(rig.engine, 1);
+    uint64_t wait_us = lsm_engine_debt_wait_us(rig.engine, rig.now_us);
+    cr_expect(wait_us > 0 && wait_us < LSM_WRITE_WAIT_US_MAX, "%llu", (unsigned long long)wait_us);
+    rig_deinit(&rig);
+}
+
+Test(lsm_throttle, debt_that_cannot_be_repaid_does_not_delay_writes)
+{
+    struct rig rig;
+    open_with_debt(&rig);
+    for (size_t held = 2; held-- > 0;) {
+        lsm_hold_compactions(rig.db, held);
+        cr_assert_null(lsm_engine_pick_flush(rig.engine, rig.now_us));
+        cr_expect_eq(lsm_engine_debt_wait_us(rig.engine, rig.now_us), 0);
+        lsm_engine_admit_write(rig.engine, NK_GIB);
+        cr_expect_eq(lsm_engine_debt_wait_us(rig.engine, rig.now_us),
+                     held ? 0 : LSM_WRITE_WAIT_US_MAX);
+    }
+    cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
+    cr_expect_eq(lsm_engine_debt_wait_us(rig.engine, rig.now_us), 0);
+    rig_deinit(&rig);
 }
