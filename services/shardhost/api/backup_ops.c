@@ -19,7 +19,10 @@
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/replica/table_read.h"
 
-#define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
+#define OP(name)                NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
+
+/* Every member measures its free space once per second, and reports it with its heartbeats. */
+#define SPACE_REPORT_AGE_US_MAX (2 * NK_US_PER_SEC)
 
 static ProtobufCMessage *unpack_request(struct host *host, const ProtobufCMessageDescriptor *type,
                                         struct nk_bytes bytes)
@@ -55,7 +58,8 @@ static size_t list_space(const struct replica *replica,
 
 /* Checks one import of a key range, whose total size is not known in advance. Returns false after
  * responding if the import does not fit. The error is not NK_NO_SPACE, which the admin process
- * would retry. */
+ * would retry. A failure leaves the range partly restored, so it must be based on measurements that
+ * were taken after the shortage was first seen. */
 static bool admit_range_import(const struct request *request)
 {
     struct host *host = request->replica->host;
@@ -65,7 +69,14 @@ static bool admit_range_import(const struct request *request)
     for (size_t i = 0; i < count; i++) {
         free_bytes = space[i].bytes < free_bytes ? space[i].bytes : free_bytes;
     }
-    if (free_bytes < (int64_t)request->bytes.size) {
+    uint64_t now_us = host_now_us(host);
+    uint64_t *since_us = &request->replica->requests.import_lacks_space_us;
+    if (free_bytes >= (int64_t)request->bytes.size) {
+        *since_us = 0;
+    } else if (*since_us == 0) {
+        *since_us = now_us;
+    } else if (now_us - *since_us >= SPACE_REPORT_AGE_US_MAX) {
+        *since_us = 0;
         replies_add(host->replies, request->caller, NK_CONFLICT,
                     "DISK_FULL: the restore would fill the disk of a node; free disk space and "
                     "repeat the restore",
@@ -76,7 +87,7 @@ static bool admit_range_import(const struct request *request)
     /* The reported space does not account for the entries that have yet to be applied. */
     if (free_bytes < (int64_t)(request->bytes.size + host->totals.entry_bytes)) {
         replies_add(host->replies, request->caller, NK_BUSY,
-                    "OVERLOADED: waiting for earlier imports", NULL);
+                    "OVERLOADED: waiting for earlier imports or for disk space", NULL);
         return false;
     }
     return true;

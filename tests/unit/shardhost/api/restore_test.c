@@ -59,3 +59,28 @@ Test(shardhost_restore, the_term_advances_beyond_the_versions_of_the_backup_firs
     cr_expect_eq(close_shard(1000), NK_OK);
     cr_expect_geq(((struct host *)node.role)->by_shard[node.shard]->term, 1000);
 }
+
+static enum nk_err import_range(void)
+{
+    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+    Norikv__Internal__V1__RestoredRecord *records[] = {&record};
+    record.key = test_host_key(&node, "key");
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.records = records;
+    command.n_records = 1;
+    return result_of(test_host_send_message(&node, OP(RESTORE), &command.base));
+}
+
+Test(shardhost_restore, a_range_restore_fails_only_if_new_measurements_confirm_a_full_disk)
+{
+    sim_fs_limit_space(node.fake.fs, sim_fs_used_bytes(node.fake.fs));
+    disk_measure_space(&((struct host *)node.role)->disk);
+    cr_expect_eq(import_range(), NK_BUSY);
+    fake_env_advance(&node.fake, 2000);
+    cr_expect_eq(import_range(), NK_CONFLICT);
+    sim_fs_limit_space(node.fake.fs, UINT64_MAX);
+    cr_expect_eq(import_range(), NK_BUSY);
+    fake_env_advance(&node.fake, 2000);
+    test_host_settle(&node);
+    cr_expect_eq(import_range(), NK_OK);
+}
