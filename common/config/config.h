@@ -298,6 +298,13 @@ void nk_config_help(const char *program, struct nk_buf *out);
 /* Returns the effective value of disk.reserve_bytes for a disk of the given size. */
 uint64_t nk_config_reserve_bytes(const struct nk_config *config, uint64_t disk_bytes);
 
+/* Returns the number of concurrent flushes and compactions if lsm.max_background_jobs is 0. A job
+ * for a small table mostly waits for its syncs, so even one or two CPUs need several jobs. */
+static inline uint32_t nk_config_default_background_jobs(uint32_t cpu_count)
+{
+    return cpu_count > 4 ? cpu_count : 4;
+}
+
 /* ---- Addresses ---- */
 
 struct nk_config_address {

@@ -175,12 +175,12 @@ static void raise_defaults(struct nk_settings *settings)
 }
 
 /* Returns the range of a pool if the explicit settings are ignored. Only the number of background
- * jobs can be 0, which stands for the number of CPUs. */
+ * jobs can be 0, which stands for a value that depends on the CPUs. */
 static struct range default_range(const struct nk_config *config, const struct pool *pool,
                                   uint32_t cpu_count)
 {
     uint64_t value = get_value(config, pool);
-    uint64_t max = value != 0 ? value : cpu_count;
+    uint64_t max = value != 0 ? value : nk_config_default_background_jobs(cpu_count);
     return (struct range){nk_min_u64(pool->min, max), max};
 }
 

@@ -379,8 +379,8 @@ static const struct config_key keys[] = {
      FIELD(lsm.max_background_jobs),
      .default_text = "0",
      .max = 256,
-     .help = "Maximum number of concurrent flushes and compactions. 0 means one per CPU core, or "
-             "fewer if memory.limit_bytes is small"},
+     .help = "Maximum number of concurrent flushes and compactions. 0 means one per CPU core but "
+             "at least four, or fewer if memory.limit_bytes is small"},
     {.name = "lsm.rate_limit_bytes_per_s",
      .type = CONFIG_BYTES,
      FIELD(lsm.rate_limit_bytes_per_s),

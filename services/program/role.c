@@ -289,7 +289,8 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     if (process->program->scales_workers) {
         env_posix_tune_allocator(&process->heap);
         workers.read_threads = core_count < WORKER_READ_MAX ? core_count : WORKER_READ_MAX;
-        workers.background_threads = jobs > 0 ? jobs : core_count;
+        workers.background_threads =
+            jobs > 0 ? jobs : nk_config_default_background_jobs(core_count);
     }
     enum nk_err err = env_posix_worker_open(&workers, &process->worker, reason);
     if (err == NK_OK) {
