@@ -269,7 +269,9 @@ static enum nk_err compact_shards(struct request *request)
             }
         }
     }
-    return start_operation(request, KIND(COMPACT), "", "", &job_template);
+    Norikv__V1__Operation__Kind kind =
+        job_template.compact_shards->flush_only ? KIND(FLUSH) : KIND(COMPACT);
+    return start_operation(request, kind, "", "", &job_template);
 }
 
 static enum nk_err create_backup(struct request *request)

@@ -36,6 +36,11 @@ static uint32_t shard_of(const struct task *task)
     return list != NULL ? list->shards[task->index] : task->job->record->shard;
 }
 
+static const char *past_participle(const struct job *job)
+{
+    return job->operation->kind == KIND(FLUSH) ? "flushed" : "compacted";
+}
+
 static void report_maintenance_result(struct task *task)
 {
     struct job *job = task->job;
@@ -48,7 +53,7 @@ static void report_maintenance_result(struct task *task)
                    start_maintenance);
     } else if (task_succeeded(task)) {
         job_set_message(job, "shard %u was %s on all replicas", shard_of(task),
-                        job->operation->kind == KIND(FLUSH) ? "flushed" : "compacted");
+                        past_participle(job));
     }
 }
 
@@ -60,7 +65,7 @@ static void report_all_shards(struct job *job)
         struct nk_text shards;
         nk_text_init(&shards, memory, sizeof memory);
         job_format_shards(job->record->compact_shards->shards, count_shards(job), &shards);
-        job_set_message(job, "%s were compacted on all replicas", memory);
+        job_set_message(job, "%s were %s on all replicas", memory, past_participle(job));
     }
 }
 

@@ -23,7 +23,7 @@ static const char help[] =
     "\n"
     "Deleting a prefix is not atomic. The command scans the keys and deletes each one only if it\n"
     "has not changed since it was scanned. If standard input is a terminal, the command asks for\n"
-    "confirmation. The timeout applies to each request, and its default is 30s.\n"
+    "confirmation. With --prefix, --timeout applies to each request, and its default is 30s.\n"
     "\n"
     "  --if-version VERSION\n"
     "                    delete KEY only if it has this version (see get --json)\n"

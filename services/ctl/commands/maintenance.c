@@ -1,6 +1,6 @@
 /* Implements "norikvctl flush" and "norikvctl compact".
  *
- * Each shard, or each round of "compact --all", is one operation of the admin process. A scheduled
+ * Each shard, or each round of --all, is one operation of the admin process. A scheduled
  * backup can therefore run between two rounds. The requests have no idempotency key, but flushing
  * or compacting a shard twice is harmless. */
 
@@ -10,6 +10,7 @@
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
+#include "common/service/version.h"
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/json/json.h"
@@ -25,7 +26,7 @@
 
 #define MAINTENANCE_OPTIONS_HELP                                                                   \
     "  --all             process every shard\n" CTL_ADDRESS_HELP                                   \
-    "  --timeout TIME    timeout for each request; default 30s\n"                                  \
+    "  --timeout TIME    timeout for each request, not for the whole command; default 30s\n"       \
     "  --json            print one line of JSON for each operation\n" CTL_CREDENTIALS_HELP "\n"    \
     "The command prints a line for each operation, and stops at the first failure. With --all,\n"  \
     "it skips the shards that have a replica on a node that is reported as down. It does not\n"    \
@@ -42,6 +43,8 @@ static const char flush_help[] =
     "\n"
     "Flushing frees memory and speeds up the next restart. It is not required for durability,\n"
     "because every acknowledged write is already stored in the Raft log.\n"
+    "\n"
+    "Listed shards are flushed one at a time. With --all, they are flushed in groups of 64.\n"
     "\n" MAINTENANCE_OPTIONS_HELP "\n"
     "Examples:\n"
     "  norikvctl flush 7 8\n"
@@ -55,7 +58,8 @@ static const char compact_help[] =
     "\n"
     "Compaction reclaims the disk space used by deleted, overwritten and expired keys, but it\n"
     "rewrites all data in the shard. Because compaction also runs automatically in the\n"
-    "background, this command is mainly useful after you have deleted many keys.\n"
+    "background, this command is mainly useful after you have deleted many keys, changed\n"
+    "lsm.compression, or upgraded to a release with a new table format.\n"
     "\n"
     "Listed shards are compacted one at a time. With --all, an operation includes further shards\n"
     "if they have replicas on nodes that would otherwise be idle, up to two shards per node. If\n"
@@ -73,15 +77,29 @@ struct maintenance {
     void (*process_one)(struct ctl_admin *command, uint32_t shard);
 
     /* Implements --all. Takes the shards from the end of `pending`, and may modify the array. */
-    void (*process_all)(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
-                        size_t pending_count);
+    void (*process_all)(struct ctl_admin *command, uint32_t cluster_version,
+                        const Norikv__V1__ShardInfo **pending, size_t pending_count);
 };
 
-/* Shards that are compacted concurrently. */
+/* Shards that are flushed or compacted concurrently. */
 struct round {
     const Norikv__V1__ShardInfo *shards[NK_COMPACT_SHARDS_MAX];
     size_t count;
 };
+
+static void run_round(struct ctl_admin *command, const struct round *round, bool flush_only)
+{
+    uint32_t ids[NK_COMPACT_SHARDS_MAX];
+    for (size_t i = 0; i < round->count; i++) {
+        ids[i] = round->shards[i]->id;
+    }
+    Norikv__V1__CompactShardsRequest request = NORIKV__V1__COMPACT_SHARDS_REQUEST__INIT;
+    request.shards = ids;
+    request.n_shards = round->count;
+    request.flush_only = flush_only;
+    ctl_admin_operate(command, "CompactShards", &request.base);
+    (void)fflush(stdout);
+}
 
 static void flush_shard(struct ctl_admin *command, uint32_t shard)
 {
@@ -91,11 +109,21 @@ static void flush_shard(struct ctl_admin *command, uint32_t shard)
     (void)fflush(stdout);
 }
 
-static void flush_all(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
-                      size_t pending_count)
+/* An operation costs far more than the flush of a small memtable, so each round is as large as
+ * possible. A node of version 0.10.0 would compact the shards of a round instead. */
+static void flush_all(struct ctl_admin *command, uint32_t cluster_version,
+                      const Norikv__V1__ShardInfo **pending, size_t pending_count)
 {
     while (pending_count > 0 && command->exit == CTL_OK) {
-        flush_shard(command, pending[--pending_count]->id);
+        if (cluster_version < NK_VERSION_0_11) {
+            flush_shard(command, pending[--pending_count]->id);
+            continue;
+        }
+        struct round round = {0};
+        while (pending_count > 0 && round.count < NK_COMPACT_SHARDS_MAX) {
+            round.shards[round.count++] = pending[--pending_count];
+        }
+        run_round(command, &round, true);
     }
 }
 
@@ -150,32 +178,20 @@ static struct round take_round(const Norikv__V1__ShardInfo **pending, size_t *pe
     return round;
 }
 
-static void compact_round(struct ctl_admin *command, const struct round *round)
-{
-    uint32_t ids[NK_COMPACT_SHARDS_MAX];
-    for (size_t i = 0; i < round->count; i++) {
-        ids[i] = round->shards[i]->id;
-    }
-    Norikv__V1__CompactShardsRequest request = NORIKV__V1__COMPACT_SHARDS_REQUEST__INIT;
-    request.shards = ids;
-    request.n_shards = round->count;
-    ctl_admin_operate(command, "CompactShards", &request.base);
-    (void)fflush(stdout);
-}
-
 static void compact_shard(struct ctl_admin *command, uint32_t shard)
 {
     Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
     info.id = shard;
-    compact_round(command, &(struct round){.shards = {&info}, .count = 1});
+    run_round(command, &(struct round){.shards = {&info}, .count = 1}, false);
 }
 
-static void compact_all(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
-                        size_t pending_count)
+static void compact_all(struct ctl_admin *command, uint32_t cluster_version,
+                        const Norikv__V1__ShardInfo **pending, size_t pending_count)
 {
+    (void)cluster_version;
     while (pending_count > 0 && command->exit == CTL_OK) {
         struct round round = take_round(pending, &pending_count);
-        compact_round(command, &round);
+        run_round(command, &round, false);
     }
 }
 
@@ -221,8 +237,9 @@ static void print_skipped_shard(const struct ctl_admin *command, const Norikv__V
  * maintenance of a large cluster. */
 static void process_available_shards(struct ctl_admin *command,
                                      const struct maintenance *maintenance,
-                                     const Norikv__V1__ClusterView *view, uint32_t total_shards)
+                                     const struct ctl_view *status, uint32_t total_shards)
 {
+    const Norikv__V1__ClusterView *view = &status->cluster;
     Norikv__V1__ShardInfo *shards = nk_alloc_zero(total_shards, sizeof *shards);
     const Norikv__V1__ShardInfo **pending = nk_alloc_zero(total_shards, sizeof *pending);
     for (size_t i = 0; i < view->n_shards; i++) {
@@ -240,7 +257,8 @@ static void process_available_shards(struct ctl_admin *command,
             pending[--first] = &shards[id];
         }
     }
-    maintenance->process_all(command, pending + first, total_shards - first);
+    maintenance->process_all(command, nk_version_parse(status->health->cluster_version),
+                             pending + first, total_shards - first);
 
     /* Each skipped shard has left one element of `pending` unused. */
     if (first > 0 && command->exit == CTL_OK) {
@@ -269,7 +287,7 @@ static void process_all_shards(struct ctl_admin *command, const struct maintenan
         if (total_shards == 0) {
             command->exit = ctl_fail(command->name, "the cluster has not reported its shards yet");
         } else {
-            process_available_shards(command, maintenance, &view.cluster, total_shards);
+            process_available_shards(command, maintenance, &view, total_shards);
         }
     }
     ctl_view_deinit(&view);

@@ -150,6 +150,7 @@ static bool append_compaction(struct nk_bytes message, struct nk_buf *out)
         return false;
     }
     append_shards(out, request->shards, request->n_shards);
+    append_number(out, " flush_only=", request->flush_only != 0);
     norikv__v1__compact_shards_request__free_unpacked(request, NULL);
     return true;
 }

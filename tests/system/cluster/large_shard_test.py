@@ -196,13 +196,16 @@ class CompactAll(unittest.TestCase):
         self.assertLess(len(skipped), 8)
         cluster.stop(last)
         self.wait_until_a_node_is_down(first)
-        for command in ("flush", "compact"):
+        available = [shard for shard in range(8) if shard not in skipped]
+        compactions = [f"shard {shard} was compacted on all replicas" for shard in available]
+        flush = (f"shard {available[0]} was" if len(available) == 1
+                 else f"shards {', '.join(map(str, available))} were") + " flushed on all replicas"
+        for command, results in (("flush", [flush]), ("compact", compactions)):
             result = first.ctl(command, "--all")
             self.assertEqual(result.returncode, 1, result.stderr)
             self.assertIn(f"skipped {len(skipped)} of 8 shards", result.stderr)
-            self.assertCountEqual(result.stdout.splitlines(), [
-                f"shard {shard} was skipped, because {last.node_id} is down" if shard in skipped
-                else f"shard {shard} was {command}ed on all replicas" for shard in range(8)])
+            self.assertCountEqual(result.stdout.splitlines(), results + [
+                f"shard {shard} was skipped, because {last.node_id} is down" for shard in skipped])
 
     def test_skips_the_shards_whose_replicas_are_unknown_after_a_restart(self):
         cluster = Cluster(self, *keys.settings(cluster__replication_factor=1), size=4, shards=8)
@@ -219,7 +222,8 @@ class CompactAll(unittest.TestCase):
         lines = [*map(json.loads, others[0].ctl("flush", "--all", "--json").stdout.splitlines())]
         self.assertCountEqual([line for line in lines if line["state"] == "skipped"],
                               [{"shard": shard, "state": "skipped"} for shard in lost])
-        self.assertEqual([line["state"] for line in lines].count("done"), 8 - len(lost))
+        self.assertEqual([(line["done"], line["state"]) for line in lines
+                          if line["state"] != "skipped"], [(8 - len(lost), "done")])
 
     def wait_until_a_node_is_down(self, via):
         harness.wait_for(lambda: via.ctl("nodes").stdout.split().count("down") == 1,
