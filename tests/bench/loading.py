@@ -52,11 +52,12 @@ def program(build, name):
 
 
 def start_node(build, directory, number, address, seeds, *flags, log_level="warn", env=None,
-               output=None):
-    """Starts a node. Without seeds, it bootstraps a single-node cluster."""
+               output=None, wrapper=()):
+    """Starts a node, through the command `wrapper` if one is given. Without seeds, the node
+    bootstraps a single-node cluster."""
     seed_flags = ["--seed-nodes", ",".join(seeds)] if seeds else []
     return subprocess.Popen(
-        [str(program(build, "norikv-server")), "--node-id", f"n{number}",
+        [*wrapper, str(program(build, "norikv-server")), "--node-id", f"n{number}",
          "--rpc-addr", address, "--http-addr", "127.0.0.1:0", "--log-level", log_level,
          "--data-dir", str(directory / f"n{number}"), *seed_flags, *flags],
         env=env, stdout=output, stderr=output)
@@ -140,6 +141,14 @@ def resource_usage(pid):
     status = pathlib.Path(f"/proc/{pid}/status").read_text("utf-8")
     return ((int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"),
             int(re.search(r"VmRSS:\s+(\d+)", status).group(1)) / 1024)
+
+
+def is_running(pid):
+    """Returns whether a process exists and is not a zombie."""
+    try:
+        return pathlib.Path(f"/proc/{pid}/stat").read_text("utf-8").rsplit(") ", 1)[1][0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 def thread_cpu_ns(pid):

@@ -1,11 +1,14 @@
 """Runs processes under a real memory limit."""
 
 import contextlib
+import itertools
 import os
 import pathlib
 import re
 
 from support import harness
+
+NUMBERS = itertools.count()
 
 
 class Cgroup:
@@ -20,7 +23,7 @@ class Cgroup:
         self.is_v1 = "memory" in own
         parent = (pathlib.Path("/sys/fs/cgroup/memory" + own["memory"]) if self.is_v1
                   else pathlib.Path("/sys/fs/cgroup" + os.path.dirname(own[""])))
-        self.path = parent / f"norikv-test-{os.getpid()}"
+        self.path = parent / f"norikv-test-{os.getpid()}-{next(NUMBERS)}"
         try:
             self.path.mkdir()
             case.addCleanup(self.remove)
