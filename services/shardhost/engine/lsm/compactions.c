@@ -79,18 +79,6 @@ static size_t count_idle_subcompaction_jobs(const struct lsm_db *db)
     return count;
 }
 
-static void update_batch_bytes(struct lsm_db *db, uint32_t l0_trigger)
-{
-    const struct lsm_level *l0 = &db->versions.current->levels[0];
-    if (l0->count >= l0_trigger) {
-        uint64_t bytes = 0;
-        for (size_t i = 0; i < l0->count; i++) {
-            bytes += lsm_table_meta(l0->tables[i])->size_bytes;
-        }
-        db->batch_bytes = bytes * l0_trigger / l0->count;
-    }
-}
-
 /* Picks the next compaction and updates the size statistics. Returns false if no compaction is
  * needed. */
 static bool pick_and_update_stats(struct lsm_db *db, uint64_t cost_max, struct lsm_pick *out_pick)
@@ -102,8 +90,11 @@ static bool pick_and_update_stats(struct lsm_db *db, uint64_t cost_max, struct l
     struct lsm_pick_span spans[LSM_JOB_COUNT];
     struct lsm_pick_input input;
     NK_ASSERT(db->compaction_count <= LSM_JOB_COUNT);
-    update_batch_bytes(db, settings.l0_trigger);
     build_pick_input(db, NULL, metas, spans, &input);
+    uint64_t batch_bytes = lsm_pick_batch_bytes(&settings, &input);
+    if (batch_bytes > 0) {
+        db->batch_bytes = input.batch_bytes = batch_bytes;
+    }
     input.cost_max = cost_max;
     size_t subcompactions_free =
         db->engine->options.max_background_jobs - db->engine->subcompactions_open;

@@ -377,12 +377,41 @@ static uint32_t staggered_l0_trigger(const struct picker *picker)
     return is_first ? trigger - picker->input->stagger % trigger : trigger;
 }
 
+/* Returns the size from which a level-0 table counts toward the trigger. A shutdown or a backup
+ * flushes every database, however little it holds. These small tables would otherwise start a
+ * compaction in a quarter of the databases. They count once level 0 is at l0_slowdown. */
+static uint64_t l0_counted_bytes_min(const struct lsm_pick_settings *settings,
+                                     const struct lsm_pick_level *level)
+{
+    uint64_t largest = 0;
+    for (size_t i = 0; i < level->count; i++) {
+        largest = nk_max_u64(largest, level->tables[i]->size_bytes);
+    }
+    return level->count < settings->l0_slowdown ? largest / settings->l0_trigger : 0;
+}
+
+uint64_t lsm_pick_batch_bytes(const struct lsm_pick_settings *settings,
+                              const struct lsm_pick_input *input)
+{
+    const struct lsm_pick_level *level = &input->levels[0];
+    uint64_t bytes_min = l0_counted_bytes_min(settings, level);
+    uint64_t count = 0;
+    for (size_t i = 0; i < level->count; i++) {
+        count += level->tables[i]->size_bytes >= bytes_min;
+    }
+    return count >= settings->l0_trigger
+               ? bytes_of(level, 0, level->count) * settings->l0_trigger / count
+               : 0;
+}
+
 static uint64_t l0_score(const struct picker *picker)
 {
     const struct lsm_pick_level *level = &picker->input->levels[0];
+    uint64_t bytes_min = l0_counted_bytes_min(picker->settings, level);
     uint64_t count = 0;
     for (size_t i = 0; i < level->count; i++) {
-        count += !range_is_reserved(picker, 0, 0, range_of(level->tables[i]));
+        count += level->tables[i]->size_bytes >= bytes_min &&
+                 !range_is_reserved(picker, 0, 0, range_of(level->tables[i]));
     }
     uint64_t score = count * 1000 / staggered_l0_trigger(picker);
     return level->count >= picker->settings->l0_slowdown && score >= SCORE_DUE
@@ -781,7 +810,7 @@ uint64_t lsm_pick_debt(const struct lsm_pick_settings *settings, const struct ls
 
     /* The number of bytes that the level above will move into the current level. */
     uint64_t moved = 0;
-    if (input->levels[0].count >= settings->l0_trigger) {
+    if (lsm_pick_batch_bytes(settings, input) > 0) {
         moved = picker.level_bytes[0];
         debt = moved + overlapped_bytes(&picker, targets->base);
     }

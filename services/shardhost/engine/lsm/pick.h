@@ -133,5 +133,9 @@ bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,
 uint64_t lsm_pick_debt(const struct lsm_pick_settings *settings,
                        const struct lsm_pick_input *input);
 
+/* Returns the size of l0_trigger flushes if level 0 has reached that trigger, and 0 otherwise. */
+uint64_t lsm_pick_batch_bytes(const struct lsm_pick_settings *settings,
+                              const struct lsm_pick_input *input);
+
 /* Computes the total size of each level. */
 void lsm_pick_level_bytes(const struct lsm_pick_input *input, uint64_t out_bytes[LSM_LEVEL_COUNT]);

@@ -127,7 +127,7 @@ Test(lsm_reads, counts_iterator_blocks_but_not_compaction_blocks, .init = setup,
 
     before = current_counts();
     uint64_t compactions = nk_counter_get(&stats->compactions);
-    for (uint64_t i = 1; i <= 4; i++) {
+    for (uint64_t i = 1; i <= 5; i++) {
         rig_put(&rig, KEYS + 2 * i, "k000001", "new");
         rig_put(&rig, KEYS + 2 * i + 1, "k001999", "new");
         rig_flush(&rig);
