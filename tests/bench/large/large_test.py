@@ -23,7 +23,7 @@ class LargeData(unittest.TestCase):
              "--common-gb", "0.005", "--seconds", "1", "--memory-mib", "0", "--json",
              "--set", "cluster.total_shards=8", "--set", "lsm.memtable_bytes=256KiB"])
         last = json.loads(output.splitlines()[-1])
-        self.assertEqual(last["step"], "scan")
+        self.assertEqual(last["step"], "verify all")
         self.assertGreaterEqual(last["count"], 40_000)
 
     def test_wrong_results_are_detected(self):

@@ -196,11 +196,10 @@ class CompactAll(unittest.TestCase):
         self.assertLess(len(skipped), 8)
         cluster.stop(last)
         self.wait_until_a_node_is_down(first)
-        available = [shard for shard in range(8) if shard not in skipped]
-        compactions = [f"shard {shard} was compacted on all replicas" for shard in available]
-        flush = (f"shard {available[0]} was" if len(available) == 1
-                 else f"shards {', '.join(map(str, available))} were") + " flushed on all replicas"
-        for command, results in (("flush", [flush]), ("compact", compactions)):
+        compactions = [f"shard {shard} was compacted on all replicas"
+                       for shard in range(8) if shard not in skipped]
+        for command, results in (("flush", [self.flush_message(skipped)]),
+                                 ("compact", compactions)):
             result = first.ctl(command, "--all")
             self.assertEqual(result.returncode, 1, result.stderr)
             self.assertIn(f"skipped {len(skipped)} of 8 shards", result.stderr)
@@ -222,8 +221,15 @@ class CompactAll(unittest.TestCase):
         lines = [*map(json.loads, others[0].ctl("flush", "--all", "--json").stdout.splitlines())]
         self.assertCountEqual([line for line in lines if line["state"] == "skipped"],
                               [{"shard": shard, "state": "skipped"} for shard in lost])
-        self.assertEqual([(line["done"], line["state"]) for line in lines
-                          if line["state"] != "skipped"], [(8 - len(lost), "done")])
+        self.assertEqual([line["message"] for line in lines if line["state"] == "done"],
+                         [self.flush_message(lost)])
+
+    @staticmethod
+    def flush_message(skipped):
+        """Returns the result of the operation that flushes the shards that were not skipped."""
+        shards = [str(shard) for shard in range(8) if shard not in skipped]
+        noun, verb = ("shard", "was") if len(shards) == 1 else ("shards", "were")
+        return f"{noun} {', '.join(shards)} {verb} flushed on all replicas"
 
     def wait_until_a_node_is_down(self, via):
         harness.wait_for(lambda: via.ctl("nodes").stdout.split().count("down") == 1,
