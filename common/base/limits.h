@@ -78,6 +78,10 @@
 /* The memory for the data that a backup or a restore is transferring. */
 #define NK_ADMIN_BACKUP_BYTES_MAX    ((size_t)(64 * NK_MIB))
 
+/* How long a change of a node's free space may take to reach the other nodes. Each node measures
+ * it once per second, and reports it with its heartbeats. */
+#define NK_SPACE_REPORT_AGE_US_MAX   (2 * NK_US_PER_SEC)
+
 /* The maximum number of shards in a CompactShardsRequest. */
 #define NK_COMPACT_SHARDS_MAX        ((size_t)64)
 

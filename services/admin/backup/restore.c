@@ -66,6 +66,9 @@ struct restore {
     uint64_t term_min;
     struct restore_space space;
 
+    /* Whether the first reports showed too little space, so that the check is repeated. */
+    bool rechecks_space;
+
     /* The median of the nodes' wall clocks, and the monotonic time at which it was received. */
     uint64_t cluster_wall_ms;
     uint64_t cluster_wall_at_us;
@@ -514,6 +517,30 @@ static uint64_t backup_bytes_of(const struct job *job, uint32_t shard)
         bytes += !same_sharding || summary->id == shard ? summary->bytes : 0;
     }
     return same_sharding ? bytes : bytes / job->admin->identity.total_shards;
+}
+
+/* The reports may be older than the request, for example if the user has just freed space. */
+static void precheck_space(struct job *job)
+{
+    struct restore *restore = job->state;
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    restore->rechecks_space = !restore_space_fits(&restore->space, &reason);
+    if (restore->rechecks_space) {
+        restore_space_deinit(&restore->space);
+        restore->space = (struct restore_space){0};
+    }
+}
+
+static size_t count_space_waits(struct job *job)
+{
+    return ((struct restore *)job->state)->rechecks_space ? 1 : 0;
+}
+
+static size_t count_shards_to_recheck(struct job *job)
+{
+    return count_space_waits(job) * count_shards(job);
 }
 
 static void check_space(struct job *job)
@@ -1131,6 +1158,11 @@ static void ignore_result(struct task *task)
     (void)task;
 }
 
+static void wait_for_space_reports(struct task *task)
+{
+    task_pause(task, NK_SPACE_REPORT_AGE_US_MAX, ignore_result);
+}
+
 static void abandon_shard(struct task *task)
 {
     restore_command command = command_of(task->job, STEP(ABANDON));
@@ -1165,6 +1197,10 @@ static const struct step steps[] = {
     {.name = "reading the manifest", .count = count_load, .begin = load_manifest},
     {.name = "checking anonymous access", .count = count_unless_opening, .begin = check_exposure},
     {"checking for existing keys", STAGE_CHECK_EMPTY, count_shards, SHARDS_PARALLEL,
+     check_shard_is_empty, precheck_space},
+    {"checking the free space", STAGE_CHECK_EMPTY, count_space_waits, 1, wait_for_space_reports,
+     NULL},
+    {"checking the free space", STAGE_CHECK_EMPTY, count_shards_to_recheck, SHARDS_PARALLEL,
      check_shard_is_empty, check_space},
     {"closing shards", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, close_shard, NULL},
     {"checking for existing keys", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, check_shard_is_empty,

@@ -19,10 +19,7 @@
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/replica/table_read.h"
 
-#define OP(name)                NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
-
-/* Every member measures its free space once per second, and reports it with its heartbeats. */
-#define SPACE_REPORT_AGE_US_MAX (2 * NK_US_PER_SEC)
+#define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
 static ProtobufCMessage *unpack_request(struct host *host, const ProtobufCMessageDescriptor *type,
                                         struct nk_bytes bytes)
@@ -75,7 +72,7 @@ static bool admit_range_import(const struct request *request)
         *since_us = 0;
     } else if (*since_us == 0) {
         *since_us = now_us;
-    } else if (now_us - *since_us >= SPACE_REPORT_AGE_US_MAX) {
+    } else if (now_us - *since_us >= NK_SPACE_REPORT_AGE_US_MAX) {
         *since_us = 0;
         replies_add(host->replies, request->caller, NK_CONFLICT,
                     "DISK_FULL: the restore would fill the disk of a node; free disk space and "
