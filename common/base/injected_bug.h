@@ -288,7 +288,15 @@
     /* A sweep reports a key that was written again after the sweep was planned. */                \
     X(sweep_ignores_later_write)                                                                   \
     /* A new leader sweeps only after it has applied a write with a TTL. */                        \
-    X(new_leader_does_not_sweep)
+    X(new_leader_does_not_sweep)                                                                   \
+    /* An etcd watch reports progress without waiting for its events. */                           \
+    X(progress_precedes_events)                                                                    \
+    /* Restores and recoveries do not raise the revision floor. */                                 \
+    X(revision_reused)                                                                             \
+    /* The history of a keyspace is collected as soon as it has been compacted. */                 \
+    X(history_collected_early)                                                                     \
+    /* A lease is revoked although it has been renewed. */                                         \
+    X(lease_revoked_early)
 
 #define NK_BUG_MEMBER(name) NK_BUG_##name,
 enum nk_bug { NK_BUG_none, NK_BUGS(NK_BUG_MEMBER) NK_BUG_COUNT };

@@ -63,6 +63,22 @@
 #define NK_WATCH_POLL_BYTES_SOFT     ((size_t)(1 * NK_MIB))
 #define NK_WATCH_ENTRY_BYTES_MAX     ((size_t)(3 * NK_MIB))
 
+/* The limits of a keyspace (keyspace.proto). A client's request has the same limit as in etcd, and
+ * the message that carries it to the shardhost may be larger. */
+#define NK_KEYSPACE_NAME_BYTES_MAX   ((size_t)64)
+#define NK_KEYSPACE_KEY_BYTES_MAX    ((size_t)1000)
+#define NK_ETCD_REQUEST_BYTES_MAX    ((size_t)(1536 * NK_KIB))
+#define NK_KEYSPACE_PACKED_BYTES_MAX ((size_t)(1792 * NK_KIB))
+#define NK_KEYSPACE_OPS_MAX          ((size_t)10000)
+#define NK_KEYSPACE_PAGE_BYTES_MAX   ((size_t)(1 * NK_MIB))
+#define NK_KEYSPACE_LEASES_MAX       ((size_t)100000)
+#define NK_KEYSPACE_LEASE_TTL_S_MAX  ((int64_t)9000000000)
+
+/* The number of keys and bytes that one write to a keyspace may read. They bound the time for which
+ * a command occupies the event loop. */
+#define NK_KEYSPACE_READ_KEYS_MAX    ((size_t)10000)
+#define NK_KEYSPACE_READ_BYTES_MAX   ((size_t)(8 * NK_MIB))
+
 /* The number of pending requests in a shardhost, across all shards. */
 #define NK_SHARDHOST_REQUESTS_MAX    ((size_t)65536)
 

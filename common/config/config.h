@@ -175,6 +175,10 @@ struct nk_config {
         uint64_t history_bytes;
     } watch;
     struct {
+        uint64_t history_ms;
+        uint32_t progress_interval_ms;
+    } etcd;
+    struct {
         uint64_t dead_after_ms;
         uint32_t max_concurrent_copies;
         uint32_t stop_guard_ms;

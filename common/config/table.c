@@ -545,6 +545,22 @@ static const struct config_key keys[] = {
          "OUT_OF_RANGE if it needs an event that no replica still has. A gateway also queues up "
          "to this amount of events for a slow watch. " SHRINKS_TEXT},
 
+    {.name = "etcd.history_ms",
+     .type = CONFIG_MS,
+     FIELD(etcd.history_ms),
+     .default_text = "3600000",
+     .max = (uint64_t)366 * 24 * 60 * 60 * 1000,
+     .help = "Age at which the revisions of a keyspace are compacted automatically. With 0, only "
+             "clients compact. The value of the shard's leader applies"},
+    {.name = "etcd.progress_interval_ms",
+     .type = CONFIG_MS,
+     FIELD(etcd.progress_interval_ms),
+     .default_text = "5000",
+     .min = 100,
+     .max = 600000,
+     .help = "Interval between the progress notifications of an idle etcd watch that has requested "
+             "them"},
+
     {.name = "placement.dead_after_ms",
      .type = CONFIG_MS,
      FIELD(placement.dead_after_ms),

@@ -53,6 +53,9 @@ void nk_token_new(char out_token[NK_TOKEN_SIZE]);
 NK_MUST_CHECK enum nk_err nk_token_parse(struct nk_bytes text, char out_token[NK_TOKEN_SIZE],
                                          struct nk_text *reason);
 
+/* Copies a token. If `text` is not a token, the result is a string that matches no token. */
+void nk_token_of_text(struct nk_bytes text, char out_token[NK_TOKEN_SIZE]);
+
 /* Extracts the token from an Authorization header, which is either "Bearer TOKEN" (RFC 6750) or
  * "Basic" with the token as the password (RFC 7617). For any other value, the result is a string
  * that matches no token. */

@@ -78,6 +78,13 @@ static struct nk_bytes strip_scheme(struct nk_bytes value, const char *scheme)
     return nk_bytes_of(value.data + at, value.size - at);
 }
 
+void nk_token_of_text(struct nk_bytes text, char out_token[NK_TOKEN_SIZE])
+{
+    if (!copy_token(text, out_token)) {
+        memcpy(out_token, "?", sizeof "?");
+    }
+}
+
 void nk_token_of_header(struct nk_bytes value, char out_token[NK_TOKEN_SIZE])
 {
     struct nk_bytes token = strip_scheme(value, "Bearer ");
@@ -90,9 +97,7 @@ void nk_token_of_header(struct nk_bytes value, char out_token[NK_TOKEN_SIZE])
         const uint8_t *colon = memchr(pair, ':', size);
         token = colon != NULL ? nk_bytes_of(colon + 1, size - (size_t)(colon + 1 - pair)) : token;
     }
-    if (!copy_token(token, out_token)) {
-        memcpy(out_token, "?", sizeof "?");
-    }
+    nk_token_of_text(token, out_token);
 }
 
 void nk_token_hash(struct nk_bytes token, uint8_t out_sha256[NK_TOKEN_HASH_BYTES])

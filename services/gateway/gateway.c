@@ -18,6 +18,9 @@
 #include "services/gateway/api/batch.h"
 #include "services/gateway/api/scans.h"
 #include "services/gateway/auth/users.h"
+#include "services/gateway/etcd/calls.h"
+#include "services/gateway/etcd/members.h"
+#include "services/gateway/etcd/watches.h"
 #include "services/gateway/health/monitor.h"
 #include "services/gateway/metrics.h"
 #include "services/gateway/request/deadlines.h"
@@ -139,6 +142,11 @@ struct gateway {
     struct key_watches *key_watches;
     struct lock_waits *lock_waits;
 
+    /* The etcd API. Any thread may report consumed responses to `etcd_watches`. */
+    struct keyspace_client keyspace_client;
+    struct etcd_calls etcd_calls;
+    struct etcd_watches *etcd_watches;
+
     /* The heartbeats of all kinds of watches, and the watches of the kind
      * GATEWAY_WATCH_HEARTBEAT. */
     struct nk_heap heartbeats;
@@ -177,6 +185,7 @@ struct process_address {
 static void open_member(struct gateway *gateway);
 static void open_key_watches(struct gateway *gateway);
 static void open_lock_waits(struct gateway *gateway);
+static void open_etcd_api(struct gateway *gateway);
 static enum nk_err reject_stopping_watch(struct gateway_watch *watch);
 static enum nk_err set_overloaded(struct gateway_watch *watch, const char *message);
 static uint64_t send_heartbeats(struct gateway *gateway, uint64_t now);
@@ -341,7 +350,9 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
 
 void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size)
 {
-    wake_loop_if_first(gateway, key_watches_consumed(gateway->key_watches, watch, size));
+    wake_loop_if_first(gateway, watch->kind == GATEWAY_WATCH_ETCD
+                                    ? etcd_watches_consumed(gateway->etcd_watches, watch, size)
+                                    : key_watches_consumed(gateway->key_watches, watch, size));
 }
 
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
@@ -439,6 +450,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     cluster_watches_open(config->node_id, &gateway->cluster_watches);
     open_key_watches(gateway);
     open_lock_waits(gateway);
+    open_etcd_api(gateway);
     nk_heap_init(&gateway->heartbeats);
     nk_list_init(&gateway->heartbeat_streams);
     nk_heap_init(&gateway->waiting_requests);
@@ -545,6 +557,8 @@ static uint64_t gateway_tick(void *role)
     }
     gateway_scans_tick(gateway->scans, now);
     key_watches_tick(gateway->key_watches, now);
+    keyspace_client_tick(&gateway->keyspace_client);
+    etcd_watches_tick(gateway->etcd_watches, now);
     next_us = nk_min_u64(next_us, lock_waits_tick(gateway->lock_waits));
     next_us = nk_min_u64(next_us, send_heartbeats(gateway, now));
     atomic_store_explicit(&gateway->permissions_generation, gateway->authorized_generation,
@@ -552,6 +566,7 @@ static uint64_t gateway_tick(void *role)
     next_us = nk_min_u64(next_us, gateway_dispatcher_tick(gateway->dispatcher, now));
     next_us = nk_min_u64(next_us, gateway_scans_next_us(gateway->scans));
     next_us = nk_min_u64(next_us, key_watches_next_us(gateway->key_watches));
+    next_us = nk_min_u64(next_us, keyspace_client_next_us(&gateway->keyspace_client));
     const struct gateway_router *router = gateway_dispatcher_router(gateway->dispatcher);
     const struct nk_rpc_stats *rpc_stats =
         nk_rpc_stats(gateway_dispatcher_rpc(gateway->dispatcher));
@@ -613,6 +628,7 @@ static void gateway_stop(void *role)
     }
     gateway->drain_deadline_us = now_us(gateway) + DRAIN_TIMEOUT_US;
     health_monitor_stop(gateway->monitor);
+    gateway->keyspace_client.is_stopping = true;
     gateway_dispatcher_stop(gateway->dispatcher);
     resume_waiters(gateway);
     terminate_all_watches(gateway);
@@ -635,6 +651,7 @@ void gateway_abort(struct gateway *gateway)
         drain_request_queues(gateway);
         drain_watch_queues(gateway);
         gateway_scans_tick(gateway->scans, now_us(gateway));
+        keyspace_client_tick(&gateway->keyspace_client);
         nk_calls_cancel_all(gateway->calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
     }
@@ -648,6 +665,8 @@ static void gateway_deinit(void **role)
     lock_waits_close(&gateway->lock_waits);
     nk_heap_deinit(&gateway->heartbeats);
     key_watches_close(&gateway->key_watches);
+    etcd_watches_close(&gateway->etcd_watches);
+    keyspace_client_deinit(&gateway->keyspace_client);
     gateway_dispatcher_close(&gateway->dispatcher);
     gateway_batches_close(&gateway->batches);
     gateway_deadlines_deinit(&gateway->deadlines);
@@ -785,6 +804,39 @@ static void open_lock_waits(struct gateway *gateway)
         .ctx = gateway,
     };
     lock_waits_open(&options, &gateway->lock_waits);
+}
+
+static void open_etcd_api(struct gateway *gateway)
+{
+    const struct nk_service_context *context = &gateway->context;
+    gateway->keyspace_client = (struct keyspace_client){
+        .dispatcher = gateway->dispatcher,
+        .clock = context->env->clock,
+        .keyspace = nk_bytes_of_string(ETCD_DEFAULT_KEYSPACE),
+        .cluster_id = nk_bus_cluster_id(context->bus),
+        .member_id = etcd_member_id(context->config->node_id),
+    };
+    struct nk_gauge *budget_bytes = &nk_budget_metrics(context->budget)->limit[NK_RESOURCE_BYTES];
+    gateway->etcd_calls = (struct etcd_calls){
+        .client = &gateway->keyspace_client,
+        .authorizer = gateway->authorizer,
+        .gossip_client = gateway->gossip_client,
+        .has_users = gateway_has_users(gateway),
+        .response_bytes_max = (size_t)nk_gauge_get(budget_bytes) / 2,
+        .completed = handle_request_completed,
+        .ctx = gateway,
+    };
+    nk_prng_init(&gateway->etcd_calls.prng, context->env->random_seed);
+    const struct etcd_watches_options options = {
+        .client = &gateway->keyspace_client,
+        .authorizer = gateway->authorizer,
+        .metrics = context->metrics,
+        .progress_interval_us = context->config->etcd.progress_interval_ms * NK_US_PER_MS,
+        .random_seed = context->env->random_seed,
+        .failed = handle_watch_failed,
+        .ctx = gateway,
+    };
+    etcd_watches_open(&options, &gateway->etcd_watches);
 }
 
 static uint64_t now_us(const struct gateway *gateway)
@@ -945,6 +997,9 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_SCAN:
         gateway_scans_accept(gateway->scans, request, now);
         break;
+    case GATEWAY_HANDLER_ETCD:
+        etcd_calls_accept(&gateway->etcd_calls, request);
+        break;
     case GATEWAY_HANDLER_AUTHORIZER:
         complete_with_authorization(gateway, request);
         break;
@@ -975,6 +1030,9 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
         break;
     case GATEWAY_HANDLER_SCAN:
         gateway_scans_cancel(request);
+        break;
+    case GATEWAY_HANDLER_ETCD:
+        etcd_calls_cancel(request);
         break;
     case GATEWAY_HANDLER_AUTHORIZER:
         break;
@@ -1077,6 +1135,8 @@ static enum nk_err add_watch(struct gateway *gateway, struct gateway_watch *watc
         return lock_waits_add(gateway->lock_waits, watch);
     case GATEWAY_WATCH_HEARTBEAT:
         return add_heartbeat_stream(gateway, watch);
+    case GATEWAY_WATCH_ETCD:
+        return etcd_watches_add(gateway->etcd_watches, watch);
     case GATEWAY_WATCH_CLUSTER:
         break;
     }
@@ -1099,6 +1159,9 @@ static void remove_watch(struct gateway *gateway, struct gateway_watch *watch)
         break;
     case GATEWAY_WATCH_HEARTBEAT:
         remove_heartbeat_stream(gateway, watch);
+        break;
+    case GATEWAY_WATCH_ETCD:
+        etcd_watches_remove(watch);
         break;
     case GATEWAY_WATCH_CLUSTER:
         cluster_watches_remove(gateway->cluster_watches, watch);
@@ -1306,6 +1369,7 @@ static void terminate_all_watches(struct gateway *gateway)
 {
     lock_waits_stop(gateway->lock_waits, GATEWAY_STOPPING_TEXT);
     key_watches_stop(gateway->key_watches);
+    etcd_watches_fail_all(gateway->etcd_watches, NK_INTERRUPTED, GATEWAY_STOPPING_TEXT);
     NK_LIST_FOR_EACH_SAFE (struct gateway_watch, stream, &gateway->heartbeat_streams, link) {
         terminate_watch(gateway, stream, reject_stopping_watch(stream));
     }
@@ -1327,6 +1391,7 @@ static void reauthorize_watches(struct gateway *gateway)
 {
     key_watches_reauthorize(gateway->key_watches);
     lock_waits_reauthorize(gateway->lock_waits);
+    etcd_watches_reauthorize(gateway->etcd_watches);
     NK_LIST_FOR_EACH_SAFE (struct gateway_watch, stream, &gateway->heartbeat_streams, link) {
         enum nk_err err = check_heartbeat_stream(gateway, stream);
         if (err != NK_OK) {

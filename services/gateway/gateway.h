@@ -101,8 +101,8 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
  * - NK_OUT_OF_RANGE if events have been lost. The client must start again without a token. */
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
 
-/* Reports that the frontend has sent and freed responses of a key watch. `size` is the total size
- * that they had when they were passed to `responded`. While a watch has `window_bytes` of
+/* Reports that the frontend has sent and freed responses of a key watch or an etcd stream. `size`
+ * is the total size that they had when they were delivered. While a watch has a window of
  * unconsumed responses, the gateway holds back further events. The frontend therefore needs no
  * limit on its queue.
  *

@@ -48,6 +48,18 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
     return true;
 }
 
+bool shardhost_check_keyspaces(const void *role, uint32_t id, struct nk_text *problem)
+{
+    const struct replica *replica = ((const struct host *)role)->by_shard[id];
+    if (replica == NULL || replica->state != REPLICA_RUNNING) {
+        return true;
+    }
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(replica->db);
+    enum nk_err err = kv_check_keyspaces(snapshot, problem);
+    lsm_snapshot_release(&snapshot);
+    return err != NK_CORRUPT;
+}
+
 void shardhost_inspect_store(const void *role, struct shardhost_store *out_store)
 {
     const struct host *host = role;

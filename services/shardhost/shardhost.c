@@ -49,6 +49,7 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/scan.h"
+#include "services/shardhost/api/keyspace.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/change_history.h"
@@ -59,6 +60,7 @@
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/maintenance/scrub.h"
 #include "services/shardhost/maintenance/expiration.h"
+#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/housekeeping.h"
 #include "services/shardhost/salvage/salvage.h"
 #include "services/shardhost/shutdown.h"
@@ -117,6 +119,13 @@ static void handle_replica_closing(struct replica *replica)
     scan_snapshots_release(replica);
 }
 
+static void handle_applied_entries(struct replica *replica)
+{
+    expiration_schedule(replica);
+    keyspace_review_schedule(replica);
+    keyspace_api_observe(replica);
+}
+
 static void handle_recorded_change(struct replica *replica, const struct kv_change *change)
 {
     if (change->type == KV_CHANGE_RESET) {
@@ -130,7 +139,7 @@ static const struct host_hooks hooks = {
     .repair_needed = group_review_wake,
     .stopped_serving = compaction_clear_disk_full,
     .replica_closing = handle_replica_closing,
-    .entries_applied = expiration_schedule,
+    .entries_applied = handle_applied_entries,
     .data_hashed = verification_review,
     .change_recorded = handle_recorded_change,
     .store_activated = replica_repair_await_store,
@@ -385,6 +394,10 @@ static const struct module modules[] = {
     {.open = registry_leader_open, .close = registry_leader_close},
     {.open = scan_open, .deadline = scan_next_us, .close = scan_close},
     {.open = write_open, .deadline = write_next_us, .close = write_close},
+    {.open = keyspace_api_open,
+     .tick = keyspace_api_tick,
+     .deadline = keyspace_api_next_us,
+     .close = keyspace_api_close},
     {.tick = advance_replicas},
 
     /* Start background work. */
@@ -403,6 +416,7 @@ static const struct module modules[] = {
     {.open = data_hash_open, .tick = data_hash_tick, .close = data_hash_close},
     {.open = scrub_open, .tick = scrub_tick, .close = scrub_close},
     {.open = expiration_open, .tick = expiration_tick, .close = expiration_close},
+    {.open = keyspace_review_open, .tick = keyspace_review_tick, .close = keyspace_review_close},
 
     /* Send the messages that this tick has produced, and publish the state. */
     {.tick = peer_messages_flush},

@@ -59,6 +59,10 @@ struct shardhost_replica {
 /* Fills in *out_replica. Returns false if this host has no running replica of the shard. */
 bool shardhost_inspect(const void *role, uint32_t shard, struct shardhost_replica *out_replica);
 
+/* Checks the invariants of the keyspaces in a running replica, and blocks on disk I/O. Returns
+ * false and describes the violation in `problem`. */
+bool shardhost_check_keyspaces(const void *role, uint32_t shard, struct nk_text *problem);
+
 /* The identity of a shardhost. The pointers are valid until the role runs again. */
 struct shardhost_store {
     uint64_t store;

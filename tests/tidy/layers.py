@@ -35,7 +35,7 @@ def _check_include(tree, file, target):
         if tree.exists(f"{directory}/{target}"):
             return None
         return "not in this directory; use a path relative to the repository root"
-    if target.startswith(("proto/grpc/", "proto/norikv/")):
+    if target.startswith(("proto/etcd/", "proto/grpc/", "proto/norikv/")):
         owner = next((library for library in tree.libraries.values()
                       if library.directory == "proto"), None)
     elif not tree.exists(target):

@@ -113,6 +113,9 @@ struct import {
     size_t count;
     size_t sent;
     bool at_end;
+
+    /* Set once a batch has included a chunk of a keyspace. */
+    bool has_keyspaces;
 };
 
 static const Norikv__V1__RestoreRange *range_of(const struct job *job)
@@ -683,11 +686,15 @@ static uint64_t fence_of(const struct job *job, uint32_t shard)
     return shard < job->record->n_fences ? job->record->fences[shard] : 0;
 }
 
+static bool cluster_has_0_11(const struct job *job)
+{
+    return nk_cluster_version(nk_gossip_client_cluster(job->admin->gossip_client)) >=
+           NK_VERSION_0_11;
+}
+
 static bool needs_fence(const struct job *job, uint32_t shard)
 {
-    return range_of(job) != NULL && fence_of(job, shard) == 0 &&
-           nk_cluster_version(nk_gossip_client_cluster(job->admin->gossip_client)) >=
-               NK_VERSION_0_11;
+    return range_of(job) != NULL && fence_of(job, shard) == 0 && cluster_has_0_11(job);
 }
 
 static void save_fence(struct job *job, uint32_t shard, uint64_t fence)
@@ -778,6 +785,7 @@ static enum nk_err add_item(struct task *task, const struct checkpoint_record *e
     record->value = concatenate(&import->arena, exported->value, (struct nk_bytes){0});
     record->ttl_ms = exported->ttl_ms;
     record->session = exported->session;
+    record->keyspace = exported->keyspace;
     uint32_t shard = exported->session ? shard_of_session(task, exported)
                                        : shard_of_key(task, nk_bytes_of_binary(record->key));
     if (!is_destination(task->job, shard)) {
@@ -787,7 +795,9 @@ static enum nk_err add_item(struct task *task, const struct checkpoint_record *e
     }
     import->items[import->count] = (struct item){shard, import->count, record};
     import->count++;
-    restore->shard_progress[manifest_index(task)].keys += !exported->session;
+    import->has_keyspaces |= exported->keyspace;
+    restore->shard_progress[manifest_index(task)].keys +=
+        exported->keyspace ? exported->keyspace_key_count : !exported->session;
     return record->key.len > NK_KEY_BYTES_MAX ? NK_TOO_LARGE : NK_OK;
 }
 
@@ -810,10 +820,10 @@ static enum nk_err open_tree(struct task *task)
         archive_tree_open(&restore->archive, restore->manifest->shards[manifest_index(task)],
                           ARCHIVE_CACHE_FOR_ITERATING, &import->tree, &task->reason);
     if (err == NK_OK) {
-        bool with_sessions =
+        bool whole_shard =
             range_of(task->job) == NULL && !NK_BUG_INJECTED(idempotency_records_not_restored);
         checkpoint_reader_select(archive_tree_reader(import->tree), nk_buf_bytes(&restore->start),
-                                 nk_buf_bytes(&restore->limit), with_sessions);
+                                 nk_buf_bytes(&restore->limit), whole_shard);
     }
     return err;
 }
@@ -888,6 +898,10 @@ static void send_items(struct task *task)
     size_t bytes = 0;
     while (import->sent < import->count && import->items[import->sent].shard == shard &&
            command.n_records < COMMAND_RECORDS_MAX && bytes < COMMAND_BYTES) {
+        /* A chunk of a keyspace needs a command of its own. Chunks follow all other records. */
+        if (command.n_records > 0 && import->items[import->sent].record->keyspace) {
+            break;
+        }
         Norikv__Internal__V1__RestoredRecord *record = import->items[import->sent++].record;
         records[command.n_records++] = record;
         bytes += record->key.len + record->value.len;
@@ -927,7 +941,10 @@ static void send_batch(struct task *task)
         return;
     }
     task->on_response = NULL;
-    if (!system_record_is_complete(state, restore->fences_ticket)) {
+    if (import->has_keyspaces && !cluster_has_0_11(task->job)) {
+        job_fail(task->job, "the backup contains keyspaces, which require cluster version 0.11.0; "
+                            "finish the upgrade, and repeat the restore");
+    } else if (!system_record_is_complete(state, restore->fences_ticket)) {
         task_await_record(task, state, restore->fences_ticket, send_batch);
     } else if (import->sent < import->count && !can_send_items(task)) {
         task_read_point(task, import->items[import->sent].shard, NULL, receive_operation_number);

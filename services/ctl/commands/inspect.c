@@ -7,6 +7,7 @@
 
 #include "common/base/limits.h"
 #include "common/env_posix/env_posix.h"
+#include "services/shardhost/engine/checkpoint_reader/checkpoint_reader.h"
 #include "services/shardhost/engine/lsm/inspect/inspect.h"
 #include "services/shardhost/engine/raftlog/raftlog.h"
 
@@ -26,7 +27,7 @@ static const char help[] =
     "  --entries    print every record\n"
     "  --values     print every record with its value\n"
     "  --full-keys  do not truncate long keys\n"
-    "  --check      verify every block of every table\n"
+    "  --check      verify every block of every table, and the consistency of keyspaces\n"
     "\n"
     "Exit status: 0 if no corruption was found; 1 if data is corrupt; 2 on any other error.\n"
     "\n"
@@ -101,10 +102,23 @@ static const char *describe_inspect_error(enum nk_err err, enum subject subject)
     }
 }
 
+/* Keyspaces are checked only in intact tables. A violation is described in `reason`. */
+static enum nk_err inspect_shard(const struct lsm_inspect *inspect, struct nk_text *reason,
+                                 uint64_t *out_corruption_count)
+{
+    enum nk_err err = lsm_inspect_shard(inspect, out_corruption_count);
+    if (err == NK_OK && inspect->check && *out_corruption_count == 0) {
+        err = checkpoint_reader_check_keyspaces(inspect->fs, ".", reason);
+        *out_corruption_count = err == NK_CORRUPT && reason->size > 0;
+    }
+    return err;
+}
+
 /* Inspects `name` within a file system that is rooted at its directory, so that no other files are
  * reachable. */
 static enum nk_err run_inspection(struct inspection *inspection, struct env_posix_fs *root,
-                                  const char *name, uint64_t *out_corruption_count)
+                                  const char *name, struct nk_text *reason,
+                                  uint64_t *out_corruption_count)
 {
     struct nk_fs fs = env_posix_fs(root);
     inspection->inspect.fs = &fs;
@@ -119,7 +133,7 @@ static enum nk_err run_inspection(struct inspection *inspection, struct env_posi
         return raftlog_inspect(&inspect, name, out_corruption_count);
     }
     default:
-        return lsm_inspect_shard(&inspection->inspect, out_corruption_count);
+        return inspect_shard(&inspection->inspect, reason, out_corruption_count);
     }
 }
 
@@ -160,7 +174,7 @@ static enum ctl_exit inspect_path(struct inspection *inspection, const char *pat
     enum nk_err err =
         env_posix_fs_open_read_only(directory[0] == '\0' ? "." : directory, &root, &reason);
     if (err == NK_OK) {
-        err = run_inspection(inspection, root, name, &corruption_count);
+        err = run_inspection(inspection, root, name, &reason, &corruption_count);
         if (err == NK_IO) {
             env_posix_fs_last_fault(root, &reason);
         }

@@ -27,6 +27,7 @@ static const char *const actions[] = {
     [GATEWAY_PERMISSION_READ] = "read this key",
     [GATEWAY_PERMISSION_WRITE] = "write this key",
     [GATEWAY_PERMISSION_READ_WRITE] = "both read and write this key",
+    [GATEWAY_PERMISSION_KEYSPACE] = "use the etcd API",
     [GATEWAY_PERMISSION_OPERATE] = "operate the cluster",
     [GATEWAY_PERMISSION_ADMIN] = "administer the cluster",
     [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",

@@ -209,6 +209,7 @@ bool gateway_user_has_permission(const struct gateway_user *user,
     case GATEWAY_PERMISSION_OPERATE:
         return user->admin || user->is_operator;
     case GATEWAY_PERMISSION_ADMIN:
+    case GATEWAY_PERMISSION_KEYSPACE:
         return user->admin;
     case GATEWAY_PERMISSION_MANAGE_USERS:
         return user->admin && !user->anonymous;

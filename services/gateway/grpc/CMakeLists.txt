@@ -1,5 +1,5 @@
 # The reflection service needs the descriptors of all served services.
-set(served_protos norikv/v1/kv.proto norikv/v1/meta.proto norikv/v1/admin.proto
+set(served_protos norikv/v1/kv.proto norikv/v1/meta.proto norikv/v1/admin.proto etcd/v3/rpc.proto
   grpc/health/v1/health.proto grpc/reflection/v1/reflection.proto
   grpc/reflection/v1alpha/reflection.proto)
 list(TRANSFORM served_protos PREPEND ${PROJECT_SOURCE_DIR}/proto/ OUTPUT_VARIABLE sources)
@@ -11,8 +11,8 @@ add_custom_command(
   DEPENDS ${sources} VERBATIM)
 
 nk_library(gateway_grpc LAYER 9
-  SOURCES batch.c call.c cluster_watch.c descriptors.c health.c key_watch.c log.c pipeline.c
-    reflection.c server.c stream.c unary.c watch_call.c worker.c
+  SOURCES batch.c call.c cluster_watch.c descriptors.c etcd_stream.c health.c key_watch.c log.c
+    pipeline.c reflection.c server.c stream.c unary.c watch_call.c worker.c
     transport/connections.c transport/field_counter.c transport/frames.c
   DEPS gateway nk_accounts nk_bridge nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
   SYSTEM grpc gpr pthread)

@@ -9,6 +9,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/utf8.h"
+#include "services/gateway/etcd/errors.h"
 #include "services/gateway/grpc/batch.h"
 #include "services/gateway/request/status.h"
 
@@ -87,6 +88,11 @@ static struct http2_connection *read_metadata(struct frontend_call *call, uint32
             /* A duplicate header makes the token invalid. */
             bool is_first = caller->token[0] == '\0';
             nk_token_of_header(nk_bytes_of(value.data, is_first ? value.size : 0), caller->token);
+        } else if (call->method->is_etcd && nk_bytes_equal(key, nk_bytes_of_string("token"))) {
+            bool is_first = caller->token[0] == '\0';
+            nk_token_of_text(nk_bytes_of(value.data, is_first ? value.size : 0), caller->token);
+        } else if (call->method->is_etcd && nk_bytes_equal(key, nk_bytes_of_string("hasleader"))) {
+            call->requires_leader = nk_bytes_equal(value, nk_bytes_of_string("true"));
         } else if (nk_bytes_equal(key, nk_bytes_of_string(FRAMES_ID_HEADER))) {
             /* Our own header is the last one, so it overrides any that the client sent. */
             has_id = frames_parse_id(value, &call->connection_id, out_stream_id);
@@ -136,8 +142,13 @@ static void reject_unknown_method(struct frontend_call *call, struct nk_bytes me
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     bool admin = nk_bytes_starts_with(method, nk_bytes_of_string("/norikv.v1.Admin/"));
-    nk_text_add(&text, admin ? "this version does not support " : "unknown method ");
+    const char *alternative = etcd_alternative_to(method);
+    nk_text_add(&text, admin || alternative != NULL ? "this version does not support "
+                                                    : "unknown method ");
     nk_text_add_bytes(&text, method);
+    if (alternative != NULL) {
+        nk_text_printf(&text, "; %s", alternative);
+    }
     nk_utf8_sanitize(memory);
     frontend_call_reply(call, NULL, NK_UNSUPPORTED, memory);
 }
@@ -282,6 +293,15 @@ uint64_t frontend_deadline_us(const struct frontend_call *call)
 
 /* ---- The end of a call ---- */
 
+void frontend_call_translate(const struct frontend_call *call, enum nk_err *err, const char **text)
+{
+    if (call->method->is_etcd) {
+        struct etcd_error error = etcd_error_for_client(ETCD_ERROR(*err, *text), &call->caller);
+        *err = error.err;
+        *text = error.text;
+    }
+}
+
 static void reply_sent(struct frontend_tag *tag, bool ok)
 {
     /* A failure only means that the client has disconnected. */
@@ -299,6 +319,7 @@ void frontend_call_reply(struct frontend_call *call, grpc_byte_buffer *message, 
     atomic_store_explicit(&call->is_waiting, true, memory_order_relaxed);
     call->tag.event = reply_sent;
     call->payload = message;
+    frontend_call_translate(call, &err, &text);
     grpc_slice details = grpc_slice_from_copied_string(text);
     struct frontend_batch batch = {0};
     frontend_batch_send_metadata(&batch, NULL);
@@ -372,6 +393,7 @@ static void cancel_call(struct frontend_call *call, enum nk_err err, const char 
         err = NK_TIMEOUT;
         text = GATEWAY_CANCELED_WRITE_TEXT;
     }
+    frontend_call_translate(call, &err, &text);
     call->state = FRONTEND_CALL_CANCELED;
     set_canceled_bytes(call, call->unsent_bytes);
     (void)grpc_call_cancel_with_status(call->grpc, (grpc_status_code)gateway_status_of(err)->grpc,

@@ -44,7 +44,7 @@ struct frontend_method {
     /* The number of calls to request from gRPC in advance. */
     unsigned prefetch_count;
 
-    /* The operation of a unary method of Kv or Admin. */
+    /* The operation of a unary method of Kv, Admin or the etcd API. */
     enum gateway_op op;
 
     /* The kind of the watch of a streaming Kv method that has only one. */
@@ -53,9 +53,12 @@ struct frontend_method {
     /* gRPC provides the :authority header only for methods that are not registered, so this method
      * receives the calls of all such methods. */
     bool needs_authority;
+
+    /* Set for a method of the etcd API, which has its own errors and metadata. */
+    bool is_etcd;
 };
 
-#define FRONTEND_METHODS_MAX          ((size_t)GATEWAY_OP_END + 10)
+#define FRONTEND_METHODS_MAX          ((size_t)GATEWAY_OP_END + 12)
 
 /* The maximum number of concurrent calls per connection. Clients queue additional calls. */
 #define FRONTEND_CONNECTION_CALLS_MAX 1024
@@ -262,6 +265,9 @@ struct frontend_call {
     /* The size of the responses of a unary call or a pipeline that have not been sent. */
     size_t unsent_bytes;
 
+    /* Set if a call of the etcd API has the metadata "hasleader". */
+    bool requires_leader;
+
     /* Set once the call may have changed data, after which it must not fail as an overload. */
     bool may_have_effect;
 
@@ -297,6 +303,10 @@ void frontend_call_read(struct frontend_call *call, grpc_byte_buffer *payload);
 
 /* Frees call->message. */
 void frontend_call_drop_message(struct frontend_call *call);
+
+/* Replaces an error and its text with those that the call's API specifies. May be called on any
+ * thread. */
+void frontend_call_translate(const struct frontend_call *call, enum nk_err *err, const char **text);
 
 /* Sends `message`, if not NULL, and the status for `err` with a copy of `text`, and then finishes
  * and frees the call. Takes ownership of `message`. The call must not have started another batch
@@ -346,6 +356,8 @@ extern const struct frontend_handler frontend_pipeline_handler;
 extern const struct frontend_handler frontend_watch_handler;
 extern const struct frontend_handler frontend_multi_watch_handler;
 extern const struct frontend_handler frontend_cluster_watch_handler;
+extern const struct frontend_handler frontend_etcd_watch_handler;
+extern const struct frontend_handler frontend_etcd_keep_alive_handler;
 extern const struct frontend_handler frontend_health_check_handler;
 extern const struct frontend_handler frontend_health_watch_handler;
 extern const struct frontend_handler frontend_reflection_handler;

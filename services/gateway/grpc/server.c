@@ -47,6 +47,9 @@ static const struct frontend_method methods[] = {
     {"/norikv.v1.Kv/MultiWatch", &frontend_multi_watch_handler, .prefetch_count = PREFETCH_FEW},
     {"/norikv.v1.Meta/WatchCluster", &frontend_cluster_watch_handler, PREFETCH_FEW,
      .needs_authority = true},
+    {"/etcdserverpb.Watch/Watch", &frontend_etcd_watch_handler, PREFETCH_FEW, .is_etcd = true},
+    {"/etcdserverpb.Lease/LeaseKeepAlive", &frontend_etcd_keep_alive_handler, PREFETCH_FEW,
+     .is_etcd = true},
     {"/grpc.health.v1.Health/Check", &frontend_health_check_handler,
      .prefetch_count = PREFETCH_FEW},
     {"/grpc.health.v1.Health/Watch", &frontend_health_watch_handler,
@@ -118,6 +121,7 @@ static void register_methods(struct frontend_worker *worker)
             .handler = &frontend_unary_handler,
             .prefetch_count = gateway_op_is_admin(op) ? PREFETCH_FEW : PREFETCH_MANY,
             .op = op,
+            .is_etcd = gateway_operation_of(op)->handler == GATEWAY_HANDLER_ETCD,
         };
         if (method.name != NULL) {
             register_method(worker, method);

@@ -99,12 +99,14 @@ static void send_response(struct unary_call *call)
     struct frontend_batch batch = {0};
     frontend_batch_send_metadata(&batch, NULL);
     grpc_slice text = grpc_empty_slice();
-    if (request->err == NK_OK) {
+    enum nk_err err = request->err;
+    if (err == NK_OK) {
         frontend_batch_send_message(&batch, call->response);
         call->base.unsent_bytes = grpc_byte_buffer_length(call->response);
     } else {
-        text = grpc_slice_from_copied_string(call->long_text != NULL ? call->long_text
-                                                                     : request->text);
+        const char *message = call->long_text != NULL ? call->long_text : request->text;
+        frontend_call_translate(&call->base, &err, &message);
+        text = grpc_slice_from_copied_string(message);
     }
     if (request->err == NK_BUSY) {
         frontend_call_count_rejection(&call->base);
@@ -119,7 +121,7 @@ static void send_response(struct unary_call *call)
          * whole batch. */
         trailer = grpc_header_nonbin_value_is_legal(call->hint.value) ? &call->hint : NULL;
     }
-    frontend_batch_send_status(&batch, request->err, request->err != NK_OK ? &text : NULL, trailer);
+    frontend_batch_send_status(&batch, err, err != NK_OK ? &text : NULL, trailer);
     atomic_store_explicit(&call->base.is_waiting, true, memory_order_relaxed);
     frontend_batch_start(&batch, call->base.grpc, &call->sent_tag);
     grpc_slice_unref(text);
@@ -155,7 +157,8 @@ static void start_unary_call(struct frontend_call *base)
 
     /* Reading the message has just released at least this much. */
     nk_charge_add(request->charge, GATEWAY_REQUEST_COPIES * base->message.size);
-    base->may_have_effect = request->op != GATEWAY_OP_GET && request->op != GATEWAY_OP_SCAN;
+    base->may_have_effect = request->op != GATEWAY_OP_GET && request->op != GATEWAY_OP_SCAN &&
+                            request->op != GATEWAY_OP_ETCD_RANGE;
     call->closed_tag.event = call_closed;
     call->sent_tag.event = call_response_sent;
     call->pending = 2;

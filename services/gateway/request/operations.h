@@ -19,6 +19,9 @@ enum gateway_permission {
     /* Requires both read and write permission for the key. */
     GATEWAY_PERMISSION_READ_WRITE,
 
+    /* Allows using the etcd API, which requires an administrator. */
+    GATEWAY_PERMISSION_KEYSPACE,
+
     /* Requires an operator or an administrator. An operation with this permission must not reveal
      * or change keys or users, delete backups, or select a backup target. */
     GATEWAY_PERMISSION_OPERATE,
@@ -62,6 +65,9 @@ enum gateway_handler {
 
     /* api/scans.h reads several shards and merges their keys. */
     GATEWAY_HANDLER_SCAN,
+
+    /* etcd/calls.h converts the request into requests for a keyspace. */
+    GATEWAY_HANDLER_ETCD,
 
     /* auth/authorizer.h checks the permission, and the response is empty. */
     GATEWAY_HANDLER_AUTHORIZER,
@@ -141,6 +147,8 @@ struct gateway_operation {
 /* clang-format off */
 #define GATEWAY_METHOD(service, method) \
     .name = #method, .grpc_path = "/norikv.v1." #service "/" #method
+#define GATEWAY_ETCD_METHOD(service, method) \
+    .name = #method, .grpc_path = "/etcdserverpb." #service "/" #method
 #define GATEWAY_SHARD_OP(op) .shard_op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##op
 
 /* Each row is ROW(identifier, permission, retry class, handler, other fields...). The first four
@@ -195,6 +203,38 @@ struct gateway_operation {
     /* Key watches (watch/feed.h) submit polls as internal requests. */ \
     ROW(WATCH_POLL, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_POLL)) \
     ROW(WATCH_WAKE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_WAKE)) \
+    \
+    /* The etcd API. ETCD_WATCH and ETCD_LEASE_KEEP_ALIVE are the messages of its two streams. */ \
+    ROW(ETCD_RANGE, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(KV, Range), \
+        .metric_label = "etcd_range", .found_field = 4) \
+    ROW(ETCD_PUT, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(KV, Put), \
+        .metric_label = "etcd_put") \
+    ROW(ETCD_DELETE_RANGE, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(KV, DeleteRange), \
+        .metric_label = "etcd_delete_range") \
+    ROW(ETCD_TXN, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(KV, Txn), \
+        .metric_label = "etcd_txn") \
+    ROW(ETCD_COMPACT, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(KV, Compact)) \
+    ROW(ETCD_WATCH, KEYSPACE, NEEDS_KEY, ETCD, .routing = GATEWAY_ROUTE_NONE) \
+    ROW(ETCD_LEASE_GRANT, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(Lease, LeaseGrant), \
+        .metric_label = "etcd_lease_grant") \
+    ROW(ETCD_LEASE_REVOKE, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(Lease, LeaseRevoke)) \
+    ROW(ETCD_LEASE_KEEP_ALIVE, KEYSPACE, IDEMPOTENT, ETCD, .metric_label = "etcd_keep_alive") \
+    ROW(ETCD_LEASE_TIME_TO_LIVE, KEYSPACE, IDEMPOTENT, ETCD, \
+        GATEWAY_ETCD_METHOD(Lease, LeaseTimeToLive)) \
+    ROW(ETCD_LEASE_LEASES, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Lease, LeaseLeases)) \
+    ROW(ETCD_MEMBER_LIST, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Cluster, MemberList)) \
+    ROW(ETCD_STATUS, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Status)) \
+    ROW(ETCD_ALARM, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Alarm)) \
+    ROW(ETCD_DEFRAGMENT, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Defragment)) \
+    ROW(ETCD_AUTHENTICATE, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Auth, Authenticate)) \
+    \
+    /* The etcd API submits these as internal requests (etcd/keyspace_client.h). */ \
+    ROW(KEYSPACE_WRITE, KEYSPACE, NEEDS_KEY, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_WRITE), \
+        .cluster_version = NK_VERSION_0_11) \
+    ROW(KEYSPACE_READ, KEYSPACE, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_READ), \
+        .cluster_version = NK_VERSION_0_11) \
+    ROW(KEYSPACE_POLL, KEYSPACE, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_POLL), \
+        .cluster_version = NK_VERSION_0_11) \
     \
     /* These calls send one internal LOAD_REPORT request to each shardhost. */ \
     ROW(GET_LOAD, VIEW, IDEMPOTENT, LOAD, GATEWAY_METHOD(Admin, GetLoad)) \

@@ -117,6 +117,11 @@ struct gateway_request {
     uint64_t deadline_us;
     void (*done)(struct gateway_request *request);
 
+    /* For GATEWAY_OP_ETCD_WATCH, the stream of the message. It must have been opened, and must
+     * remain valid until `done`, even if it closes earlier. A stream may have one request at a
+     * time. */
+    struct gateway_watch *stream;
+
     /* The open charge of the request, or NULL if the request is not charged. The frontend charges
      * GATEWAY_REQUEST_BYTES and the copies of the message. The gateway adds its own state, and sets
      * the output to the size of the response before `done`. The frontend closes the charge when it
@@ -196,6 +201,11 @@ enum gateway_watch_kind {
 
     /* Kv.Heartbeat, which receives only heartbeats. */
     GATEWAY_WATCH_HEARTBEAT,
+
+    /* etcdserverpb.Watch. `changed` receives WatchResponse messages. The frontend must send all of
+     * them in order, and report each one to gateway_watch_consumed. It submits each WatchRequest as
+     * GATEWAY_OP_ETCD_WATCH. The stream has no `message` and no heartbeats. */
+    GATEWAY_WATCH_ETCD,
 };
 
 /* A stream of one of the kinds above. The frontend owns it and must not move it between
@@ -210,6 +220,9 @@ struct gateway_watch {
     /* For a key watch, the size of the unconsumed responses at which delivery pauses, or 0 for the
      * default of 1 MiB. */
     uint32_t window_bytes;
+
+    /* For an etcd stream, whether it fails when the shard has had no leader for a while. */
+    bool requires_leader;
 
     /* For a cluster watch, the last epoch that the subscriber has seen, or 0. The gateway updates
      * it. */
@@ -262,7 +275,8 @@ struct gateway_watch {
     /* Links a watch of the kind GATEWAY_WATCH_HEARTBEAT while `entry` is not NULL. */
     struct nk_list link;
 
-    /* The total size of the responses of a key watch that have not been consumed. */
+    /* The total size of the responses of a key watch or etcd stream that have not been
+     * consumed. */
     _Atomic int64_t backlog_bytes;
 };
 

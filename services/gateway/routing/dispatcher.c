@@ -704,10 +704,17 @@ static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway
 /* Returns the size of the largest response that a read can have, or 0 if the entry is no read. */
 static size_t largest_response_bytes(const struct gateway_entry *entry)
 {
-    return entry->op == GATEWAY_OP_GET ? NK_VALUE_BYTES_MAX + GET_OVERHEAD_BYTES
-           : entry->op == GATEWAY_OP_TXN_READ || entry->op == GATEWAY_OP_SCAN_SHARDS
-               ? NK_RESPONSE_BYTES_MAX
-               : 0;
+    switch (entry->op) {
+    case GATEWAY_OP_GET:
+        return NK_VALUE_BYTES_MAX + GET_OVERHEAD_BYTES;
+    case GATEWAY_OP_TXN_READ:
+    case GATEWAY_OP_SCAN_SHARDS:
+    case GATEWAY_OP_KEYSPACE_READ:
+    case GATEWAY_OP_KEYSPACE_POLL:
+        return NK_RESPONSE_BYTES_MAX;
+    default:
+        return 0;
+    }
 }
 
 static bool has_charged_response(const struct gateway_entry *entry)

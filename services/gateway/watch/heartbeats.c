@@ -15,8 +15,11 @@ static void schedule_heartbeat(struct nk_heap *timers, struct gateway_watch *wat
 void heartbeats_start(struct nk_heap *timers, struct gateway_watch *watch, uint64_t now_us)
 {
     bool is_stream = watch->kind == GATEWAY_WATCH_HEARTBEAT;
+    if (watch->heartbeat == NULL) {
+        return;
+    }
     uint64_t interval_ms = watch_heartbeat_interval_ms(watch->kind, watch->message);
-    if (watch->heartbeat == NULL || (interval_ms == 0 && !is_stream)) {
+    if (interval_ms == 0 && !is_stream) {
         return;
     }
     interval_ms = nk_max_u64(interval_ms, HEARTBEAT_INTERVAL_MS_MIN);

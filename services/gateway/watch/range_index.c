@@ -84,6 +84,15 @@ void range_index_remove(struct range_index *index, struct range_node *node)
     update_ancestors(node);
 }
 
+struct nk_key_range range_index_span(const struct range_index *index)
+{
+    const struct range_node *first = index->root;
+    while (first->left != NULL) {
+        first = first->left;
+    }
+    return (struct nk_key_range){first->range.start, index->root->subtree_end};
+}
+
 /* Returns whether any range in the subtree ends after `key`. */
 static bool may_contain(const struct range_node *subtree, struct nk_bytes key)
 {

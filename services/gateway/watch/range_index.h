@@ -30,6 +30,9 @@ void range_index_init(struct range_index *index, uint64_t seed);
 void range_index_insert(struct range_index *index, struct range_node *node);
 void range_index_remove(struct range_index *index, struct range_node *node);
 
+/* Returns the smallest range that contains all ranges of an index that is not empty. */
+struct nk_key_range range_index_span(const struct range_index *index);
+
 /* These functions iterate over the nodes whose range contains `key`, and return NULL at the end.
  * The index must not change during the iteration. */
 struct range_node *range_index_first(const struct range_index *index, struct nk_bytes key);

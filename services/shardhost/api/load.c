@@ -154,6 +154,9 @@ void load_count_request(const struct request *request)
 {
     if (request->op == OP(TXN) || request->op == OP(TXN_READ)) {
         count_txn(request);
+    } else if (request->op == OP(KEYSPACE_WRITE) || request->op == OP(KEYSPACE_READ)) {
+        /* The keys of a keyspace are not reported. */
+        count_operation(request, (struct nk_bytes){0}, request->op == OP(KEYSPACE_WRITE));
     } else if (request->op != OP(SCAN)) {
         count_operation(request, request->bytes, request->op != OP(GET));
     }

@@ -5,6 +5,7 @@
 #include "services/shardhost/api/comparison_ops.h"
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/health_report.h"
+#include "services/shardhost/api/keyspace.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/placement_ops.h"
 #include "services/shardhost/api/recovery_ops.h"
@@ -76,6 +77,9 @@ static const struct operation operations[] = {
     [OP(TXN)] = {.serve_replica = write_serve, .from_client = true},
     [OP(TXN_READ)] = {.serve_replica = txn_read_serve, .from_client = true},
     [OP(SCAN)] = {.serve_replica = scan_serve, .from_client = true},
+    [OP(KEYSPACE_WRITE)] = {.serve_replica = keyspace_api_serve_write, .from_client = true},
+    [OP(KEYSPACE_READ)] = {.serve_replica = keyspace_api_serve_read, .from_client = true},
+    [OP(KEYSPACE_POLL)] = {.serve_replica = keyspace_api_serve_read},
     [OP(PROBE)] = {.serve_replica = get_serve},
     [OP(READ_POINT)] = {.serve_replica = serve_read_point},
     [OP(RESTORE)] = {.serve_replica = serve_restore},

@@ -256,9 +256,18 @@ static bool promote_replica(struct replica *replica, raft_term term,
     if (replica == NULL || replica->state != REPLICA_RUNNING) {
         return false;
     }
+
+    /* Even a replica without keyspaces may have missed the creation of one. A shard that the step
+     * closes raises its floor when it is opened. */
+    Norikv__Internal__V1__RestoreCommand floor = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    floor.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__RAISE_FLOOR;
+    const Norikv__Internal__V1__RestoreCommand *first = step->first_command;
+    if (first == NULL && replica->shard_id < replica->host->total_shards &&
+        replica_stamp(replica).uses_0_11_format) {
+        first = &floor;
+    }
     struct nk_buf command = {0};
-    bool valid =
-        step->first_command == NULL || encode_command(replica, step->first_command, &command);
+    bool valid = first == NULL || encode_command(replica, first, &command);
     const struct raft_event event = {
         .type = RAFT_EVENT_FORCE_SOLE_VOTER,
         .u.force = {term, nk_buf_bytes(&command), step->learners, step->n_learners}};

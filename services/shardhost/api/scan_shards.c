@@ -233,7 +233,8 @@ static void prepare_source(const struct scan_shards *set, struct shard *shard)
 static void acquire_resumed_shard(struct scan_shards *set, struct kv_scan *merge)
 {
     struct shard *shard = &set->shards[0];
-    struct kv_reader reader = {acquire_retained_snapshot(set), set->options.point.applied_ms};
+    struct kv_reader reader = {.snapshot = acquire_retained_snapshot(set),
+                               .time_ms = set->options.point.applied_ms};
     if (reader.snapshot == NULL) {
         return;
     }

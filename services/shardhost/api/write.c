@@ -141,6 +141,8 @@ static enum kv_op op_of(const struct request *write)
         return KV_OP_TOUCH;
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN:
         return KV_OP_TXN;
+    case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE:
+        return KV_OP_KEYSPACE;
     default:
         NK_ASSERT(write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE);
         return KV_OP_RESTORE;
@@ -202,6 +204,9 @@ static bool adds_data(const struct request *write)
     }
     switch (op_of(write)) {
     case KV_OP_DELETE:
+        return false;
+    case KV_OP_KEYSPACE:
+        /* keyspace.c has already disabled its puts if the disks are full. */
         return false;
     case KV_OP_TXN:
         return txn_has_op(write->bytes, NORIKV__V1__OP__OP_PUT) ||

@@ -144,6 +144,8 @@ struct host {
     struct housekeeping *housekeeping;
     struct initial_replicas *initial_replicas;
     struct joins *joins;
+    struct keyspace_api *keyspace_api;
+    struct keyspace_review *keyspace_review;
     struct known_faults *known_faults;
     struct evacuation *evacuation;
     struct leader_balance *leader_balance;

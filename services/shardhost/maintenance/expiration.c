@@ -16,10 +16,7 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/replica/disk_pressure.h"
 
-/* The minimum time between two sweeps of a shard without a backlog, so that one log entry covers
- * many keys. It is also the retry delay. It leaves half of a second for the commit, because an
- * event is due within one second. */
-#define SWEEP_INTERVAL_US   (500 * NK_US_PER_MS)
+#define SWEEP_INTERVAL_US   (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
 
 /* No job starts while this many records are proposed, counting JOB_RECORDS for each running job. */
 #define WINDOW_RECORDS      ((size_t)4096)
@@ -202,9 +199,7 @@ static void complete_sweep(struct replica *replica, struct shard_sweeps *shard)
 
 /* ---- Planning and proposing ---- */
 
-/* Returns whether the leader should write to the log. A sweep is admitted like a delete, because it
- * frees space. */
-static bool may_propose(struct replica *replica)
+bool expiration_may_propose(struct replica *replica)
 {
     struct host *host = replica->host;
     const char *message;
@@ -228,7 +223,7 @@ static void propose_sweep(struct replica *replica, struct shard_sweeps *shard,
         complete_sweep(replica, shard);
         return;
     }
-    if (!may_propose(replica) ||
+    if (!expiration_may_propose(replica) ||
         replica_propose_internal(replica, KV_OP_SWEEP, nk_buf_bytes(&sweep->request),
                                  &shard->current.index) != NK_OK) {
         retry_sweep_later(host, shard);
@@ -306,7 +301,7 @@ static void add_sweep_to_job(struct sweep_job *job, struct shard_sweeps *shard)
         end_sweep(host, shard);
         return;
     }
-    if (!may_propose(replica)) {
+    if (!expiration_may_propose(replica)) {
         retry_sweep_later(host, shard);
         return;
     }

@@ -6,6 +6,11 @@
 
 #include "services/shardhost/replica/replica.h"
 
+/* The minimum time between two sweeps of a shard without a backlog, so that one log entry covers
+ * many keys. It is also the retry delay. It leaves half of a second for the commit, because an
+ * event is due within one second. */
+#define EXPIRATION_INTERVAL_MS ((uint64_t)500)
+
 void expiration_open(struct host *host);
 
 /* No job may be running. */
@@ -14,6 +19,10 @@ void expiration_close(struct host *host);
 /* Schedules the next sweep of a replica, if it is the leader. Must be called whenever the replica
  * has applied entries. */
 void expiration_schedule(struct replica *replica);
+
+/* Returns whether the leader should propose a command that removes data. Such a command is admitted
+ * like a delete, because it frees space. */
+bool expiration_may_propose(struct replica *replica);
 
 /* Starts planning the sweeps that are due. Returns the monotonic time in microseconds at which the
  * function must be called again, or UINT64_MAX if no timer is needed. */

@@ -171,7 +171,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     nk_buf_clear(keys);
     enum nk_err err = kv_apply(replica->kv, version, command, keys, &result);
     if (err == NK_OK && result.rewritten_bytes > 0) {
-        /* A touch is a write, although the observer of the state machine does not see it. */
+        /* The observer of the state machine sees neither touches nor writes to keyspaces. */
         replica->apply.last_write = version;
         *rewritten_bytes += result.rewritten_bytes;
     }

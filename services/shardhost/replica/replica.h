@@ -47,6 +47,9 @@ struct replica_requests {
 
     /* The time since which the imports of a key range have lacked disk space, or 0. */
     uint64_t import_lacks_space_us;
+
+    /* The polls that a leader holds until a keyspace changes. */
+    struct nk_list awaiting_events;
 };
 
 /* The follow-up work that the last Raft step requested. The pointers belong to Raft and are valid
@@ -138,6 +141,23 @@ struct replica_readers {
 struct replica_scan_snapshots {
     struct nk_list list;
     struct nk_list unmeasured_link;
+};
+
+/* The state of keyspace_review.c, which is valid while the replica leads in `term`. */
+struct replica_keyspaces {
+    raft_term term;
+
+    /* Lower bounds on the log times at which leases and history need a command. */
+    uint64_t lease_due_ms;
+    uint64_t history_due_ms;
+
+    /* The earliest monotonic times of the next review of the leases, and of any review. Log time is
+     * unsuitable, because it may jump forward after an outage. */
+    uint64_t lease_not_before_us;
+    uint64_t retry_us;
+
+    /* The last command that a review has proposed. */
+    raft_index proposed_index;
 };
 
 /* The state of peer_messages.c. */
@@ -458,6 +478,7 @@ struct replica {
     struct replica_apply apply;
     struct replica_readers readers;
     struct replica_scan_snapshots scan_snapshots;
+    struct replica_keyspaces keyspaces;
     struct replica_retention retention;
     struct replica_backup backup;
     struct replica_move_state move;
@@ -689,6 +710,10 @@ struct pending *replica_await_tables(const struct request *request);
 /* Queues a copy of the request until the entry at `index` has been applied. The copy then becomes
  * resumable (work_queues.h). */
 void replica_await_applied(const struct request *get, raft_index index);
+
+/* Queues a copy of a poll that has seen the entries up to `index`, and adds the replica to
+ * WORK_POLLS. The poll is to be resumed at the monotonic time `resume_us` at the latest. */
+void replica_await_events(const struct request *poll, raft_index index, uint64_t resume_us);
 
 /* Resumes a read whose read index has been applied. */
 void replica_resume_read(struct replica *replica, struct pending *get);

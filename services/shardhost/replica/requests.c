@@ -14,6 +14,7 @@ void replica_init_requests(struct replica *replica)
     nk_list_init(&replica->requests.awaiting_apply);
     pending_queue_init(&replica->requests.awaiting_read_index);
     nk_list_init(&replica->requests.awaiting_tables);
+    nk_list_init(&replica->requests.awaiting_events);
 }
 
 /* ---- Waiting ---- */
@@ -43,6 +44,16 @@ struct pending *replica_await_tables(const struct request *request)
     struct pending *pending = pending_new(table, request);
     pending_wait(table, &request->replica->requests.awaiting_tables, pending);
     return pending;
+}
+
+void replica_await_events(const struct request *poll, raft_index index, uint64_t resume_us)
+{
+    struct pending_table *table = &poll->replica->host->pending;
+    struct pending *pending = pending_new(table, poll);
+    pending->index = index;
+    pending->resume_us = resume_us;
+    pending_wait(table, &poll->replica->requests.awaiting_events, pending);
+    work_queue_add(poll->replica, WORK_POLLS);
 }
 
 void replica_await_applied(const struct request *get, raft_index index)
@@ -111,6 +122,10 @@ void replica_reject_deferred_writes(struct replica *replica)
 
 void replica_reject_waiting_gets(struct replica *replica)
 {
+    struct pending *poll;
+    while ((poll = pending_first(&replica->requests.awaiting_events)) != NULL) {
+        replica_redirect_pending(replica, poll);
+    }
     if (NK_BUG_INJECTED(read_waits_for_truncated_entry)) {
         return;
     }
@@ -138,6 +153,7 @@ void replica_fail_requests(struct replica *replica)
     fail_requests(replica, &replica->requests.awaiting_leader);
     fail_requests(replica, &replica->requests.awaiting_read_index.list);
     fail_requests(replica, &replica->requests.awaiting_tables);
+    fail_requests(replica, &replica->requests.awaiting_events);
     fail_requests(replica, &replica->requests.awaiting_apply);
 }
 
@@ -175,10 +191,10 @@ void replica_fail_requests_in_snapshot(struct replica *replica, raft_index index
 
 void replica_expire_requests(struct replica *replica, uint64_t now_us)
 {
-    struct nk_list *lists[] = {&replica->requests.deferred, &replica->requests.awaiting_leader,
-                               &replica->requests.awaiting_apply,
-                               &replica->requests.awaiting_read_index.list,
-                               &replica->requests.awaiting_tables};
+    struct nk_list *lists[] = {
+        &replica->requests.deferred,        &replica->requests.awaiting_leader,
+        &replica->requests.awaiting_apply,  &replica->requests.awaiting_read_index.list,
+        &replica->requests.awaiting_tables, &replica->requests.awaiting_events};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);
     }

@@ -23,6 +23,9 @@ struct table_read {
     size_t discarded_bytes;
     struct kv_value found;
     enum nk_err err;
+
+    /* The query of a keyspace, or NULL. */
+    struct kv_query *query;
 };
 
 /* Submits the read. `run` is called on the worker. `done` is then called on the event loop thread
@@ -30,6 +33,12 @@ struct table_read {
 NK_MUST_CHECK enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys,
                                            void (*run)(struct nk_job *job),
                                            void (*done)(struct nk_job *job));
+
+/* Works like table_read_begin, but takes ownership of *query and sets it to NULL. */
+NK_MUST_CHECK enum nk_err table_read_begin_query(const struct request *request,
+                                                 struct kv_query **query,
+                                                 void (*run)(struct nk_job *job),
+                                                 void (*done)(struct nk_job *job));
 
 /* Removes the request from replica->requests.awaiting_tables and returns it, or returns NULL if it
  * has expired or was canceled. The request is valid until table_read_end. Must be called on the

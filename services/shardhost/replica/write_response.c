@@ -216,10 +216,21 @@ static void respond_to_restore(const struct request *write, const struct kv_resu
     send_reply(write, result->err, message, &outcome.base);
 }
 
+void write_response_send_query(const struct request *request, struct kv_query *query)
+{
+    Norikv__Internal__V1__KeyspaceResponse *response = kv_query_response(query);
+    response->raft_term = request->replica->term;
+    send_reply(request, NK_OK, NULL, &response->base);
+}
+
 void write_response_send(const struct request *write, const struct kv_result *result)
 {
     if (write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE) {
         respond_to_restore(write, result);
+    } else if (result->keyspace != NULL) {
+        struct kv_query *query = kv_query_of_write(write->replica->kv, result->keyspace);
+        write_response_send_query(write, query);
+        kv_query_close(&query);
     } else if (result->err == NK_INVALID) {
         send_reply(write, NK_INVALID, "idempotency_key was already used with a different request",
                    NULL);

@@ -11,3 +11,6 @@ void write_response_send(const struct request *write, const struct kv_result *re
 /* Responds to a transaction that has been evaluated. The version in `result` is {0,0} if the
  * transaction consists of checks and has no log entry. */
 void write_response_send_txn(const struct request *write, const struct kv_result *result);
+
+/* Sends the response of a complete query of a keyspace. The request may also be a read. */
+void write_response_send_query(const struct request *request, struct kv_query *query);

@@ -36,6 +36,7 @@ static inline bool request_is_write(const struct request *request)
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN ||
+           request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ACCEPT ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
 }
@@ -66,6 +67,10 @@ struct pending {
 
     /* For a write, the term of that entry. */
     raft_term term;
+
+    /* For a held poll, the monotonic time at which it is resumed. Its `index` is the last entry
+     * that it has seen. */
+    uint64_t resume_us;
 
     /* For a get, the read index that Raft is confirming. */
     struct raft_read read;

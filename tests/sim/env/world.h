@@ -88,6 +88,9 @@ enum sim_check {
     SIM_CHECK_RETENTION,
     SIM_CHECK_ADVICE,
     SIM_CHECK_SPACE,
+    SIM_CHECK_KEYSPACE,
+    SIM_CHECK_REVISION,
+    SIM_CHECK_LEASE,
 
     /* These checks run only with --slow-network. */
     SIM_CHECK_ELECTION,

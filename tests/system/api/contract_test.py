@@ -492,7 +492,9 @@ class StandardServices(ContractTest):
 
     SERVICES = {"norikv.v1.Kv", "norikv.v1.Meta", "norikv.v1.Admin", "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
-                "grpc.reflection.v1alpha.ServerReflection"}
+                "grpc.reflection.v1alpha.ServerReflection",
+                *(f"etcdserverpb.{name}"
+                  for name in ("KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"))}
 
     def setUp(self):
         super().setUp()

@@ -14,8 +14,8 @@ from support import harness
 DOCS = harness.SOURCE / "deploy/docs"
 DOCUMENTS = ("README.md", ".github/*.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
              "common/config/README.md", "services/ctl/README.md")
-OTHER_PROGRAMS = r"\b(apt-get|ccache|cmake|cpack|ctest|curl|docker|etcd|helm|kubectl|"\
-    r"norikv-sim|podman|python3|systemctl)\b"
+OTHER_PROGRAMS = r"\b(apt-get|ccache|cmake|cpack|ctest|curl|docker|etcd|etcdctl|helm|"\
+    r"kubectl|norikv-sim|podman|python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
 # The changelog and the migration guide mention these settings.
@@ -146,7 +146,7 @@ class Names(unittest.TestCase):
         sections = "|".join({key.split(".")[0] for key in keys if "." in key})
         used = named(rf"(?<![\w./-])(?:{sections})\.[a-z_0-9]+(?![\w./-])")
         self.assertGreater(len(used), 20)
-        files = (".c", ".crt", ".h", ".key", ".log", ".pem", ".secret", ".token")
+        files = (".c", ".crt", ".h", ".json", ".key", ".log", ".pem", ".secret", ".token")
         values = yaml.safe_load((DOCS.parent / "helm/norikv/values.yaml").read_text("utf-8"))
         used -= {f"{section}.{key}" for section, nested in values.items()
                  if isinstance(nested, dict) for key in nested}

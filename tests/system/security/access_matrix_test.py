@@ -134,6 +134,15 @@ GRPC = (
     ("Admin/RemoveUser", USER_ADMINS, USER),
     ("Admin/ListUsers", USER_ADMINS, {}),
 
+    *((f"etcdserverpb.{method}", ADMINS, fields) for method, fields in (
+        ("KV/Range", KEY), ("KV/Put", KEY), ("KV/DeleteRange", KEY), ("KV/Txn", {}),
+        ("KV/Compact", {"revision": 1 << 62}), ("Watch/Watch", {"create_request": KEY}),
+        ("Lease/LeaseGrant", {}), ("Lease/LeaseRevoke", {}), ("Lease/LeaseKeepAlive", {}),
+        ("Lease/LeaseTimeToLive", {}), ("Lease/LeaseLeases", {}), ("Cluster/MemberList", {}),
+        ("Maintenance/Alarm", {}), ("Maintenance/Status", {}), ("Maintenance/Defragment", {}))),
+    # The password is the caller's token. etcd_test.py covers callers without a token.
+    ("etcdserverpb.Auth/Authenticate", ADMINS, {}),
+
     ("grpc.health.v1.Health/Check", EVERYONE, {}),
     ("grpc.health.v1.Health/Watch", EVERYONE, {}),
     ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", EVERYONE, {"list_services": "*"}),
@@ -173,15 +182,22 @@ HTTP += tuple(("HEAD", *row[1:]) for row in HTTP if row[0] == "GET" and "/watch"
 # ---- Callers ----
 
 PROTO = harness.SOURCE / "proto"
-PROTO_FILES = (*PROTO.glob("norikv/v1/*.proto"), *PROTO.glob("grpc/**/*.proto"))
+PROTO_FILES = (*PROTO.glob("norikv/v1/*.proto"), *PROTO.glob("grpc/**/*.proto"),
+               *PROTO.glob("etcd/v3/*.proto"))
 ADMITTED = "admitted"
 CODES = {code.value[0]: code.name for code in grpc.StatusCode}
 
 
 def outcome_of(code):
     """Maps the statuses of requests that have passed authorization to ADMITTED."""
-    passed = ("OK", "NOT_FOUND", "INVALID_ARGUMENT", "FAILED_PRECONDITION")
+    passed = ("OK", "NOT_FOUND", "INVALID_ARGUMENT", "FAILED_PRECONDITION", "OUT_OF_RANGE")
     return ADMITTED if code in passed else code
+
+
+def code_of(error):
+    """Returns the status of a call. etcd reports missing credentials as invalid arguments."""
+    rejections = ("etcdserver: user name is empty", "etcdserver: authentication failed")
+    return "UNAUTHENTICATED" if error.details().startswith(rejections) else error.code().name
 
 
 def grpc_methods():
@@ -211,6 +227,7 @@ class Caller:
 
     def __init__(self, test, certificate, token=None):
         self.test = test
+        self.token = token
         self.headers = bearer(token)
         self.context = test.keys.context(certificate)
         self.channel = test.keys.channel(test.node.rpc_address, None, certificate)
@@ -226,6 +243,8 @@ class Caller:
                                          response_deserializer=response.FromString)
         fields = dict(fields)
         suffix = fields.pop("suffix", b"")
+        if method.name == "Authenticate":
+            fields["password"] = self.token
         return call(request(**fields).SerializeToString() + suffix, timeout=harness.TIMEOUT_S,
                     metadata=self.headers.items())
 
@@ -236,7 +255,7 @@ class Caller:
             if name == "Kv/Pipeline":
                 return outcome_of(CODES[next(stream).results[0].error.code])
         except grpc.RpcError as error:
-            return outcome_of(error.code().name)
+            return outcome_of(code_of(error))
         finally:
             stream.cancel()
         if name == "Kv/Batch":
@@ -277,7 +296,7 @@ def status_at_end(name, stream):
             if name == "Kv/MultiWatch" and response.HasField("end"):
                 return CODES[response.end.code]
     except grpc.RpcError as error:
-        return error.code().name
+        return code_of(error)
     return "OK"
 
 
@@ -313,7 +332,8 @@ class Matrix(UsersTest):
         differences = []
         for name, caller in callers.items():
             outcomes = [("gRPC", (method, fields), admitted, caller.grpc(method, fields))
-                        for method, admitted, fields in GRPC]
+                        for method, admitted, fields in GRPC
+                        if caller.token or not method.endswith("Authenticate")]
             outcomes += [("HTTP", (method, path, body), admitted, caller.http(method, path, body))
                          for method, path, admitted, body in HTTP]
             differences += [(name, row, outcome) for protocol, row, admitted, outcome in outcomes
@@ -350,11 +370,11 @@ class Matrix(UsersTest):
 
     def open_streams(self, caller, role):
         """Opens every kind of stream that requires a permission and admits the role. Returns the
-        gRPC streams by method name, and the HTTP response. A half-closed pipeline does not stay
-        open, so budget_test.py tests its revocation."""
+        gRPC streams by method name, and the HTTP response. A half-closed stream of calls does not
+        stay open, so budget_test.py and etcd_test.py test its revocation."""
         streams = {name: caller.start_grpc(name, fields) for name, admitted, fields in GRPC
-                   if METHODS[name].name in STREAMING - {"Pipeline"} and admitted != EVERYONE
-                   and role in admitted}
+                   if METHODS[name].name in STREAMING - {"Pipeline", "LeaseKeepAlive"}
+                   and admitted != EVERYONE and role in admitted}
         for name, stream in streams.items():
             response = next(stream)
             self.assertFalse(name == "Kv/MultiWatch" and response.HasField("end"), response)

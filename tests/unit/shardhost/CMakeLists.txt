@@ -8,10 +8,10 @@ add_subdirectory(engine/raftlog)
 
 nk_unit_test(shardhost
   SOURCES
-    test_host.c shardhost_test.c test_cluster.c test_watch.c
+    test_host.c shardhost_test.c test_cluster.c test_keyspace.c test_watch.c
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
       api/load_test.c api/ownership_test.c api/restore_test.c api/scan_test.c
-      api/scan_snapshot_test.c api/watch_poll_test.c
+      api/keyspace_test.c api/scan_snapshot_test.c api/watch_poll_test.c
     control/bootstrap/bootstrap_test.c control/evacuation_test.c
     lifecycle/readiness_test.c lifecycle/startup_test.c lifecycle/replay_test.c
       lifecycle/salvage_test.c

@@ -118,27 +118,6 @@ static enum nk_err view_list(void *ctx, const char *directory,
     return NK_OK;
 }
 
-/* checkpoint_reader_open requires these stubs. */
-static enum nk_err view_sync_dir(void *ctx, const char *directory)
-{
-    (void)ctx;
-    (void)directory;
-    return NK_OK;
-}
-
-static enum nk_err view_remove(void *ctx, const char *name)
-{
-    (void)ctx;
-    (void)name;
-    return NK_IO;
-}
-
-static enum nk_err view_rename(void *ctx, const char *from, const char *to)
-{
-    (void)to;
-    return view_remove(ctx, from);
-}
-
 /* ---- The tree ---- */
 
 enum nk_err archive_tree_open(const struct archive *archive,
@@ -151,9 +130,6 @@ enum nk_err archive_tree_open(const struct archive *archive,
         .pread = view_pread,
         .size = view_size,
         .list = view_list,
-        .sync_dir = view_sync_dir,
-        .remove = view_remove,
-        .rename = view_rename,
     };
     struct archive_tree *tree = nk_alloc_zero(1, sizeof *tree);
     tree->archive = archive;

@@ -14,14 +14,16 @@ struct checkpoint_reader {
     struct kv_export *export;
 };
 
+static const struct lsm_options options = {
+    .memtable_bytes = NK_MIB,
+    .write_buffer_total_bytes = NK_MIB,
+    .block_cache_bytes = 4 * NK_MIB,
+    .read_only = true,
+};
+
 enum nk_err checkpoint_reader_open(const struct nk_fs *fs, const char *directory, uint64_t index,
                                    struct checkpoint_reader **out_reader)
 {
-    static const struct lsm_options options = {
-        .memtable_bytes = NK_MIB,
-        .write_buffer_total_bytes = NK_MIB,
-        .block_cache_bytes = 4 * NK_MIB,
-    };
     struct checkpoint_reader *reader = nk_alloc_zero(1, sizeof *reader);
     lsm_engine_open(fs, &options, &reader->engine);
     enum nk_err err = lsm_open(reader->engine, directory, &reader->db, NULL);
@@ -57,10 +59,10 @@ enum nk_err checkpoint_reader_check(struct checkpoint_reader *reader, const char
 }
 
 void checkpoint_reader_select(struct checkpoint_reader *reader, struct nk_bytes start,
-                              struct nk_bytes limit, bool with_sessions)
+                              struct nk_bytes limit, bool whole_shard)
 {
     NK_ASSERT(reader->export == NULL);
-    kv_export_open(reader->db, start, limit, with_sessions, &reader->export);
+    kv_export_open(reader->db, start, limit, whole_shard, &reader->export);
 }
 
 enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,
@@ -75,7 +77,26 @@ enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t ti
             .ttl_ms = exported.ttl_ms,
             .session = exported.session,
             .key_hash = exported.key_hash,
+            .keyspace = exported.keyspace,
+            .keyspace_key_count = exported.keyspace_key_count,
         };
     }
+    return err;
+}
+
+enum nk_err checkpoint_reader_check_keyspaces(const struct nk_fs *fs, const char *directory,
+                                              struct nk_text *problem)
+{
+    struct lsm_engine *engine;
+    struct lsm_db *db = NULL;
+    lsm_engine_open(fs, &options, &engine);
+    enum nk_err err = lsm_open(engine, directory, &db, NULL);
+    if (err == NK_OK) {
+        struct lsm_snapshot *snapshot = lsm_snapshot_acquire(db);
+        err = kv_check_keyspaces(snapshot, problem);
+        lsm_snapshot_release(&snapshot);
+    }
+    lsm_close(&db);
+    lsm_engine_close(&engine);
     return err;
 }

@@ -9,11 +9,12 @@
  * NK_FORMAT_TOO_NEW if a newer release wrote the file. */
 
 #include "common/base/buf.h"
+#include "common/base/text.h"
 #include "common/env/fs.h"
 
 struct checkpoint_reader;
 
-/* A user key or an idempotency record (a session). */
+/* A user key, an idempotency record (a session), or a chunk of a keyspace. */
 struct checkpoint_record {
     struct nk_bytes key;
     struct nk_bytes value;
@@ -24,13 +25,14 @@ struct checkpoint_record {
 
     /* For a session, the hash of the routing key, which determines its shard (see nk_jump_hash). */
     uint64_t key_hash;
+
+    /* Set for a chunk (see RestoredRecord.keyspace), with the number of its keys. */
+    bool keyspace;
+    size_t keyspace_key_count;
 };
 
 /* Opens the checkpoint in `directory`, borrowing `fs` until the reader is closed. Returns
- * NK_CORRUPT unless the checkpoint ends at the log entry `index`.
- *
- * Opening syncs the directory and tries to remove unreferenced files, so a read-only file system
- * must accept sync_dir, and fail remove and rename. */
+ * NK_CORRUPT unless the checkpoint ends at the log entry `index`. No file is modified. */
 NK_MUST_CHECK enum nk_err checkpoint_reader_open(const struct nk_fs *fs, const char *directory,
                                                  uint64_t index,
                                                  struct checkpoint_reader **out_reader);
@@ -44,11 +46,17 @@ NK_MUST_CHECK enum nk_err checkpoint_reader_check(struct checkpoint_reader *read
                                                   const char *file);
 
 /* Starts to iterate over the keys in [start, limit), where an empty key means unbounded. With
- * `with_sessions`, the sessions follow the keys. May be called only once. */
+ * `whole_shard`, the sessions and the keyspaces follow the keys. May be called only once. */
 void checkpoint_reader_select(struct checkpoint_reader *reader, struct nk_bytes start,
-                              struct nk_bytes limit, bool with_sessions);
+                              struct nk_bytes limit, bool whole_shard);
 
 /* Returns the next selected record that is live at `time_ms` or at the checkpoint's log time,
  * whichever is later. The record is valid until the next call. Returns NK_NOT_FOUND at the end. */
 NK_MUST_CHECK enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,
                                                  struct checkpoint_record *out_record);
+
+/* Checks the invariants of the keyspaces in the tables of a shard's directory, which may belong
+ * to a running node. Returns NK_CORRUPT and describes the first violation in `problem`. */
+NK_MUST_CHECK enum nk_err checkpoint_reader_check_keyspaces(const struct nk_fs *fs,
+                                                            const char *directory,
+                                                            struct nk_text *problem);

@@ -19,6 +19,7 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
+#include "services/shardhost/engine/kv/keyspace/execute.h"
 
 #include "command.h"
 #include "divergence.h"
@@ -119,6 +120,9 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         *result = (struct kv_result){.err = kv_phase_error(kv->restore.phase)};
         return NK_OK;
     }
+    if (command->op == KV_OP_KEYSPACE) {
+        return keyspace_execute(kv, version, command->keyspace, command->packed_keyspace, result);
+    }
     if (command->idempotency_key.size == 0 ||
         (command->op == KV_OP_TXN && NK_BUG_INJECTED(txn_outcome_not_stored))) {
         return kv_key_ops_execute(kv, version, command, result);
@@ -173,6 +177,9 @@ static void update_digest(struct kv *kv, struct lsm_sequence version, struct nk_
         const uint64_t op_words[] = {op->status,     op->found.term,        op->found.index,
                                      op->tombstoned, (uint64_t)op->counter, op->ttl_ms};
         seed = hash_words(op_words, NK_COUNT_OF(op_words), seed);
+    }
+    if (result->keyspace != NULL) {
+        seed = hash_words(&(uint64_t){keyspace_outcome_hash(result->keyspace)}, 1, seed);
     }
     kv->digest.hash = nk_xxh64(payload, seed);
 }

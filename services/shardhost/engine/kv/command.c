@@ -14,9 +14,11 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/wire.h"
+#include "services/shardhost/engine/kv/keyspace/request.h"
 
 #include "divergence.h"
 #include "expire.h"
+#include "state.h"
 
 #define COMMAND_VERSION_0_10  3
 #define COMMAND_VERSION_0_11  4
@@ -305,6 +307,26 @@ static bool decode_txn(struct nk_bytes request, struct nk_arena *arena, struct k
     return true;
 }
 
+static bool decode_keyspace(struct nk_bytes request, struct nk_arena *arena,
+                            struct kv_command *command)
+{
+    command->packed_keyspace = request;
+    command->keyspace = keyspace_request_decode(request, arena);
+    return command->keyspace != NULL;
+}
+
+static bool decode_restore(struct nk_bytes request, struct nk_arena *arena,
+                           struct kv_command *command)
+{
+    const Norikv__Internal__V1__RestoreCommand *restore =
+        (const void *)nk_unpack(&norikv__internal__v1__restore_command__descriptor, request, arena);
+    command->restore = restore;
+    if (restore != NULL && restore->n_records == 1 && restore->records[0]->keyspace) {
+        return decode_keyspace(nk_bytes_of_binary(restore->records[0]->value), arena, command);
+    }
+    return restore != NULL;
+}
+
 bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
                        struct kv_command *command)
 {
@@ -328,20 +350,20 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
         command->divergence = request;
         return kv_divergence_request_decode(request, &(struct kv_divergence_request){0});
     case KV_OP_RESTORE:
-        command->restore = (const Norikv__Internal__V1__RestoreCommand *)nk_unpack(
-            &norikv__internal__v1__restore_command__descriptor, request, arena);
-        return command->restore != NULL;
+        return decode_restore(request, arena, command);
+    case KV_OP_KEYSPACE:
+        return decode_keyspace(request, arena, command);
     }
     return false;
 }
 
 static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *command)
 {
-    bool needs_operation = command->step != KV_RESTORE_STEP(IMPORT) &&
-                           command->step != KV_RESTORE_STEP(AWAIT) &&
-                           command->step != KV_RESTORE_STEP(ACCEPT);
+    bool needs_operation =
+        command->step != KV_RESTORE_STEP(IMPORT) && command->step != KV_RESTORE_STEP(AWAIT) &&
+        command->step != KV_RESTORE_STEP(ACCEPT) && command->step != KV_RESTORE_STEP(RAISE_FLOOR);
     bool prepends = command->step == KV_RESTORE_STEP(IMPORT) && command->survivor != NULL;
-    bool within = (uint32_t)command->step <= KV_RESTORE_STEP(FENCE) &&
+    bool within = (uint32_t)command->step <= KV_RESTORE_STEP(RAISE_FLOOR) &&
                   (!prepends || command->n_records > 0) &&
                   (!needs_operation || command->operation > 0) &&
                   (command->step != KV_RESTORE_STEP(AWAIT) || command->survivor != NULL) &&
@@ -350,10 +372,20 @@ static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *co
         const Norikv__Internal__V1__RestoredRecord *record = command->records[i];
         size_t key_max = record->session ? NK_IDEMPOTENCY_KEY_BYTES_MAX : NK_KEY_BYTES_MAX;
         within = record->key.len >= 1 && record->key.len <= key_max &&
-                 record->value.len <= NK_VALUE_BYTES_MAX &&
+                 record->value.len <= NK_VALUE_BYTES_MAX && !record->keyspace &&
                  (!record->session || (record->ttl_ms > 0 && !prepends));
     }
     return within;
+}
+
+/* The leader checks the ownership of the record's key, so the key must name the keyspace. */
+static bool imports_chunk_validly(const struct kv_command *command)
+{
+    const Norikv__Internal__V1__RestoreCommand *restore = command->restore;
+    return restore->step == KV_RESTORE_STEP(IMPORT) && restore->operation > 0 &&
+           restore->survivor == NULL && !restore->records[0]->session &&
+           nk_bytes_equal(nk_bytes_of_binary(restore->records[0]->key),
+                          nk_bytes_of_binary(command->keyspace->keyspace));
 }
 
 /* Returns whether operation number `i` writes a key that an earlier operation writes too. */
@@ -367,11 +399,27 @@ static bool writes_key_again(const struct kv_key_op *ops, size_t i)
     return false;
 }
 
+void kv_remember_checked(struct kv *kv, const struct kv_command *command)
+{
+    kv->checked_ops = command->ops;
+    kv->checked_op_count = command->op_count;
+    kv->checked_retry_until_ms = command->retry_until_ms;
+    kv->checked_keyspace = command->keyspace != NULL
+                               ? nk_bytes_of_binary(command->keyspace->keyspace)
+                               : (struct nk_bytes){0};
+}
+
 bool kv_request_within_limits(const struct kv_command *command)
 {
     if (command->op == KV_OP_SWEEP || command->op == KV_OP_DIVERGENCE) {
         /* The limits of these requests are part of their encodings. */
         return true;
+    }
+    if (command->keyspace != NULL) {
+        bool in_restore = command->restore != NULL;
+        return (!in_restore || imports_chunk_validly(command)) &&
+               keyspace_request_is_valid(command->keyspace, command->packed_keyspace.size,
+                                         in_restore);
     }
     if (command->restore != NULL) {
         return restore_within_limits(command->restore);

@@ -51,6 +51,10 @@ struct kv_command {
 
     /* The request, if the operation is KV_OP_DIVERGENCE. It points into the payload. */
     struct nk_bytes divergence;
+
+    /* The request of KV_OP_KEYSPACE, or the chunk that a restore imports, and its encoding. */
+    const Norikv__Internal__V1__KeyspaceWrite *keyspace;
+    struct nk_bytes packed_keyspace;
 };
 
 #define KV_RESTORE_STEP(name)      NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__##name
@@ -87,6 +91,9 @@ static inline bool kv_has_op_results(const struct kv_command *command)
 /* Returns whether the request is within the size limits of common/base/limits.h and writes no key
  * twice. */
 bool kv_request_within_limits(const struct kv_command *command);
+
+/* Records the fields that kv_checked_keys and the related functions return. */
+void kv_remember_checked(struct kv *kv, const struct kv_command *command);
 
 /* Returns whether a request follows the header in commands of this type. */
 static inline bool kv_op_has_request(enum kv_op op)

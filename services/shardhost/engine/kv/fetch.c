@@ -6,6 +6,8 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 
+#include "services/shardhost/engine/kv/keyspace/execute.h"
+
 #include "state.h"
 
 /* Each element of a key list is a 16-bit size followed by the key. This bit of the size requests a
@@ -71,6 +73,10 @@ struct copied_record {
 enum nk_err kv_reader_copy(const struct kv_reader *reader, struct nk_bytes keys,
                            struct nk_buf *out_records)
 {
+    if (keys.size >= 2 && nk_get_u16(keys.data) == KV_DEFERRED_PLAN) {
+        return keyspace_plan_deferred(reader, nk_bytes_of(keys.data + 2, keys.size - 2),
+                                      out_records);
+    }
     struct nk_buf value = {0};
     enum nk_err err = NK_OK;
     struct nk_reader list = nk_reader_of(keys);

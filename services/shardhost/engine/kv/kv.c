@@ -12,15 +12,18 @@
 #include "expire.h"
 #include "state.h"
 
-#define STATE_VERSION      7
-#define STATE_BYTES        ((size_t)120)
-#define SURVIVOR_BYTES     ((size_t)24)
-#define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
+/* The second version is used only once the shard has a keyspace or a revision floor. */
+#define STATE_VERSION           7
+#define STATE_VERSION_KEYSPACES 8
+#define KEYSPACES_BYTES         ((size_t)40)
+#define STATE_BYTES             ((size_t)120)
+#define SURVIVOR_BYTES          ((size_t)24)
+#define ARENA_CHUNK_BYTES       ((size_t)(64 * NK_KIB))
 
 /* A longer key is warmed by this prefix, which leads to nearly the same nodes. */
-#define WARM_KEY_BYTES_MAX ((size_t)127)
+#define WARM_KEY_BYTES_MAX      ((size_t)127)
 
-static_assert(STATE_BYTES + SURVIVOR_BYTES <= LSM_STATE_BYTES_MAX,
+static_assert(STATE_BYTES + SURVIVOR_BYTES + KEYSPACES_BYTES <= LSM_STATE_BYTES_MAX,
               "the state image must fit in a commit");
 
 /* ---- Open and close ---- */
@@ -40,6 +43,7 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     kv->replica = options->replica;
     kv->independent = true;
     kv->digest.first = 1;
+    kv->lease_deadline_ms = UINT64_MAX;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);
     struct lsm_sequence applied;
@@ -89,14 +93,16 @@ enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes reque
     if (!kv_request_decode(op, request, kv->arena, &command)) {
         return NK_INVALID;
     }
-    kv->checked_ops = command.ops;
-    kv->checked_op_count = command.op_count;
-    kv->checked_retry_until_ms = command.retry_until_ms;
+    kv_remember_checked(kv, &command);
     return !kv_op_has_request(op) || kv_request_within_limits(&command) ? NK_OK : NK_INVALID;
 }
 
 size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX])
 {
+    if (kv->checked_keyspace.size > 0) {
+        out_keys[0] = kv->checked_keyspace;
+        return 1;
+    }
     NK_ASSERT(kv->checked_op_count <= NK_TXN_OPS_MAX);
     for (size_t i = 0; i < kv->checked_op_count; i++) {
         out_keys[i] = kv->checked_ops[i].key;
@@ -138,7 +144,8 @@ uint64_t kv_index_record_count(const struct kv *kv)
 
 uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape)
 {
-    return shape->key_count - nk_min_u64(shape->key_count, kv_index_record_count(kv));
+    uint64_t other_count = kv_index_record_count(kv) + kv->keyspaces.record_count;
+    return shape->key_count - nk_min_u64(shape->key_count, other_count);
 }
 
 /* Converts the result of a tree lookup into the result of a get at log time `time_ms`. */
@@ -181,6 +188,7 @@ void kv_reader_acquire(struct kv *kv, struct kv_reader *out_reader)
 {
     out_reader->snapshot = lsm_snapshot_acquire(kv->db);
     out_reader->time_ms = kv->time.log_ms;
+    out_reader->keyspaces = kv->keyspaces;
 }
 
 void kv_reader_release(struct kv_reader *reader)
@@ -267,7 +275,7 @@ void kv_key_make(struct kv_key *key, enum kv_space space, struct nk_bytes name)
 
 static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes image)
 {
-    if (image.size > 0 && image.data[0] > STATE_VERSION) {
+    if (image.size > 0 && image.data[0] > STATE_VERSION_KEYSPACES) {
         return NK_FORMAT_TOO_NEW;
     }
     struct nk_reader reader = nk_reader_of(image);
@@ -298,18 +306,26 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
         kv->restore.survivor.index = nk_read_u64(&reader);
         kv->restore.survivor_wall_ms = nk_read_u64(&reader);
     }
+    if (version == STATE_VERSION_KEYSPACES) {
+        kv->keyspaces.last_id = nk_read_u64(&reader);
+        kv->keyspaces.closed_id = nk_read_u64(&reader);
+        kv->keyspaces.floor = (int64_t)nk_read_u64(&reader);
+        kv->keyspaces.highest_revision = (int64_t)nk_read_u64(&reader);
+        kv->keyspaces.record_count = nk_read_u64(&reader);
+    }
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->digest.first > 0 && kv->digest.first <= applied + 1 &&
                  phase <= KV_PHASE_AWAITING && kv->index.removed <= kv->index.added &&
                  divergence <= KV_DIVERGENCE_REBUILD && kv->divergence.resolved_index <= applied &&
                  kv->divergence.command_index <= applied;
-    return version == STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
+    return version >= STATE_VERSION && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
 uint64_t kv_expiry_limit_ms(struct nk_bytes image)
 {
     /* Nothing may be dropped on the basis of an image that kv_open would reject. */
-    if (image.size < STATE_BYTES || image.data[0] != STATE_VERSION) {
+    if (image.size < STATE_BYTES || image.data[0] < STATE_VERSION ||
+        image.data[0] > STATE_VERSION_KEYSPACES) {
         return 0;
     }
     if (nk_get_u64(image.data + 63) == nk_get_u64(image.data + 71)) {
@@ -331,7 +347,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     if (kv->provided.size > 0) {
         nk_buf_deinit(&kv->provided);
     }
-    uint8_t image[STATE_BYTES + SURVIVOR_BYTES];
+    uint8_t image[STATE_BYTES + SURVIVOR_BYTES + KEYSPACES_BYTES];
     image[0] = STATE_VERSION;
     nk_put_u32(image + 1, kv->shard);
     nk_put_u64(image + 5, kv->time.log_ms);
@@ -357,6 +373,15 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         nk_put_u64(image + 128, kv->restore.survivor.index);
         nk_put_u64(image + 136, kv->restore.survivor_wall_ms);
         size += SURVIVOR_BYTES;
+    }
+    if (kv->keyspaces.highest_revision != 0) {
+        image[0] = STATE_VERSION_KEYSPACES;
+        nk_put_u64(image + size, kv->keyspaces.last_id);
+        nk_put_u64(image + size + 8, kv->keyspaces.closed_id);
+        nk_put_u64(image + size + 16, (uint64_t)kv->keyspaces.floor);
+        nk_put_u64(image + size + 24, (uint64_t)kv->keyspaces.highest_revision);
+        nk_put_u64(image + size + 32, kv->keyspaces.record_count);
+        size += KEYSPACES_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));
 }

@@ -20,6 +20,7 @@
 #include "common/base/err.h"
 #include "common/base/key_range.h"
 #include "common/base/limits.h"
+#include "services/shardhost/engine/kv/keyspace/keyspace.h"
 #include "services/shardhost/engine/lsm/lsm.h"
 
 /* The first byte of the tree keys of sessions. It must be the engine's `ephemeral_prefix`. */
@@ -49,6 +50,9 @@ enum kv_op {
 
     /* The request is a norikv.v1.TouchRequest. */
     KV_OP_TOUCH = 10,
+
+    /* The request is a norikv.internal.v1.KeyspaceWrite. */
+    KV_OP_KEYSPACE = 11,
 };
 
 /* A log time, paired with the leader's wall clock at the same instant. */
@@ -68,7 +72,8 @@ struct kv_stamp {
     uint64_t session_ttl_ms;
 
     /* Selects the command format of 0.11.0, which requires that cluster version. Without it, the
-     * command must not contain a touch, and is applied exactly as 0.10.0 applies it. */
+     * command must not contain a touch or concern keyspaces, and is applied exactly as 0.10.0
+     * applies it. */
     bool uses_0_11_format;
 };
 
@@ -169,7 +174,8 @@ NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct
                                       struct nk_bytes request, struct nk_buf *out_keys);
 
 /* Lists the keys of the request that kv_request_check or kv_prefetch has just accepted, and returns
- * their number. The keys are valid until the request is freed or the shared arena is reset. */
+ * their number. The only key of a KV_OP_KEYSPACE request is the name of its keyspace. The keys are
+ * valid until the request is freed or the shared arena is reset. */
 size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX]);
 
 /* Returns the `retry_until_ms` field of the same request, or 0. The state machine ignores the
@@ -264,9 +270,13 @@ struct kv_result {
     /* For a restore, the number of keys that were imported. */
     uint32_t written;
 
-    /* The size of the keys and values that touches have rewritten. The size of the log entry does
-     * not reflect it. */
+    /* The size of the records that touches have rewritten, or that a keyspace has received. The
+     * size of the log entry does not reflect it. */
     size_t rewritten_bytes;
+
+    /* For a KV_OP_KEYSPACE command with NK_OK, the argument for kv_query_of_write. It is valid as
+     * long as `ops`. */
+    const struct keyspace_outcome *keyspace;
 
     /* For an increment or a transaction that was evaluated, the result of each operation. `err` is
      * NK_CONFLICT if any operation failed. The array is valid until the next call to a state
@@ -278,7 +288,8 @@ struct kv_result {
 /* Applies the committed log entry at `version` and commits it to the tree. No-op entries must be
  * applied too, with an empty payload. The state is unchanged unless the call returns NK_OK.
  *
- * Returns NK_WOULD_BLOCK if a required record is not in memory, and appends its key to *out_keys.
+ * Returns NK_WOULD_BLOCK if a required record is not in memory, and appends its key to *out_keys,
+ * which must be empty. For a keyspace, it appends the whole request, which the worker evaluates.
  * The caller must run kv_reader_copy on a worker, pass the copies to kv_provide_records, and retry.
  * Each retry gets further, regardless of the size of the block cache. If `out_keys` is NULL, the
  * record is read from disk instead. NK_BUSY means that the process is out of file descriptors or
@@ -314,7 +325,7 @@ struct kv_digest {
 struct kv_digest kv_digest(const struct kv *kv);
 
 /* Estimates the number of user keys from the current shape of the tree, whose count also includes
- * the records of the expiration index. */
+ * the records of the expiration index and of keyspaces. */
 uint64_t kv_user_key_count(const struct kv *kv, const struct lsm_shape *shape);
 
 struct kv_value {
@@ -336,6 +347,7 @@ enum nk_err kv_get(struct kv *kv, struct nk_bytes key, enum lsm_reach reach,
 struct kv_reader {
     struct lsm_snapshot *snapshot;
     uint64_t time_ms;
+    struct kv_keyspaces keyspaces;
 };
 void kv_reader_acquire(struct kv *kv, struct kv_reader *out_reader);
 void kv_reader_release(struct kv_reader *reader);
@@ -357,8 +369,8 @@ NK_MUST_CHECK enum nk_err kv_reader_copy(const struct kv_reader *reader, struct 
  * entry may have been applied since the reader was acquired. */
 void kv_provide_records(struct kv *kv, struct nk_bytes records);
 
-/* Determines whether the shard has any live key, scanning until it finds one. May be called on any
- * thread. Returns NK_BUSY or a read error on failure. */
+/* Determines whether the shard has any live key or any keyspace, scanning until it finds one. May
+ * be called on any thread. Returns NK_BUSY or a read error on failure. */
 NK_MUST_CHECK enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has);
 
 /* ---- Records (records.c) ----
@@ -505,8 +517,8 @@ struct kv_restore kv_restore(const struct kv *kv);
 void kv_restore_follow(struct kv_restore *restore, struct nk_bytes payload, struct nk_arena *arena);
 
 /* An iterator over the live records of a tree, used to restore from a backup. It returns the keys
- * in order, followed by the sessions. It blocks on disk I/O and may be used by one thread at a
- * time. */
+ * in order, followed by the sessions and the keyspaces. It blocks on disk I/O and may be used by
+ * one thread at a time. */
 struct kv_export;
 
 struct kv_exported {
@@ -520,12 +532,16 @@ struct kv_exported {
     /* For a session, the hash of the routing key of the session's command. The hash determines
      * the shard to which the session belongs (see nk_jump_hash). */
     uint64_t key_hash;
+
+    /* Set for a chunk of a keyspace (see RestoredRecord.keyspace), with the number of its keys. */
+    bool keyspace;
+    size_t keyspace_key_count;
 };
 
-/* Opens an export of the keys in [start, limit), where an empty key means unbounded. `db` must
- * outlive the export. */
+/* Opens an export of the keys in [start, limit), where an empty key means unbounded. Sessions and
+ * keyspaces are included only if `whole_shard` is set. `db` must outlive the export. */
 void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes limit,
-                    bool with_sessions, struct kv_export **out_export);
+                    bool whole_shard, struct kv_export **out_export);
 void kv_export_close(struct kv_export **export);
 
 /* Returns the next record that is live at `time_ms` or at the tree's log time, whichever is later.

@@ -9,6 +9,7 @@
 #include "services/shardhost/engine/kv/kv.h"
 
 #include "common/base/units.h"
+#include "services/shardhost/engine/kv/keyspace/execute.h"
 
 #include "command.h"
 #include "expire.h"
@@ -28,9 +29,7 @@ enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *sta
     if (!kv_request_decode(op, request, kv->arena, &command)) {
         return NK_INVALID;
     }
-    kv->checked_ops = command.ops;
-    kv->checked_op_count = command.op_count;
-    kv->checked_retry_until_ms = command.retry_until_ms;
+    kv_remember_checked(kv, &command);
     if (!kv_op_has_request(op)) {
         return NK_OK;
     }
@@ -71,6 +70,10 @@ void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *
 
 static void check_command(struct kv *kv, const struct kv_command *command, struct nk_buf *out_keys)
 {
+    if (command->keyspace != NULL) {
+        keyspace_prefetch(kv, command->keyspace, out_keys);
+        return;
+    }
     struct kv_key key;
     struct lsm_entry entry;
     for (size_t i = 0; command->restore != NULL && i < command->restore->n_records; i++) {

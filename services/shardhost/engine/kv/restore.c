@@ -21,6 +21,8 @@
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "proto/binary.h"
+#include "services/shardhost/engine/kv/keyspace/execute.h"
+#include "services/shardhost/engine/kv/keyspace/export.h"
 
 #include "change.h"
 #include "expire.h"
@@ -202,7 +204,8 @@ static bool admit_clear(struct kv_restore *restore, const restore_command *comma
 }
 
 /* Deletes all records. The resulting state does not depend on the previous records, counters or
- * digest, so replicas that had diverged are identical afterward. */
+ * digest, so replicas that had diverged are identical afterward. Only the revision floor remains,
+ * which is derived from the stamps of commands. */
 static void clear_shard(struct kv *kv, struct lsm_sequence version)
 {
     lsm_clear(kv->db);
@@ -210,6 +213,8 @@ static void clear_shard(struct kv *kv, struct lsm_sequence version)
     kv->independent = true;
     kv->divergence.state = KV_DIVERGENCE_NONE;
     kv->divergence.resolved_index = version.index;
+    int64_t floor = kv->keyspaces.floor;
+    kv->keyspaces = (struct kv_keyspaces){.floor = floor, .highest_revision = floor};
 
     /* A sweep that was planned earlier applies only if the total of removed records is unchanged.
      * No entry adds more than KV_RESTORE_RECORDS_MAX records, so this total is a new one. */
@@ -251,6 +256,8 @@ static enum nk_err advance_restore(struct kv_restore *restore, const restore_com
     case KV_RESTORE_STEP(ACCEPT):
         accept_contents(restore);
         return NK_OK;
+    case KV_RESTORE_STEP(RAISE_FLOOR):
+        return NK_OK;
     case KV_RESTORE_STEP(FENCE):
         /* A closed shard needs no fence, because its number rises before it serves again. */
         if (restore->phase == KV_PHASE_OPEN) {
@@ -272,6 +279,31 @@ void kv_restore_follow(struct kv_restore *restore, struct nk_bytes payload, stru
     }
 }
 
+static enum nk_err execute_import(struct kv *kv, struct lsm_sequence version,
+                                  const struct kv_command *command, struct kv_result *result)
+{
+    if (command->keyspace != NULL) {
+        return keyspace_execute(kv, version, command->keyspace, command->packed_keyspace, result);
+    }
+    return command->restore->survivor != NULL
+               ? prepend_records(kv, version, command->restore, result)
+               : import_records(kv, version, command->restore, &command->stamp, result);
+}
+
+/* A shard may have lost revisions whenever it is opened other than by abandoning a restore. */
+static void update_keyspaces(struct kv *kv, struct lsm_sequence version,
+                             const struct kv_command *command, bool was_open)
+{
+    bool opens = !was_open && kv->restore.phase == KV_PHASE_OPEN &&
+                 command->restore->step != KV_RESTORE_STEP(ABANDON);
+    if (was_open && kv->restore.phase != KV_PHASE_OPEN) {
+        kv->keyspaces.closed_id = kv->keyspaces.last_id;
+    } else if ((opens || command->restore->step == KV_RESTORE_STEP(RAISE_FLOOR)) &&
+               (command->stamp.uses_0_11_format || kv_has_keyspaces(kv))) {
+        keyspace_raise_floor(kv, version, command->stamp.time.wall_ms);
+    }
+}
+
 enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
                                const struct kv_command *command, struct kv_result *result)
 {
@@ -282,9 +314,7 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
     struct kv_restore next = kv->restore;
     result->err = advance_restore(&next, restore);
     if (restore->step == KV_RESTORE_STEP(IMPORT) && result->err == NK_OK) {
-        enum nk_err err = restore->survivor != NULL
-                              ? prepend_records(kv, version, restore, result)
-                              : import_records(kv, version, restore, &command->stamp, result);
+        enum nk_err err = execute_import(kv, version, command, result);
         if (err != NK_OK) {
             return err;
         }
@@ -292,6 +322,7 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
         clear_shard(kv, version);
     }
     kv->restore = next;
+    update_keyspaces(kv, version, command, was_open);
     bool is_full_restore = !was_open || kv->restore.phase != KV_PHASE_OPEN;
     if (is_full_restore && result->err == NK_OK) {
         kv_report_change(kv, &(struct kv_change){.type = KV_CHANGE_RESET, .version = version});
@@ -305,10 +336,13 @@ struct kv_export {
     struct lsm_snapshot *snapshot;
     struct lsm_iter *iter;
     uint64_t tree_time_ms;
-    bool with_sessions;
+    bool whole_shard;
 
     /* Set once all user keys have been returned and the iterator is among the sessions. */
     bool in_sessions;
+
+    /* Not NULL once all sessions have been returned. */
+    struct keyspace_export *keyspaces;
 };
 
 /* Opens an iterator over the range [start, limit) within one key space. */
@@ -356,25 +390,34 @@ static enum nk_err next_live(struct lsm_iter *iter, uint64_t time_ms, struct kv_
     return err;
 }
 
-enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has)
+static enum nk_err find_live_record(const struct kv_reader *reader, enum kv_space space)
 {
     struct lsm_iter *iter;
     struct nk_bytes key;
     struct lsm_entry entry;
-    open_space(reader->snapshot, KV_SPACE_USER, (struct nk_bytes){0}, (struct nk_bytes){0}, &iter);
+    open_space(reader->snapshot, space, (struct nk_bytes){0}, (struct nk_bytes){0}, &iter);
     enum nk_err err = skip_to_live(iter, reader->time_ms, &key, &entry);
     lsm_iter_close(&iter);
+    return err;
+}
+
+enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has)
+{
+    enum nk_err err = find_live_record(reader, KV_SPACE_USER);
+    if (err == NK_NOT_FOUND) {
+        err = find_live_record(reader, KV_SPACE_KEYSPACE_NAME);
+    }
     *out_has = err == NK_OK;
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
 void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes limit,
-                    bool with_sessions, struct kv_export **out_export)
+                    bool whole_shard, struct kv_export **out_export)
 {
     struct kv_export *export = nk_alloc_zero(1, sizeof *export);
     export->snapshot = lsm_snapshot_acquire(db);
     export->tree_time_ms = lsm_applied_time_ms(db);
-    export->with_sessions = with_sessions;
+    export->whole_shard = whole_shard;
     open_space(export->snapshot, KV_SPACE_USER, start, limit, &export->iter);
     *out_export = export;
 }
@@ -385,6 +428,7 @@ void kv_export_close(struct kv_export **export)
         return;
     }
     lsm_iter_close(&(*export)->iter);
+    keyspace_export_close(&(*export)->keyspaces);
     lsm_snapshot_release(&(*export)->snapshot);
     nk_free(*export);
     *export = NULL;
@@ -396,7 +440,7 @@ enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
     time_ms = nk_max_u64(time_ms, export->tree_time_ms);
     if (!export->in_sessions) {
         enum nk_err err = next_live(export->iter, time_ms, out_record);
-        if (err != NK_NOT_FOUND || !export->with_sessions) {
+        if (err != NK_NOT_FOUND || !export->whole_shard) {
             return err;
         }
         lsm_iter_close(&export->iter);
@@ -404,10 +448,16 @@ enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
                    &export->iter);
         export->in_sessions = true;
     }
-    enum nk_err err = next_live(export->iter, time_ms, out_record);
-    if (err != NK_OK) {
-        return err;
+    if (export->keyspaces == NULL) {
+        enum nk_err err = next_live(export->iter, time_ms, out_record);
+        if (err == NK_OK) {
+            out_record->session = true;
+            return kv_outcome_check(out_record->value, &out_record->key_hash) ? NK_OK : NK_CORRUPT;
+        }
+        if (err != NK_NOT_FOUND) {
+            return err;
+        }
+        export->keyspaces = keyspace_export_open(export->snapshot);
     }
-    out_record->session = true;
-    return kv_outcome_check(out_record->value, &out_record->key_hash) ? NK_OK : NK_CORRUPT;
+    return keyspace_export_next(export->keyspaces, out_record);
 }

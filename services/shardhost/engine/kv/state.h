@@ -38,6 +38,11 @@ struct kv {
     struct kv_digest digest;
     struct kv_restore restore;
     struct kv_divergence divergence;
+    struct kv_keyspaces keyspaces;
+
+    /* See kv_keyspace_change_index and kv_take_lease_deadline_ms. */
+    uint64_t keyspace_change_index;
+    uint64_t lease_deadline_ms;
 
     /* The ID of the local replica. */
     uint64_t replica;
@@ -58,6 +63,7 @@ struct kv {
     const struct kv_key_op *checked_ops;
     size_t checked_op_count;
     uint64_t checked_retry_until_ms;
+    struct nk_bytes checked_keyspace;
 
     /* A buffer for the record that is being read or encoded. */
     struct nk_buf scratch;
@@ -65,13 +71,16 @@ struct kv {
     /* During kv_apply, receives the keys of the records that are not in memory. */
     struct nk_buf *missing;
 
-    /* The records that kv_provide_records has received for the next entry. */
+    /* The records that kv_provide_records has received for the next entry or, if that entry
+     * concerns a keyspace, its plan. */
     struct nk_buf provided;
 };
 
 /* The key spaces of the tree, identified by the first byte of a key. */
 enum kv_space {
+    KV_SPACE_KEYSPACE_DATA = 'e',
     KV_SPACE_USER = 'k',
+    KV_SPACE_KEYSPACE_NAME = 'm',
     KV_SPACE_SESSION = KV_SESSION_PREFIX,
     KV_SPACE_EXPIRATION = 'x',
 };
@@ -115,6 +124,9 @@ NK_MUST_CHECK enum nk_err kv_read(struct kv *kv, const struct kv_key *key,
 /* Reads a record like kv_read, but does not truncate its value. */
 NK_MUST_CHECK enum nk_err kv_read_whole(struct kv *kv, const struct kv_key *key,
                                         struct lsm_entry *out_entry, struct nk_buf *out_value);
+
+/* If a list of keys starts with this 16-bit number, the rest is for keyspace_plan_deferred. */
+#define KV_DEFERRED_PLAN 0
 
 /* Appends a key to a list that can be passed to kv_reader_fetch. */
 void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key);

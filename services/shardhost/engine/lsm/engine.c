@@ -75,6 +75,7 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
     lsm_chunk_pool_init(&engine->chunks, options->write_buffer_total_bytes,
                         &engine->stats.memtable_bytes);
     engine->io.fs = fs;
+    engine->io.read_only = options->read_only;
     engine->io.stats = &engine->stats;
     engine->io.files = &engine->files;
     engine->io.durable_parent = &engine->durable_parent;

@@ -70,6 +70,9 @@ struct lsm_options {
      * NULL, only the log time limits compaction. */
     uint64_t (*expiry_limit_ms)(struct nk_bytes state);
 
+    /* If set, lsm_open modifies no file, and the databases must not be written to. */
+    bool read_only;
+
     /* The remaining options control compaction. Zero selects the default. */
 
     /* The target size of an output table. Default: 16 MiB. */

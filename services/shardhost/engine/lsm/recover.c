@@ -41,7 +41,7 @@ enum nk_err lsm_version_set_recover(struct lsm_version_set *versions)
     if (err == NK_OK) {
         err = recover_from_inventory(versions, &inventory, &state);
     }
-    if (err == NK_OK) {
+    if (err == NK_OK && !versions->io->read_only) {
         remove_orphans(versions, &inventory, &state);
     }
     lsm_manifest_state_deinit(&state);
@@ -92,7 +92,7 @@ static enum nk_err recover_from_inventory(struct lsm_version_set *versions,
     }
     atomic_init(&versions->number_next, number_next);
     err = build_version(versions, state);
-    if (err != NK_OK) {
+    if (err != NK_OK || versions->io->read_only) {
         return err;
     }
     if (!committed) {
@@ -243,7 +243,7 @@ static enum nk_err read_directory(const struct lsm_version_set *versions,
         }
         nk_buf_clear(&inventory->numbers);
         inventory->has_manifest_new = false;
-        err = lsm_directory_remove(fs, versions->directory);
+        err = versions->io->read_only ? NK_OK : lsm_directory_remove(fs, versions->directory);
         return lsm_fault_check(versions->faults, err, versions->directory, "", 0,
                                "cannot remove dropped database");
     }

@@ -20,6 +20,7 @@ struct lsm_io {
     struct lsm_cache *cache;
     struct lsm_files *files;
     struct lsm_stats *stats;
+    bool read_only;
 
     /* See lsm_directory_make_cached. */
     _Atomic uint64_t *durable_parent;

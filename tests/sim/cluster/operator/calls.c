@@ -56,7 +56,8 @@ static void complete_call(struct gateway_request *request)
     sim_trace(call->gateway->world, "call-completed", request->text, call->result);
 }
 
-struct call *call_submit(struct machine *via, enum gateway_op op, const ProtobufCMessage *message)
+static struct call *start_call(struct machine *via, enum gateway_op op,
+                               struct gateway_watch *stream, const ProtobufCMessage *message)
 {
     struct call *call = nk_alloc_zero(1, sizeof *call);
     if (via == NULL || via->node->processes[SIM_GATEWAY].role == NULL) {
@@ -67,11 +68,23 @@ struct call *call_submit(struct machine *via, enum gateway_op op, const Protobuf
     call->gateway = &via->node->processes[SIM_GATEWAY];
     nk_pack(message, &call->message);
     call->request.op = op;
+    call->request.stream = stream;
     call->request.message = nk_buf_bytes(&call->message);
     call->request.deadline_us = call->gateway->world->now_us + TIMEOUT_US;
     call->request.done = complete_call;
     gateway_submit(call->gateway->role, &call->request);
     return call;
+}
+
+struct call *call_submit(struct machine *via, enum gateway_op op, const ProtobufCMessage *message)
+{
+    return start_call(via, op, NULL, message);
+}
+
+struct call *call_on_stream(struct machine *via, struct gateway_watch *stream,
+                            const ProtobufCMessage *message)
+{
+    return start_call(via, GATEWAY_OP_ETCD_WATCH, stream, message);
 }
 
 struct call *call_ok_to_stop(struct machine *via, machine_set targets)

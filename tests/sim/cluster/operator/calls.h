@@ -23,6 +23,8 @@ enum call_result {
 /* Each of these functions submits a request to the gateway of the machine `via`. The call fails
  * if `via` is NULL. The caller releases the result with call_close. */
 struct call *call_submit(struct machine *via, enum gateway_op op, const ProtobufCMessage *message);
+struct call *call_on_stream(struct machine *via, struct gateway_watch *stream,
+                            const ProtobufCMessage *message);
 struct call *call_ok_to_stop(struct machine *via, machine_set targets);
 struct call *call_remove_node(struct machine *via, const char *node_id);
 struct call *call_decommission(struct machine *via, const char *node_id, bool cancel);

@@ -36,6 +36,12 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_RETRY_REJECTED] = "retry rejected after its window",
     [EVENT_WATCH_EVENT_VERIFIED] = "watch event verified",
     [EVENT_WATCH_RESTARTED] = "watch started again after OUT_OF_RANGE",
+    [EVENT_KEYSPACE_READ_VERIFIED] = "keyspace: key compared with its exact state",
+    [EVENT_KEYSPACE_EVENT_VERIFIED] = "keyspace: revision received by a watch",
+    [EVENT_KEYSPACE_PROGRESS_VERIFIED] = "keyspace: progress verified",
+    [EVENT_KEYSPACE_WATCH_COMPACTED] = "keyspace: watch canceled by a compaction",
+    [EVENT_KEYSPACE_FLOOR_RAISED] = "keyspace: revision floor raised",
+    [EVENT_LEASE_EXPIRED] = "keyspace: lease expired",
     [EVENT_VERSION_HELD] = "previous cluster version held",
     [EVENT_VERSION_RELEASED] = "hold of the cluster version released",
     [EVENT_BACKUP_PUBLISHED] = "complete backup published",
@@ -125,6 +131,7 @@ void swarm_step(struct swarm *swarm)
     writers_step(swarm);
     mutators_step(swarm);
     watchers_step(swarm);
+    keyspace_clients_step(swarm);
     jobs_step(swarm);
     models_step(swarm);
     upgrade_step(swarm);
@@ -186,6 +193,11 @@ static void configure_node(struct swarm *swarm, struct nk_config *config, uint64
         config->raft.verify_interval_ms = RARE_COMPARISON_MS;
     }
 
+    if (swarm_has(swarm, FEATURE_KEYSPACE)) {
+        config->etcd.history_ms = 3000;
+        config->etcd.progress_interval_ms = 200;
+    }
+
     /* With small tables, a compaction needs little space and does not rewrite the ballast. */
     if (swarm_has(swarm, FEATURE_SMALL_DISKS)) {
         config->lsm.table_bytes = 32 * NK_KIB;
@@ -206,6 +218,10 @@ static void draw_features(struct swarm *swarm)
         swarm->begins_with_outage = true;
         swarm->features &= ~((uint32_t)1 << FEATURE_OUTAGES | (uint32_t)1 << FEATURE_SMALL_DISKS |
                              (uint32_t)1 << FEATURE_SCHEDULES);
+    }
+    if (swarm_has(swarm, FEATURE_SMALL_DISKS)) {
+        /* The disks have space only for the other clients. */
+        swarm->features &= ~((uint32_t)1 << FEATURE_KEYSPACE);
     }
     sim_trace(scenario->world, "features", "", swarm->features);
     scenario->changes_placement = swarm_has(swarm, FEATURE_ZONES);
@@ -366,6 +382,7 @@ static void run_rounds(struct swarm *swarm)
             record_health(swarm);
             writers_verify(swarm);
             mutators_verify(swarm);
+            keyspace_clients_verify(swarm);
         }
     }
 }
@@ -389,16 +406,19 @@ void swarm_run_seed(uint64_t seed, const struct sim_options *options, struct sim
     models_open(&swarm);
     mutators_open(&swarm);
     watchers_open(&swarm);
+    keyspace_clients_open(&swarm);
     draw_features(&swarm);
     start_cluster(&swarm);
     run_rounds(&swarm);
 
     shard_writers_close(&swarm);
     mutators_close(&swarm);
+    keyspace_clients_stop(&swarm);
     call_close(&swarm.job.call);
     call_close(&swarm.move);
     scenario_deinit(scenario, out_result);
     watchers_close(&swarm);
+    keyspace_clients_close(&swarm);
     models_close(&swarm);
     for (size_t i = 0; i < swarm.backup_count; i++) {
         nk_free(swarm.backups[i]);

@@ -48,6 +48,7 @@ enum swarm_feature {
     FEATURE_PARTITIONS,
     FEATURE_WATCHES,
     FEATURE_HELD_VERSION,
+    FEATURE_KEYSPACE,
     FEATURE_COUNT,
 };
 
@@ -77,6 +78,12 @@ enum swarm_event {
     EVENT_RETRY_REJECTED,
     EVENT_WATCH_EVENT_VERIFIED,
     EVENT_WATCH_RESTARTED,
+    EVENT_KEYSPACE_READ_VERIFIED,
+    EVENT_KEYSPACE_EVENT_VERIFIED,
+    EVENT_KEYSPACE_PROGRESS_VERIFIED,
+    EVENT_KEYSPACE_WATCH_COMPACTED,
+    EVENT_KEYSPACE_FLOOR_RAISED,
+    EVENT_LEASE_EXPIRED,
     EVENT_VERSION_HELD,
     EVENT_VERSION_RELEASED,
     EVENT_BACKUP_PUBLISHED,
@@ -408,6 +415,7 @@ struct swarm {
     struct shard_model *models;
     struct mutator *mutators;
     struct watcher *watchers;
+    struct keyspace *keyspace;
 
     /* Set from the hold of the previous cluster version until the operator asks to release it. */
     bool holds_version;
@@ -738,6 +746,21 @@ bool models_read_record(struct swarm *swarm, uint32_t shard, const struct checkp
  * `began_ms`, and notes the idempotency records that the backup must contain. */
 void models_check_backup(struct swarm *swarm, uint32_t shard, struct archived_shard *archived,
                          uint64_t began_ms);
+
+/* ---- keyspace_clients.c ---- */
+
+/* keyspace_clients_stop must be called before the world is closed, and keyspace_clients_close
+ * afterward. */
+void keyspace_clients_open(struct swarm *swarm);
+void keyspace_clients_stop(struct swarm *swarm);
+void keyspace_clients_close(struct swarm *swarm);
+
+/* Handles the completed requests and sends new requests. */
+void keyspace_clients_step(struct swarm *swarm);
+
+/* Waits until the clients of a healthy cluster are served and its watches have caught up, and
+ * checks the invariants of every replica. Sometimes also waits for a lease to expire. */
+void keyspace_clients_verify(struct swarm *swarm);
 
 /* ---- upgrade.c ---- */
 

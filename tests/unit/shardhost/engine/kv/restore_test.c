@@ -59,7 +59,8 @@ static struct kv_result import_record(struct store *store, uint64_t operation,
 
 static struct kv_result import_key(struct store *store, uint64_t operation, const char *key)
 {
-    struct kv_exported record = {nk_bytes_of_string(key), nk_bytes_of_string("old"), 0, false, 0};
+    struct kv_exported record = {.key = nk_bytes_of_string(key),
+                                 .value = nk_bytes_of_string("old")};
     return import_record(store, operation, &record);
 }
 
@@ -279,7 +280,8 @@ Test(kv_restore, import_keeps_existing_keys_and_starts_the_ttl)
     (void)store_put(&store, "a", "new");
     cr_expect_eq(import_key(&store, 0, "a").written, 0);
     cr_expect_str_eq(store_get(&store, "a"), "new");
-    struct kv_exported record = {nk_bytes_of_string("b"), nk_bytes_of_string("x"), 100, false, 0};
+    struct kv_exported record = {
+        .key = nk_bytes_of_string("b"), .value = nk_bytes_of_string("x"), .ttl_ms = 100};
     cr_expect_eq(import_record(&store, 0, &record).written, 1);
     store_clock(&store, 1099);
     cr_expect_str_eq(store_get(&store, "b"), "x");

@@ -1,0 +1,556 @@
+#include "services/gateway/etcd/calls.h"
+
+#include "common/base/alloc.h"
+#include "services/gateway/etcd/members.h"
+#include "services/gateway/etcd/txn.h"
+#include "services/gateway/etcd/watches.h"
+#include "services/gateway/request/status.h"
+
+/* Clients such as kube-apiserver select features by this version. */
+#define API_VERSION       "3.5.16"
+
+#define ARENA_CHUNK_BYTES ((size_t)(2 * NK_KIB))
+
+/* Limits the memory for one decoded request. */
+#define DECODED_BYTES_MAX NK_FRAME_BYTES_MAX
+
+struct call {
+    struct etcd_calls *calls;
+    struct gateway_request *request;
+    struct keyspace_call shard;
+
+    /* The decoded request and its memory, and the memory of everything else. */
+    void *message;
+    struct nk_arena request_arena;
+    struct nk_arena arena;
+
+    /* What the call has added to the charge of its request. */
+    size_t charged_bytes;
+
+    /* The first response of the shardhost, or NULL, and the total size of all responses. */
+    const keyspace_response *first;
+    size_t received_bytes;
+    struct etcd_txn txn;
+
+    /* The packed response. */
+    struct nk_buf response;
+};
+
+/* ---- Completion ---- */
+
+static void free_call(struct call *call)
+{
+    keyspace_call_cancel(&call->shard);
+    etcd_txn_deinit(&call->txn);
+    nk_arena_deinit(&call->request_arena);
+    nk_arena_deinit(&call->arena);
+    nk_buf_deinit(&call->response);
+    if (call->charged_bytes > 0) {
+        nk_charge_remove(call->request->charge, call->charged_bytes);
+    }
+    call->request->entry = NULL;
+    nk_free(call);
+}
+
+/* Completes the request with call->response, after freeing all other memory of the call. */
+static void complete_call(struct call *call)
+{
+    struct etcd_calls *calls = call->calls;
+    struct gateway_request *request = call->request;
+    struct nk_buf response = call->response;
+    nk_buf_init(&call->response);
+    free_call(call);
+    request->response = nk_buf_bytes(&response);
+    calls->completed(calls->ctx, request);
+    nk_buf_deinit(&response);
+}
+
+static void respond(struct call *call, const ProtobufCMessage *response)
+{
+    nk_pack(response, &call->response);
+    complete_call(call);
+}
+
+static void fail_call(struct call *call, struct etcd_error error)
+{
+    /* Any other error would imply that the transaction has had no effect. */
+    if (call->txn.has_writes && call->first != NULL) {
+        error = ETCD_ERROR(NK_TIMEOUT, "the write was applied, but its response is unavailable");
+    }
+    gateway_request_set_error(call->request, error.err, error.text);
+    complete_call(call);
+}
+
+static void fail_with_shard_error(struct call *call)
+{
+    fail_call(call,
+              ETCD_ERROR(call->shard.internal.request.err, call->shard.internal.request.text));
+}
+
+static void fail_with_invalid_response(struct call *call)
+{
+    keyspace_call_reject_response(&call->shard);
+    fail_with_shard_error(call);
+}
+
+static etcd_header header_of(const struct call *call)
+{
+    return keyspace_client_header(call->calls->client, call->first->revision,
+                                  call->first->raft_term);
+}
+
+/* ---- Memory ---- */
+
+/* Raises the charge of the call to its current memory plus `extra_bytes`. Returns false, and fails
+ * the call, if that does not fit. The fixed cost of a request covers a small call. */
+static bool reserve_memory(struct call *call, size_t extra_bytes)
+{
+    size_t bytes = call->request_arena.total_bytes + call->arena.total_bytes + extra_bytes;
+    if (bytes > call->charged_bytes + GATEWAY_SMALL_RESPONSE_BYTES) {
+        if (!nk_charge_grow(call->request->charge, bytes - call->charged_bytes)) {
+            fail_call(call, ETCD_OVERLOADED);
+            return false;
+        }
+        call->charged_bytes = bytes;
+    }
+    return true;
+}
+
+/* Reserves memory before a further page is read. A response is never shortened, because clients
+ * would take it for complete. It needs memory twice, as pages and in its packed form. */
+static bool reserve_response(struct call *call, size_t remaining_bytes)
+{
+    size_t bytes_max = call->calls->response_bytes_max;
+    if (remaining_bytes > bytes_max || call->received_bytes > bytes_max - remaining_bytes) {
+        fail_call(call, ETCD_ERROR(NK_RESPONSE_FULL,
+                                   "the response exceeds half of the gateway's budget; set a limit "
+                                   "in the request, or raise memory.limit_bytes"));
+        return false;
+    }
+    return reserve_memory(call, call->received_bytes + 2 * remaining_bytes);
+}
+
+/* ---- Requests to the shardhost ---- */
+
+/* A stale read uses another replica only while there is no leader, because clients expect to read
+ * their own writes. */
+static void send_read(struct call *call, keyspace_read *read, bool may_be_stale)
+{
+    read->any_replica = may_be_stale && !keyspace_client_has_leader(call->calls->client);
+    keyspace_client_read(call->calls->client, &call->shard, read);
+}
+
+static void read_status(struct call *call, bool may_be_stale)
+{
+    send_read(call, &(keyspace_read)KEYSPACE_PB(READ__INIT), may_be_stale);
+}
+
+static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase command)
+{
+    keyspace_write write = KEYSPACE_PB(WRITE__INIT);
+    write.command_case = command;
+
+    /* The response of a write cannot wait for memory, so larger results are read afterward. */
+    write.page_bytes = GATEWAY_SMALL_RESPONSE_BYTES;
+    return write;
+}
+
+static void send_write(struct call *call, keyspace_write *write)
+{
+    keyspace_client_write(call->calls->client, &call->shard, write);
+}
+
+/* ---- KV ---- */
+
+static void read_txn(struct call *call, keyspace_txn *txn)
+{
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.query_case = KEYSPACE_PB(READ__QUERY_TXN);
+    read.txn = txn;
+    send_read(call, &read, call->txn.is_serializable);
+}
+
+static void start_txn(struct call *call)
+{
+    struct etcd_error error =
+        etcd_txn_init(&call->txn, call->message, &call->request_arena, &call->arena);
+    if (error.err != NK_OK) {
+        fail_call(call, error);
+        return;
+    }
+    if (!reserve_memory(call, 0)) {
+        return;
+    }
+    keyspace_txn txn = etcd_txn_message(&call->txn);
+    if (call->txn.has_writes) {
+        keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_TXN));
+        write.txn = &txn;
+        send_write(call, &write);
+    } else {
+        read_txn(call, &txn);
+    }
+}
+
+static void continue_txn(struct call *call, const keyspace_response *response)
+{
+    if (response == call->first ? !etcd_txn_add_results(&call->txn, response)
+                                : !etcd_txn_add_page(&call->txn, response)) {
+        fail_with_invalid_response(call);
+        return;
+    }
+    size_t remaining_bytes = 0;
+    keyspace_txn *next = etcd_txn_next_page(&call->txn, &remaining_bytes);
+    if (next == NULL) {
+        etcd_header header = header_of(call);
+        etcd_txn_pack_response(&call->txn, &header, &call->response);
+        complete_call(call);
+    } else if (reserve_response(call, remaining_bytes)) {
+        read_txn(call, next);
+    }
+}
+
+static void start_compact(struct call *call)
+{
+    const Etcdserverpb__CompactionRequest *request = call->message;
+    keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_COMPACT));
+    write.compact = request->revision;
+    send_write(call, &write);
+}
+
+/* Serves every method whose response has no field other than its header. */
+static void respond_with_header(struct call *call, const keyspace_response *unused)
+{
+    (void)unused;
+    etcd_header header = header_of(call);
+    Etcdserverpb__CompactionResponse response = ETCD_PB(COMPACTION_RESPONSE__INIT);
+    response.header = &header;
+    respond(call, &response.base);
+}
+
+/* ---- Watch ---- */
+
+/* Every request waits for the current revision, however long the shard is unavailable. */
+static void start_watch_request(struct call *call)
+{
+    call->shard.is_persistent = true;
+    read_status(call, false);
+}
+
+static void finish_watch_request(struct call *call, const keyspace_response *status)
+{
+    etcd_watches_execute(call->request->stream, call->message, status);
+    complete_call(call);
+}
+
+/* ---- Lease ---- */
+
+static void start_grant(struct call *call)
+{
+    Etcdserverpb__LeaseGrantRequest *request = call->message;
+    if (request->ttl > NK_KEYSPACE_LEASE_TTL_S_MAX) {
+        fail_call(call, ETCD_ERROR(NK_OUT_OF_RANGE, "etcdserver: too large lease TTL"));
+        return;
+    }
+    request->ttl = request->ttl > 0 ? request->ttl : 1;
+
+    /* A counter could issue an ID again after a restore. */
+    if (request->id == 0) {
+        request->id = (int64_t)nk_prng_between(&call->calls->prng, 1, INT64_MAX);
+    }
+    keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_GRANT_LEASE));
+    write.grant_lease = request;
+    send_write(call, &write);
+}
+
+static void finish_grant(struct call *call, const keyspace_response *unused)
+{
+    (void)unused;
+    const Etcdserverpb__LeaseGrantRequest *request = call->message;
+    etcd_header header = header_of(call);
+    Etcdserverpb__LeaseGrantResponse response = ETCD_PB(LEASE_GRANT_RESPONSE__INIT);
+    response.header = &header;
+    response.id = request->id;
+    response.ttl = request->ttl;
+    respond(call, &response.base);
+}
+
+static void start_revoke(struct call *call)
+{
+    const Etcdserverpb__LeaseRevokeRequest *request = call->message;
+    keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_REVOKE_LEASE));
+    write.revoke_lease = request->id;
+    send_write(call, &write);
+}
+
+static void start_keep_alive(struct call *call)
+{
+    const Etcdserverpb__LeaseKeepAliveRequest *request = call->message;
+    keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_RENEW_LEASE));
+    write.renew_lease = request->id;
+    send_write(call, &write);
+}
+
+static void finish_keep_alive(struct call *call, const keyspace_response *result)
+{
+    const Etcdserverpb__LeaseKeepAliveRequest *request = call->message;
+    etcd_header header = header_of(call);
+    Etcdserverpb__LeaseKeepAliveResponse response = ETCD_PB(LEASE_KEEP_ALIVE_RESPONSE__INIT);
+    response.header = &header;
+    response.id = request->id;
+    response.ttl = result->lease != NULL ? result->lease->granted_ttl_s : 0;
+    respond(call, &response.base);
+}
+
+static void read_lease(struct call *call, ProtobufCBinaryData start_key)
+{
+    const Etcdserverpb__LeaseTimeToLiveRequest *request = call->message;
+    Norikv__Internal__V1__KeyspaceLeaseQuery query = KEYSPACE_PB(LEASE_QUERY__INIT);
+    query.id = request->id;
+    query.keys = request->keys;
+    query.start_key = start_key;
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.query_case = KEYSPACE_PB(READ__QUERY_LEASE);
+    read.lease = &query;
+    send_read(call, &read, false);
+}
+
+static void start_time_to_live(struct call *call)
+{
+    read_lease(call, (ProtobufCBinaryData){0});
+}
+
+/* Each page is packed at once, because protobuf merges concatenated messages. */
+static void continue_time_to_live(struct call *call, const keyspace_response *result)
+{
+    const Etcdserverpb__LeaseTimeToLiveRequest *request = call->message;
+    const Norikv__Internal__V1__KeyspaceLease *lease = result->lease;
+    Etcdserverpb__LeaseTimeToLiveResponse response = ETCD_PB(LEASE_TIME_TO_LIVE_RESPONSE__INIT);
+    if (lease == NULL) {
+        nk_buf_clear(&call->response);
+    } else {
+        response.keys = lease->keys;
+        response.n_keys = lease->n_keys;
+    }
+    if (lease == NULL || lease->next_key.len == 0) {
+        etcd_header header = header_of(call);
+        response.header = &header;
+        response.id = request->id;
+        response.ttl = lease != NULL ? (int64_t)(lease->remaining_ms / 1000) : -1;
+        response.grantedttl = lease != NULL ? lease->granted_ttl_s : 0;
+        respond(call, &response.base);
+    } else if (reserve_response(call, 0)) {
+        nk_pack(&response.base, &call->response);
+        read_lease(call, lease->next_key);
+    }
+}
+
+static void start_leases(struct call *call)
+{
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.query_case = KEYSPACE_PB(READ__QUERY_LIST_LEASES);
+    send_read(call, &read, false);
+}
+
+static void finish_leases(struct call *call, const keyspace_response *result)
+{
+    Etcdserverpb__LeaseStatus lease = ETCD_PB(LEASE_STATUS__INIT);
+    Etcdserverpb__LeaseLeasesResponse part = ETCD_PB(LEASE_LEASES_RESPONSE__INIT);
+    part.leases = (Etcdserverpb__LeaseStatus *[]){&lease};
+    part.n_leases = 1;
+    for (size_t i = 0; i < result->n_lease_ids; i++) {
+        lease.id = result->lease_ids[i];
+        nk_pack(&part.base, &call->response);
+    }
+    respond_with_header(call, result);
+}
+
+/* ---- Cluster, Maintenance and Auth ---- */
+
+static etcd_header local_header(const struct call *call)
+{
+    const struct keyspace_client *client = call->calls->client;
+    return keyspace_client_header(client, 0, keyspace_client_route(client)->term);
+}
+
+static void list_members(struct call *call)
+{
+    etcd_header header = local_header(call);
+    etcd_pack_members(nk_gossip_client_cluster(call->calls->gossip_client), &header,
+                      &call->response);
+    complete_call(call);
+}
+
+static void start_status(struct call *call)
+{
+    read_status(call, true);
+}
+
+static void finish_status(struct call *call, const keyspace_response *result)
+{
+    if (result->status == NULL) {
+        fail_with_invalid_response(call);
+        return;
+    }
+    const struct keyspace_client *client = call->calls->client;
+    etcd_header header = header_of(call);
+    Etcdserverpb__StatusResponse response = ETCD_PB(STATUS_RESPONSE__INIT);
+    response.header = &header;
+    response.version = etcd_string(API_VERSION);
+    response.dbsize = response.dbsizeinuse = (int64_t)result->status->bytes;
+    response.raftindex = response.raftappliedindex = result->status->applied_index;
+    response.raftterm = result->raft_term;
+    response.errors = (char *[]){etcd_string(ETCD_NO_LEADER.text)};
+    if (keyspace_client_has_leader(client)) {
+        const struct gateway_node *leader = gateway_router_node(
+            gateway_dispatcher_router(client->dispatcher), keyspace_client_route(client)->leader);
+        response.leader = etcd_member_id(leader->node_id);
+    } else {
+        response.n_errors = 1;
+    }
+    respond(call, &response.base);
+}
+
+/* The list of alarms is empty, because no condition lasts until an operator clears it. */
+static void start_alarm(struct call *call)
+{
+    const Etcdserverpb__AlarmRequest *request = call->message;
+    if (request->action == ETCD_PB(ALARM_REQUEST__ALARM_ACTION__GET)) {
+        read_status(call, false);
+    } else {
+        fail_call(call,
+                  ETCD_ERROR(NK_UNSUPPORTED, "alarms cannot be changed; use norikvctl status"));
+    }
+}
+
+static enum nk_err authorize_caller(struct call *call, const struct gateway_caller *caller,
+                                    char out_reason[static GATEWAY_TEXT_BYTES_MAX])
+{
+    struct nk_text text;
+    nk_text_init(&text, out_reason, GATEWAY_TEXT_BYTES_MAX);
+    return gateway_authorizer_check(call->calls->authorizer, caller,
+                                    gateway_operation_of(call->request->op)->permission,
+                                    (struct nk_bytes){0}, &text);
+}
+
+/* The password is the user's token, and the client sends it again with its later calls. The name is
+ * ignored, as in HTTP basic authentication. */
+static void authenticate(struct call *call)
+{
+    if (!call->calls->has_users) {
+        fail_call(call, ETCD_ERROR(NK_CONFLICT, "etcdserver: authentication is not enabled"));
+        return;
+    }
+    const Etcdserverpb__AuthenticateRequest *request = call->message;
+    struct gateway_caller caller = call->request->caller;
+    caller.credential = (struct gateway_credential){0};
+    nk_token_of_text(nk_bytes_of_string(request->password), caller.token);
+    char reason[GATEWAY_TEXT_BYTES_MAX];
+    enum nk_err err = authorize_caller(call, &caller, reason);
+    if (err == NK_UNAUTHENTICATED) {
+        fail_call(call,
+                  ETCD_ERROR(NK_INVALID,
+                             "etcdserver: authentication failed, invalid user ID or password"));
+    } else if (err != NK_OK) {
+        fail_call(call, ETCD_ERROR(err, reason));
+    } else {
+        etcd_header header = local_header(call);
+        Etcdserverpb__AuthenticateResponse response = ETCD_PB(AUTHENTICATE_RESPONSE__INIT);
+        response.header = &header;
+        response.token = request->password;
+        respond(call, &response.base);
+    }
+}
+
+/* ---- Methods ---- */
+
+struct method {
+    const ProtobufCMessageDescriptor *request_type;
+
+    /* Both functions either end the call or send a request to the shardhost. `resume` receives the
+     * successful responses. */
+    void (*start)(struct call *call);
+    void (*resume)(struct call *call, const keyspace_response *response);
+
+    /* Set if `resume` also receives KEYSPACE_ERROR_LEASE_NOT_FOUND. */
+    bool accepts_missing_lease;
+};
+
+#define METHOD(op, type, ...)                                                                      \
+    [GATEWAY_OP_ETCD_##op] = {&etcdserverpb__##type##_request__descriptor, .start = __VA_ARGS__}
+
+static const struct method methods[GATEWAY_OP_END] = {
+    METHOD(RANGE, range, start_txn, continue_txn),
+    METHOD(PUT, put, start_txn, continue_txn),
+    METHOD(DELETE_RANGE, delete_range, start_txn, continue_txn),
+    METHOD(TXN, txn, start_txn, continue_txn),
+    METHOD(COMPACT, compaction, start_compact, respond_with_header),
+    METHOD(WATCH, watch, start_watch_request, finish_watch_request),
+    METHOD(LEASE_GRANT, lease_grant, start_grant, finish_grant),
+    METHOD(LEASE_REVOKE, lease_revoke, start_revoke, respond_with_header),
+    METHOD(LEASE_KEEP_ALIVE, lease_keep_alive, start_keep_alive, finish_keep_alive, true),
+    METHOD(LEASE_TIME_TO_LIVE, lease_time_to_live, start_time_to_live, continue_time_to_live, true),
+    METHOD(LEASE_LEASES, lease_leases, start_leases, finish_leases),
+    METHOD(MEMBER_LIST, member_list, list_members),
+    METHOD(STATUS, status, start_status, finish_status),
+    METHOD(ALARM, alarm, start_alarm, respond_with_header),
+    METHOD(DEFRAGMENT, defragment, complete_call),
+    METHOD(AUTHENTICATE, authenticate, authenticate),
+};
+
+static void handle_shard_response(struct keyspace_call *shard, const keyspace_response *response)
+{
+    struct call *call = NK_CONTAINER_OF(shard, struct call, shard);
+    if (response == NULL) {
+        fail_with_shard_error(call);
+        return;
+    }
+    const struct method *method = &methods[call->request->op];
+    struct etcd_error error = etcd_error_of_response(response);
+    if (error.err != NK_OK && !(error.err == NK_NOT_FOUND && method->accepts_missing_lease)) {
+        fail_call(call, error);
+        return;
+    }
+    call->first = call->first != NULL ? call->first : response;
+    call->received_bytes += shard->response_bytes;
+    method->resume(call, response);
+}
+
+void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request)
+{
+    struct call *call = nk_alloc_zero(1, sizeof *call);
+    call->calls = calls;
+    call->request = request;
+    call->shard.done = handle_shard_response;
+    call->shard.arena = &call->arena;
+    call->shard.parent = request;
+    nk_arena_init(&call->request_arena, ARENA_CHUNK_BYTES, DECODED_BYTES_MAX);
+    nk_arena_init(&call->arena, ARENA_CHUNK_BYTES, 0);
+    request->entry = call;
+
+    const struct method *method = &methods[request->op];
+    char reason[GATEWAY_TEXT_BYTES_MAX];
+    enum nk_err err = request->op != GATEWAY_OP_ETCD_AUTHENTICATE
+                          ? authorize_caller(call, &request->caller, reason)
+                          : NK_OK;
+    if (err != NK_OK) {
+        fail_call(call, ETCD_ERROR(err, reason));
+        return;
+    }
+    if (request->message.size > NK_ETCD_REQUEST_BYTES_MAX) {
+        fail_call(call, ETCD_ERROR(NK_TOO_LARGE, "etcdserver: request is too large"));
+        return;
+    }
+    call->message = nk_unpack(method->request_type, request->message, &call->request_arena);
+    if (call->message == NULL) {
+        fail_call(call, ETCD_MALFORMED);
+    } else if (reserve_memory(call, 0)) {
+        method->start(call);
+    }
+}
+
+void etcd_calls_cancel(struct gateway_request *request)
+{
+    if (request->entry != NULL) {
+        free_call(request->entry);
+    }
+}

@@ -1,0 +1,86 @@
+#include "services/gateway/etcd/errors.h"
+
+#define NO_SPACE ETCD_ERROR(NK_NO_SPACE, "etcdserver: mvcc: database space exceeded")
+
+struct etcd_error etcd_error_of_response(const keyspace_response *response)
+{
+    switch (response->error) {
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_NONE):
+        return ETCD_OK;
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COMPACTED):
+        return ETCD_ERROR(NK_OUT_OF_RANGE,
+                          "etcdserver: mvcc: required revision has been compacted");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_FUTURE_REVISION):
+        return ETCD_ERROR(NK_OUT_OF_RANGE,
+                          "etcdserver: mvcc: required revision is a future revision");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_KEY_NOT_FOUND):
+        return ETCD_KEY_NOT_FOUND;
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_LEASE_NOT_FOUND):
+        return ETCD_ERROR(NK_NOT_FOUND, "etcdserver: requested lease not found");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_LEASE_EXISTS):
+        return ETCD_ERROR(NK_CONFLICT, "etcdserver: lease already exists");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_NO_SPACE):
+        return NO_SPACE;
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_DUPLICATE_KEY):
+        return ETCD_ERROR(NK_INVALID, ETCD_DUPLICATE_KEY_TEXT);
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_KEYS):
+        return ETCD_ERROR(NK_TOO_LARGE, "a write may delete or compare at most 10,000 keys and "
+                                        "8 MiB; divide the range");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_LEASES):
+        return ETCD_ERROR(NK_RESPONSE_FULL, "a keyspace may have at most 100,000 leases");
+    default:
+        return ETCD_ERROR(NK_UNSUPPORTED, "the shardhost returned an error of a newer version");
+    }
+}
+
+struct etcd_error etcd_error_for_client(struct etcd_error error,
+                                        const struct gateway_caller *caller)
+{
+    switch (error.err) {
+    case NK_NOT_LEADER:
+    case NK_NO_QUORUM:
+        return ETCD_NO_LEADER;
+    case NK_TIMEOUT:
+    case NK_EXPIRED:
+        return ETCD_ERROR(NK_UNAVAILABLE, "etcdserver: request timed out");
+    case NK_INTERRUPTED:
+        return ETCD_ERROR(NK_UNAVAILABLE, "etcdserver: server stopped");
+    case NK_BUSY:
+        return ETCD_OVERLOADED;
+    case NK_NO_SPACE:
+        return NO_SPACE;
+    case NK_DENIED:
+        return ETCD_ERROR(NK_DENIED, "etcdserver: permission denied");
+    case NK_UNAUTHENTICATED:
+        return caller->token[0] != '\0' || caller->certificate_name[0] != '\0'
+                   ? ETCD_ERROR(NK_UNAUTHENTICATED, "etcdserver: invalid auth token")
+                   : ETCD_ERROR(NK_INVALID, "etcdserver: user name is empty");
+    default:
+        /* etcd reports a message that it cannot decode as INTERNAL. */
+        return strcmp(error.text, ETCD_MALFORMED.text) == 0 ? ETCD_ERROR(NK_CORRUPT, error.text)
+                                                            : error;
+    }
+}
+
+const char *etcd_alternative_to(struct nk_bytes path)
+{
+    static const struct {
+        const char *prefix;
+        const char *text;
+    } alternatives[] = {
+        {"/etcdserverpb.Cluster/", "use norikvctl nodes and norikvctl remove"},
+        {"/etcdserverpb.Auth/", "use norikvctl user"},
+        {"/etcdserverpb.Maintenance/Snapshot", "use norikvctl backup create"},
+        {"/etcdserverpb.Maintenance/Hash", "use norikvctl compare"},
+        {"/etcdserverpb.Maintenance/MoveLeader", "use norikvctl transfer"},
+        {"/etcdserverpb.", "NoriKV serves version 3.5 of the KV, Watch and Lease services"},
+        {"/v3lockpb.", "use the locks of the client library, or etcdctl lock"},
+        {"/v3electionpb.", "use the elections of the client library, or etcdctl elect"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(alternatives); i++) {
+        if (nk_bytes_starts_with(path, nk_bytes_of_string(alternatives[i].prefix))) {
+            return alternatives[i].text;
+        }
+    }
+    return NULL;
+}

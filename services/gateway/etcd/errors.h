@@ -1,0 +1,38 @@
+#pragma once
+
+/* The errors of the etcd API. Clients compare them as strings, so the texts must be those of etcd.
+ *
+ * Inside the gateway, a request for the etcd API fails with an ordinary error, which retains the
+ * distinctions that the metrics need. A frontend converts that error with etcd_error_for_client.
+ * All functions are thread-safe. */
+
+#include "services/gateway/etcd/messages.h"
+#include "services/gateway/request/request.h"
+
+/* `err` selects the status code (request/status.h). */
+struct etcd_error {
+    enum nk_err err;
+    const char *text;
+};
+
+#define ETCD_ERROR(err, text)   ((struct etcd_error){(err), (text)})
+
+#define ETCD_OK                 ETCD_ERROR(NK_OK, "")
+#define ETCD_MALFORMED          ETCD_ERROR(NK_INVALID, "grpc: error unmarshalling request")
+#define ETCD_NO_LEADER          ETCD_ERROR(NK_UNAVAILABLE, "etcdserver: no leader")
+#define ETCD_KEY_NOT_FOUND      ETCD_ERROR(NK_INVALID, "etcdserver: key not found")
+#define ETCD_OVERLOADED         ETCD_ERROR(NK_BUSY, "etcdserver: too many requests")
+
+#define ETCD_DUPLICATE_KEY_TEXT "etcdserver: duplicate key given in txn request"
+
+/* Returns the error for a KeyspaceResponse. */
+struct etcd_error etcd_error_of_response(const keyspace_response *response);
+
+/* Returns the status that etcd would send in place of the gateway's error. If etcd has no
+ * equivalent, the result is `error` itself. */
+struct etcd_error etcd_error_for_client(struct etcd_error error,
+                                        const struct gateway_caller *caller);
+
+/* Returns what to use instead of an etcd method that is not served, or NULL if the gRPC path does
+ * not belong to etcd. */
+const char *etcd_alternative_to(struct nk_bytes path);

@@ -1,0 +1,225 @@
+#include "services/gateway/etcd/feed.h"
+
+#include "proto/wire.h"
+
+/* The field number of WatchResponse.events. */
+#define FIELD_EVENTS      11
+
+#define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
+
+/* ---- Responses ---- */
+
+void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response,
+                      struct nk_bytes events)
+{
+    if (stream->is_reclaimed) {
+        return;
+    }
+    if (response->header->revision > stream->sent_revision) {
+        stream->sent_revision = response->header->revision;
+    }
+    struct nk_buf packed = {0};
+    nk_buf_reserve(&packed, protobuf_c_message_get_packed_size(&response->base) + events.size);
+    nk_pack(&response->base, &packed);
+    nk_buf_append(&packed, events);
+    atomic_fetch_add(&stream->base->backlog_bytes, (int64_t)packed.size);
+    stream->base->changed(stream->base, nk_buf_bytes(&packed));
+    nk_buf_deinit(&packed);
+}
+
+/* Returns the size of the first events that fit into a fragment, which has at least one event. */
+static size_t fragment_bytes_of(struct nk_bytes events)
+{
+    size_t size = 0;
+    size_t position = 0;
+    struct wire_field field;
+    while (wire_next(events, &position, &field) == NK_OK &&
+           (size == 0 || position <= NK_ETCD_REQUEST_BYTES_MAX)) {
+        size = position;
+    }
+    return size;
+}
+
+static void send_events(struct etcd_watch *watch, etcd_header header)
+{
+    header.revision = watch->collected_revision;
+    etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
+    response.header = &header;
+    response.watch_id = watch->id;
+    for (struct nk_bytes rest = nk_buf_bytes(&watch->events); rest.size > 0;) {
+        size_t size = watch->allows_fragments ? fragment_bytes_of(rest) : rest.size;
+        response.fragment = size < rest.size;
+        etcd_stream_send(watch->stream, &response, nk_bytes_of(rest.data, size));
+        rest = nk_bytes_of(rest.data + size, rest.size - size);
+        watch->is_active = true;
+    }
+}
+
+static void clear_events(struct etcd_watch *watch)
+{
+    nk_list_remove(&watch->matched_link);
+    watch->stream->collected_bytes -= watch->events.size;
+    if (watch->events.capacity > 0) {
+        nk_charge_remove(watch->stream->charge, watch->events.capacity);
+    }
+    nk_buf_deinit(&watch->events);
+}
+
+/* ---- Matching ---- */
+
+/* Returns whether a watch may begin to collect a revision. A stream's own feed has reserved memory
+ * for its read, and the live feed leaves the waiting for memory to that feed. */
+static bool has_room(const struct etcd_watch *watch)
+{
+    const struct etcd_stream *stream = watch->stream;
+    int64_t unsent_bytes =
+        atomic_load(&stream->base->backlog_bytes) + (int64_t)stream->collected_bytes;
+    return unsent_bytes < ETCD_WINDOW_BYTES &&
+           (watch->feed == &stream->catch_up ||
+            nk_charge_may_add_output(stream->charge, (size_t)unsent_bytes, false));
+}
+
+static void collect_event(struct etcd_watch *watch, struct nk_bytes packed)
+{
+    struct etcd_stream *stream = watch->stream;
+    size_t capacity = watch->events.capacity;
+    nk_buf_append(&watch->events, packed);
+    stream->collected_bytes += packed.size;
+    if (watch->events.capacity > capacity) {
+        nk_charge_add(stream->charge, watch->events.capacity - capacity);
+        stream->is_reclaimed = !nk_charge_grow(stream->charge, 0);
+    }
+}
+
+/* Returns whether the watch takes an event in its range. It takes all events of a revision or
+ * none. */
+static bool accepts_event(struct etcd_watch *watch, const etcd_event *event)
+{
+    int64_t revision = event->kv->mod_revision;
+    bool is_put = event->type == MVCCPB__EVENT__EVENT_TYPE__PUT;
+    if (revision < watch->next_revision || (is_put ? watch->omits_puts : watch->omits_deletions) ||
+        watch->is_falling_behind || watch->stream->is_reclaimed) {
+        return false;
+    }
+    if (!nk_list_linked(&watch->matched_link)) {
+        nk_list_append(&watch->feed->matched, &watch->matched_link);
+    }
+    if (revision != watch->collected_revision && !has_room(watch)) {
+        watch->is_falling_behind = true;
+        watch->next_revision = revision;
+        return false;
+    }
+    watch->collected_revision = revision;
+    return true;
+}
+
+static void pack_event(const etcd_event *event, bool has_prev_kv, struct nk_buf *out)
+{
+    etcd_event copy = *event;
+    copy.prev_kv = has_prev_kv ? event->prev_kv : NULL;
+    wire_add_header(out, FIELD_EVENTS, WIRE_BYTES, protobuf_c_message_get_packed_size(&copy.base));
+    nk_pack(&copy.base, out);
+}
+
+static void match_event(struct etcd_feed *feed, const etcd_event *event)
+{
+    /* The event is packed at most once with its previous value, and once without it. */
+    struct nk_buf packed[2] = {0};
+    struct nk_bytes key = nk_bytes_of_binary(event->kv->key);
+    for (struct range_node *node = range_index_first(&feed->index, key); node != NULL;
+         node = range_index_next(node, key)) {
+        struct etcd_watch *watch = NK_CONTAINER_OF(node, struct etcd_watch, node);
+        if (accepts_event(watch, event)) {
+            bool has_prev_kv = event->kv->mod_revision > watch->prev_kv_after;
+            if (packed[has_prev_kv].size == 0) {
+                pack_event(event, has_prev_kv, &packed[has_prev_kv]);
+            }
+            collect_event(watch, nk_buf_bytes(&packed[has_prev_kv]));
+        }
+    }
+    nk_buf_deinit(&packed[0]);
+    nk_buf_deinit(&packed[1]);
+}
+
+void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__KeyspaceEvents *events,
+                       etcd_header header, void (*fell_behind)(struct etcd_watch *watch))
+{
+    /* An incomplete revision that follows complete ones is read again, so that the cursor stays
+     * inside a revision only while that revision alone exceeds a page. */
+    bool is_same_revision = events->next->revision == feed->cursor.revision;
+    feed->cursor.revision = events->next->revision;
+    feed->cursor.event = is_same_revision ? events->next->event : 0;
+    for (size_t i = 0; i < events->n_events; i++) {
+        if (is_same_revision || events->events[i]->kv->mod_revision < feed->cursor.revision) {
+            match_event(feed, events->events[i]);
+        }
+    }
+    if (feed->cursor.event > 0) {
+        return;
+    }
+    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->matched, matched_link) {
+        send_events(watch, header);
+        clear_events(watch);
+        if (watch->is_falling_behind) {
+            etcd_watch_move(watch, NULL);
+            fell_behind(watch);
+        }
+    }
+}
+
+/* ---- Feeds ---- */
+
+void etcd_feed_init(struct etcd_feed *feed, uint64_t random_seed,
+                    void (*done)(struct keyspace_call *call, const keyspace_response *response))
+{
+    *feed = (struct etcd_feed){
+        .call = {.done = done, .arena = &feed->arena, .is_persistent = true},
+        .cursor = KEYSPACE_PB(POSITION__INIT),
+    };
+    nk_arena_init(&feed->arena, ARENA_CHUNK_BYTES, 0);
+    nk_list_init(&feed->watches);
+    nk_list_init(&feed->matched);
+    range_index_init(&feed->index, random_seed);
+}
+
+void etcd_feed_deinit(struct etcd_feed *feed)
+{
+    keyspace_call_cancel(&feed->call);
+    nk_arena_deinit(&feed->arena);
+}
+
+void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed)
+{
+    if (watch->feed != NULL) {
+        if (!watch->is_falling_behind && watch->next_revision < watch->feed->cursor.revision) {
+            watch->next_revision = watch->feed->cursor.revision;
+        }
+        range_index_remove(&watch->feed->index, &watch->node);
+    }
+    clear_events(watch);
+    watch->is_falling_behind = false;
+    watch->feed = feed;
+    nk_list_remove(&watch->link);
+    nk_list_append(feed != NULL ? &feed->watches : &watch->stream->waiting, &watch->link);
+    if (feed != NULL) {
+        range_index_insert(&feed->index, &watch->node);
+    }
+}
+
+void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
+                    struct nk_key_range range, uint32_t wait_ms)
+{
+    Norikv__Internal__V1__KeyspaceEventsQuery query = KEYSPACE_PB(EVENTS_QUERY__INIT);
+    query.start = &feed->cursor;
+    query.key = nk_binary_of(range.start);
+
+    /* A zero byte in place of the end selects all keys from the start on. */
+    bool is_open_ended = range.start.size > 0 && range.end.size == 0;
+    query.range_end = nk_binary_of(is_open_ended ? nk_bytes_of("", 1) : range.end);
+    query.prev_kv = feed->reads_prev_kv;
+    query.wait_ms = wait_ms;
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.query_case = KEYSPACE_PB(READ__QUERY_EVENTS);
+    read.events = &query;
+    keyspace_client_read(client, &feed->call, &read);
+}

@@ -1,0 +1,119 @@
+#pragma once
+
+/* A *feed* reads the history of a keyspace at one cursor, and sends the events to its watches. This
+ * header is private to feed.c and watches.c, which decides when a feed reads and which watches it
+ * has. A watch has been sent all events before the later of its own `next_revision` and the cursor
+ * of its feed. */
+
+#include "common/base/map.h"
+#include "services/gateway/etcd/keyspace_client.h"
+#include "services/gateway/watch/range_index.h"
+
+/* The unsent responses of a stream at which its watches take no further revisions. It holds two
+ * pages, so that one can be sent while the next is read. */
+#define ETCD_WINDOW_BYTES ((int64_t)(2 * NK_KEYSPACE_PAGE_BYTES_MAX))
+
+struct etcd_feed {
+    struct keyspace_call call;
+    struct nk_arena arena;
+
+    /* The first event that has not been read. */
+    keyspace_position cursor;
+    bool reads_prev_kv;
+    struct nk_list watches;
+    struct range_index index;
+
+    /* The watches that have matched an event since the cursor was last between two revisions. */
+    struct nk_list matched;
+};
+
+struct etcd_stream {
+    struct etcd_watches *owner;
+    struct gateway_watch *base;
+
+    /* The charge of the stream, or NULL if it is not charged. */
+    struct nk_charge *charge;
+
+    /* Set once the budget has reclaimed the stream. Events may be missing from then on, so nothing
+     * more is sent. */
+    bool is_reclaimed;
+
+    /* The links in the list of all streams, and in the list of those that have watches outside the
+     * live feed or an unanswered progress request. */
+    struct nk_list link;
+    struct nk_list pending_link;
+
+    /* All watches, and the next ID that the gateway tries to assign. */
+    struct nk_map by_id;
+    int64_t next_id;
+
+    /* A watch that is behind the live feed is in `catch_up`, or waits for that feed's next read. */
+    struct etcd_feed catch_up;
+    struct nk_list waiting;
+
+    /* The size of the events that the watches have collected but not sent. */
+    size_t collected_bytes;
+
+    /* The highest revision in any response. Progress must not be reported below it. */
+    int64_t sent_revision;
+
+    /* The revision that the answer to a progress request must reach, or 0 if there is none. */
+    int64_t progress_revision;
+};
+
+struct etcd_watch {
+    struct etcd_stream *stream;
+    int64_t id;
+
+    /* The feed, or NULL. `link` is in the feed's watches or in etcd_stream.waiting. */
+    struct etcd_feed *feed;
+    struct nk_list link;
+    struct range_node node;
+    int64_t next_revision;
+
+    /* Only events after this revision have previous values. INT64_MAX means that none has. */
+    int64_t prev_kv_after;
+    bool omits_puts;
+    bool omits_deletions;
+    bool allows_fragments;
+    bool wants_progress;
+
+    /* Set if events have been sent since the last periodic progress notification was due. */
+    bool is_active;
+
+    /* The link in etcd_feed.matched, the collected events as fields of a WatchResponse, and the
+     * revision of the last one. */
+    struct nk_list matched_link;
+    struct nk_buf events;
+    int64_t collected_revision;
+
+    /* Set if the stream could not take `next_revision`, so that the watch must leave its feed. */
+    bool is_falling_behind;
+
+    /* The memory that is charged for the watch, apart from its events. */
+    size_t charged_bytes;
+    uint8_t bounds[];
+};
+
+void etcd_feed_init(struct etcd_feed *feed, uint64_t random_seed,
+                    void (*done)(struct keyspace_call *call, const keyspace_response *response));
+
+/* Releases a feed that has no watches. */
+void etcd_feed_deinit(struct etcd_feed *feed);
+
+/* Moves a watch to a feed whose cursor is not after the watch's next revision. If `feed` is NULL,
+ * the watch waits in its stream. Discards the events of an incomplete revision. */
+void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed);
+
+/* Starts to read the events in `range` at the cursor. The leader may wait for `wait_ms`. */
+void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
+                    struct nk_key_range range, uint32_t wait_ms);
+
+/* Sends the complete revisions of a response and advances the cursor. Calls `fell_behind` for each
+ * watch that has left the feed because its stream is full. */
+void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__KeyspaceEvents *events,
+                       etcd_header header, void (*fell_behind)(struct etcd_watch *watch));
+
+/* Sends a response that has a header, followed by the packed `events`. */
+void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response,
+                      struct nk_bytes events);

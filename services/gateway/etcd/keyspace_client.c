@@ -1,0 +1,155 @@
+#include "services/gateway/etcd/keyspace_client.h"
+
+#include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "services/gateway/request/status.h"
+
+void keyspace_client_deinit(struct keyspace_client *client)
+{
+    NK_ASSERT(client->due.count == 0);
+    nk_heap_deinit(&client->due);
+}
+
+static void schedule_call(struct keyspace_call *call, uint64_t due_us)
+{
+    call->due.order = due_us;
+    nk_heap_push(&call->client->due, &call->due);
+}
+
+static void handle_attempt_done(struct gateway_request *request)
+{
+    struct keyspace_call *call = NK_CONTAINER_OF(request, struct keyspace_call, internal.request);
+    call->needs_retry =
+        call->is_persistent && (gateway_is_unavailable(request->err) || request->err == NK_BUSY);
+    call->response = NULL;
+    if (request->err == NK_OK) {
+        call->response_bytes = request->response.size;
+        call->response = (const void *)nk_unpack(
+            &norikv__internal__v1__keyspace_response__descriptor, request->response, call->arena);
+    }
+    uint64_t retry_us = nk_mono_us(&call->client->clock) + nk_rpc_backoff_us(call->retry_count++);
+    schedule_call(call, call->needs_retry ? retry_us : 0);
+}
+
+static void submit_attempt(struct keyspace_call *call)
+{
+    struct keyspace_client *client = call->client;
+    uint64_t now_us = nk_mono_us(&client->clock);
+    uint64_t deadline_us =
+        call->is_persistent
+            ? now_us + call->wait_us + gateway_dispatcher_default_timeout_us(client->dispatcher)
+            : call->parent->deadline_us;
+    call->internal.request = (struct gateway_request){
+        .op = call->internal.request.op,
+        .message = nk_buf_bytes(&call->message),
+        .deadline_us = deadline_us,
+        .done = handle_attempt_done,
+        .charge = call->charge,
+    };
+    gateway_dispatcher_submit(client->dispatcher, &call->internal, now_us);
+}
+
+static void start_call(struct keyspace_client *client, struct keyspace_call *call,
+                       enum gateway_op op, const ProtobufCMessage *message)
+{
+    NK_ASSERT(!call->is_running && (call->is_persistent || call->parent != NULL));
+    call->is_running = true;
+    call->client = client;
+    call->retry_count = 0;
+    nk_pack(message, &call->message);
+    call->internal.request.op = op;
+    call->internal.parent = call->parent;
+    call->internal.destination = GATEWAY_TO_KEY;
+    call->internal.key = client->keyspace;
+    submit_attempt(call);
+}
+
+void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *call,
+                          keyspace_read *read)
+{
+    bool is_poll = read->query_case == KEYSPACE_PB(READ__QUERY_EVENTS);
+    read->keyspace = nk_binary_of(client->keyspace);
+    call->wait_us = is_poll ? read->events->wait_ms * NK_US_PER_MS : 0;
+    call->internal.any_replica = read->any_replica;
+    start_call(client, call, is_poll ? GATEWAY_OP_KEYSPACE_POLL : GATEWAY_OP_KEYSPACE_READ,
+               &read->base);
+}
+
+void keyspace_client_write(struct keyspace_client *client, struct keyspace_call *call,
+                           keyspace_write *write)
+{
+    write->keyspace = nk_binary_of(client->keyspace);
+
+    /* A renewal is the only write that may be applied twice. */
+    call->internal.has_idempotency_key =
+        write->command_case == KEYSPACE_PB(WRITE__COMMAND_RENEW_LEASE);
+    start_call(client, call, GATEWAY_OP_KEYSPACE_WRITE, &write->base);
+}
+
+void keyspace_call_cancel(struct keyspace_call *call)
+{
+    if (call->is_running) {
+        gateway_dispatcher_cancel(call->client->dispatcher, &call->internal.request);
+        nk_heap_remove(&call->client->due, &call->due);
+        nk_buf_deinit(&call->message);
+        call->is_running = false;
+    }
+}
+
+void keyspace_call_reject_response(struct keyspace_call *call)
+{
+    struct gateway_request *request = &call->internal.request;
+    struct nk_text text;
+    nk_text_init(&text, request->text, sizeof request->text);
+    request->err = NK_CORRUPT;
+    gateway_dispatcher_fault(call->client->dispatcher, request->err,
+                             "a shardhost sent an invalid KeyspaceResponse", &text);
+}
+
+void keyspace_client_tick(struct keyspace_client *client)
+{
+    while (client->due.count > 0 && keyspace_client_next_us(client) <= nk_mono_us(&client->clock)) {
+        struct keyspace_call *call =
+            NK_CONTAINER_OF(nk_heap_peek(&client->due), struct keyspace_call, due);
+        nk_heap_remove(&client->due, &call->due);
+        if (call->needs_retry && !client->is_stopping) {
+            submit_attempt(call);
+            continue;
+        }
+        if (call->response == NULL && call->internal.request.err == NK_OK) {
+            keyspace_call_reject_response(call);
+        }
+        nk_buf_deinit(&call->message);
+        call->is_running = false;
+        call->done(call, call->response);
+    }
+}
+
+uint64_t keyspace_client_next_us(const struct keyspace_client *client)
+{
+    const struct nk_heap_node *first = nk_heap_peek(&client->due);
+    return first == NULL ? UINT64_MAX : client->is_stopping ? 0 : first->order;
+}
+
+const struct gateway_route *keyspace_client_route(const struct keyspace_client *client)
+{
+    const struct gateway_router *router = gateway_dispatcher_router(client->dispatcher);
+    return gateway_router_route(router, gateway_router_shard_of_key(router, client->keyspace));
+}
+
+bool keyspace_client_has_leader(const struct keyspace_client *client)
+{
+    const struct gateway_router *router = gateway_dispatcher_router(client->dispatcher);
+    return gateway_router_has_leader(router, gateway_router_shard_of_key(router, client->keyspace));
+}
+
+etcd_header keyspace_client_header(const struct keyspace_client *client, int64_t revision,
+                                   uint64_t raft_term)
+{
+    etcd_header header = ETCD_PB(RESPONSE_HEADER__INIT);
+    header.cluster_id = nk_get_u64(client->cluster_id);
+    header.member_id = client->member_id;
+    header.revision = revision;
+    header.raft_term = raft_term;
+    return header;
+}

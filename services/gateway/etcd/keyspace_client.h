@@ -1,0 +1,89 @@
+#pragma once
+
+/* Sends the requests of keyspace.proto through the dispatcher, and decodes their responses.
+ *
+ * The dispatcher's callback must not call into the dispatcher, so a call completes in the next
+ * keyspace_client_tick instead. Its `done` callback may therefore start and cancel any call. All
+ * functions must be called on the event loop thread. */
+
+#include "services/gateway/etcd/errors.h"
+#include "services/gateway/routing/dispatcher.h"
+
+struct keyspace_client {
+    /* The owner sets these fields and zeroes the others. The pointers are borrowed. */
+    struct gateway_dispatcher *dispatcher;
+    struct nk_clock clock;
+    struct nk_bytes keyspace;
+    const uint8_t *cluster_id;
+    uint64_t member_id;
+
+    /* Ends the retries of persistent calls. */
+    bool is_stopping;
+
+    /* The calls that have completed or must be repeated, by the time at which they are due. */
+    struct nk_heap due;
+};
+
+struct keyspace_call {
+    /* The owner sets the fields in this group, and zeroes the others before the first use. */
+
+    /* Receives the response, or NULL if the call has failed with `internal.request.err`. The
+     * callback may reuse or free the call. */
+    void (*done)(struct keyspace_call *call, const keyspace_response *response);
+
+    /* Holds the decoded response. It must not have a limit. */
+    struct nk_arena *arena;
+
+    /* The client's request, which has the deadline and the charge. A persistent call may have no
+     * parent, and its response is then charged to `charge` unless that is NULL. */
+    struct gateway_request *parent;
+    struct nk_charge *charge;
+
+    /* Set to repeat the call for as long as the shard is unavailable or overloaded. Each attempt
+     * then has the default timeout. */
+    bool is_persistent;
+
+    /* The owner may read these fields. `response_bytes` is the packed size of the response. */
+    bool is_running;
+    size_t response_bytes;
+    struct gateway_internal_request internal;
+
+    /* The remaining fields are private. */
+    struct keyspace_client *client;
+    struct nk_buf message;
+    const keyspace_response *response;
+    uint64_t wait_us;
+    uint32_t retry_count;
+    bool needs_retry;
+    struct nk_heap_node due;
+};
+
+/* Releases a client that has no running calls. */
+void keyspace_client_deinit(struct keyspace_client *client);
+
+/* These functions set the keyspace of the message and start a call, which must not be running. */
+void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *call,
+                          keyspace_read *read);
+void keyspace_client_write(struct keyspace_client *client, struct keyspace_call *call,
+                           keyspace_write *write);
+
+/* Drops a call without its callback. Does nothing if the call is not running. */
+void keyspace_call_cancel(struct keyspace_call *call);
+
+/* Logs that a response does not match its request, and stores an internal error in
+ * `internal.request`. */
+void keyspace_call_reject_response(struct keyspace_call *call);
+
+/* Runs the callbacks and retries that are due. Call it before gateway_dispatcher_tick. */
+void keyspace_client_tick(struct keyspace_client *client);
+
+/* Returns the time of the next tick, or UINT64_MAX. */
+uint64_t keyspace_client_next_us(const struct keyspace_client *client);
+
+/* Returns the route of the keyspace's shard, and whether its leader is known and reachable. */
+const struct gateway_route *keyspace_client_route(const struct keyspace_client *client);
+bool keyspace_client_has_leader(const struct keyspace_client *client);
+
+/* Returns the header of a response from this gateway. */
+etcd_header keyspace_client_header(const struct keyspace_client *client, int64_t revision,
+                                   uint64_t raft_term);

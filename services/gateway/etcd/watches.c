@@ -1,0 +1,542 @@
+#include "services/gateway/etcd/watches.h"
+
+#include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
+#include "common/base/assert.h"
+#include "common/service/copy_string.h"
+#include "services/gateway/etcd/feed.h"
+
+/* The ID in a response that concerns no single watch. */
+#define NO_WATCH_ID          (-1)
+
+/* The memory of a watch's entry in etcd_stream.by_id. */
+#define MAP_ENTRY_BYTES      ((size_t)128)
+
+/* The time without a leader after which the streams that require one fail. It allows for several
+ * elections, because a client lists its keys again after this error. */
+#define NO_LEADER_TIMEOUT_US (5 * NK_US_PER_SEC)
+
+struct etcd_watches {
+    struct etcd_watches_options options;
+    struct nk_list streams;
+
+    /* The streams that have watches outside the live feed, or an unanswered progress request. */
+    struct nk_list pending;
+
+    /* Set if a pending stream may be able to continue. Any thread may set it. */
+    _Atomic bool has_changed;
+
+    /* Follows the current revision, for all keys, while it has watches. */
+    struct etcd_feed live;
+
+    /* The term of the latest response. */
+    uint64_t raft_term;
+    uint64_t progress_due_us;
+
+    /* The last time at which the shard had a leader or there were no streams. */
+    uint64_t leader_seen_us;
+    struct nk_gauge watch_count;
+    struct nk_counter pause_count;
+};
+
+static void mark_pending(struct etcd_stream *stream)
+{
+    if (!nk_list_linked(&stream->pending_link)) {
+        nk_list_append(&stream->owner->pending, &stream->pending_link);
+    }
+    atomic_store(&stream->owner->has_changed, true);
+}
+
+static etcd_header header_at(const struct etcd_watches *watches, int64_t revision)
+{
+    return keyspace_client_header(watches->options.client, revision, watches->raft_term);
+}
+
+/* Sends a response without events. The caller has set its other fields. */
+static void send_response(struct etcd_stream *stream, etcd_watch_response response, int64_t id,
+                          int64_t revision)
+{
+    etcd_header header = header_at(stream->owner, revision);
+    response.header = &header;
+    response.watch_id = id;
+    etcd_stream_send(stream, &response, (struct nk_bytes){0});
+}
+
+static void send_progress(struct etcd_stream *stream, int64_t id, int64_t revision)
+{
+    send_response(stream, (etcd_watch_response)ETCD_PB(WATCH_RESPONSE__INIT), id, revision);
+}
+
+static void fail_stream(struct etcd_stream *stream, enum nk_err err, const char *text)
+{
+    const struct etcd_watches_options *options = &stream->owner->options;
+    nk_copy_string(stream->base->text, sizeof stream->base->text, text);
+    options->failed(options->ctx, stream->base, err);
+}
+
+/* ---- Watches ---- */
+
+/* Randomizes an ID for etcd_stream.by_id, so that a client cannot choose IDs that collide. */
+static uint64_t map_key_of(const struct etcd_stream *stream, int64_t id)
+{
+    return (uint64_t)id ^ stream->owner->options.random_seed;
+}
+
+static struct etcd_watch *find_watch(const struct etcd_stream *stream, int64_t id)
+{
+    uint64_t key = map_key_of(stream, id);
+    return nk_map_get(&stream->by_id, nk_map_key_u64(&key));
+}
+
+static void free_watch(struct etcd_watch *watch)
+{
+    struct etcd_stream *stream = watch->stream;
+    uint64_t key = map_key_of(stream, watch->id);
+    (void)nk_map_remove(&stream->by_id, nk_map_key_u64(&key));
+    etcd_watch_move(watch, NULL);
+    nk_list_remove(&watch->link);
+    nk_charge_remove(stream->charge, watch->charged_bytes);
+    nk_gauge_add(&stream->owner->watch_count, -1);
+    nk_free(watch);
+}
+
+static void end_compacted_watch(struct etcd_watch *watch, int64_t compacted_revision)
+{
+    etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
+    response.canceled = true;
+    response.compact_revision = compacted_revision;
+    send_response(watch->stream, response, watch->id, 0);
+    free_watch(watch);
+}
+
+/* Moves a waiting watch to the live feed, unless that feed has passed the watch's next revision.
+ * `revision` is a recent revision of the keyspace, after which an idle feed starts. */
+static void try_to_go_live(struct etcd_watch *watch, int64_t revision)
+{
+    struct etcd_watches *watches = watch->stream->owner;
+    struct etcd_feed *live = &watches->live;
+    if (nk_list_empty(&live->watches)) {
+        keyspace_call_cancel(&live->call);
+        live->cursor.revision = revision + 1;
+        live->cursor.event = 0;
+        live->reads_prev_kv = false;
+    }
+    if (watch->next_revision < live->cursor.revision + (live->cursor.event > 0)) {
+        mark_pending(watch->stream);
+        return;
+    }
+    if (watch->prev_kv_after != INT64_MAX && !live->reads_prev_kv) {
+        keyspace_call_cancel(&live->call);
+        live->reads_prev_kv = true;
+    }
+    etcd_watch_move(watch, live);
+}
+
+/* ---- Feeds ---- */
+
+static void handle_fell_behind(struct etcd_watch *watch)
+{
+    nk_counter_add(&watch->stream->owner->pause_count, 1);
+    mark_pending(watch->stream);
+}
+
+static bool has_valid_events(const keyspace_response *response)
+{
+    const Norikv__Internal__V1__KeyspaceEvents *events = response->events;
+    bool is_valid = events != NULL && events->next != NULL;
+    for (size_t i = 0; is_valid && i < events->n_events; i++) {
+        is_valid = events->events[i]->kv != NULL;
+    }
+    return is_valid;
+}
+
+/* Ends the watches whose next events are gone. The others continue at their own revisions. */
+static void end_compacted_watches(struct etcd_feed *feed, int64_t compacted_revision)
+{
+    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->watches, link) {
+        mark_pending(watch->stream);
+        etcd_watch_move(watch, NULL);
+        if (watch->next_revision <= feed->cursor.revision) {
+            end_compacted_watch(watch, compacted_revision);
+        }
+    }
+}
+
+/* Processes the result of a feed's read, and frees the response. Returns false if the read has
+ * failed with the error in feed->call. */
+static bool process_read(struct etcd_watches *watches, struct etcd_feed *feed,
+                         const keyspace_response *response)
+{
+    if (response == NULL) {
+        return false;
+    }
+    bool is_valid = true;
+    watches->raft_term = response->raft_term;
+    if (response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COMPACTED)) {
+        end_compacted_watches(feed, response->compacted_revision);
+    } else if (has_valid_events(response)) {
+        etcd_feed_deliver(feed, response->events, header_at(watches, 0), handle_fell_behind);
+    } else {
+        keyspace_call_reject_response(&feed->call);
+        is_valid = false;
+    }
+    nk_arena_deinit(&feed->arena);
+    atomic_store(&watches->has_changed, true);
+    return is_valid;
+}
+
+/* Reports the cursor of the live feed to the watches that have had no events for an interval. */
+static void notify_idle_watches(struct etcd_watches *watches)
+{
+    int64_t next_revision = watches->live.cursor.revision;
+    NK_LIST_FOR_EACH (struct etcd_watch, watch, &watches->live.watches, link) {
+        /* A client would resume a watch of a future revision too early. */
+        if (watch->wants_progress && !watch->is_active && watch->next_revision <= next_revision) {
+            send_progress(watch->stream, watch->id, next_revision - 1);
+        }
+        watch->is_active = false;
+    }
+}
+
+static void handle_live_read(struct keyspace_call *call, const keyspace_response *response)
+{
+    struct etcd_watches *watches = NK_CONTAINER_OF(call, struct etcd_watches, live.call);
+    uint64_t now_us = nk_mono_us(&watches->options.client->clock);
+    if (!process_read(watches, &watches->live, response)) {
+        etcd_watches_fail_all(watches, call->internal.request.err, call->internal.request.text);
+    } else if (now_us >= watches->progress_due_us) {
+        watches->progress_due_us = now_us + watches->options.progress_interval_us;
+        notify_idle_watches(watches);
+    }
+}
+
+/* The leader holds the read until the next notifications are due, so they need no timer. */
+static void continue_live_feed(struct etcd_watches *watches, uint64_t now_us)
+{
+    struct etcd_feed *live = &watches->live;
+    if (nk_list_empty(&live->watches)) {
+        keyspace_call_cancel(&live->call);
+        watches->progress_due_us = now_us + watches->options.progress_interval_us;
+    } else if (!live->call.is_running) {
+        uint64_t wait_us = watches->progress_due_us - nk_min_u64(now_us, watches->progress_due_us);
+        etcd_feed_read(live, watches->options.client, (struct nk_key_range){0},
+                       (uint32_t)(wait_us / NK_US_PER_MS + 1));
+    }
+}
+
+static void handle_catch_up_read(struct keyspace_call *call, const keyspace_response *response)
+{
+    struct etcd_stream *stream = NK_CONTAINER_OF(call, struct etcd_stream, catch_up.call);
+    struct etcd_feed *feed = &stream->catch_up;
+    int64_t revision = response != NULL ? response->revision : 0;
+    if (!process_read(stream->owner, feed, response)) {
+        fail_stream(stream, call->internal.request.err, call->internal.request.text);
+    } else if (feed->cursor.event == 0) {
+        NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->watches, link) {
+            etcd_watch_move(watch, NULL);
+            try_to_go_live(watch, revision);
+        }
+    }
+}
+
+/* Moves the waiting watches to the stream's own feed, which starts at the earliest of them. */
+static void fill_catch_up_feed(struct etcd_stream *stream)
+{
+    struct etcd_feed *feed = &stream->catch_up;
+    feed->cursor.revision = INT64_MAX;
+    feed->cursor.event = 0;
+    feed->reads_prev_kv = false;
+    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &stream->waiting, link) {
+        if (watch->next_revision < feed->cursor.revision) {
+            feed->cursor.revision = watch->next_revision;
+        }
+        feed->reads_prev_kv |= watch->prev_kv_after != INT64_MAX;
+        etcd_watch_move(watch, feed);
+    }
+}
+
+/* A feed that has watches but no read is inside a revision, which it must complete. */
+static void continue_catch_up(struct etcd_stream *stream)
+{
+    struct etcd_feed *feed = &stream->catch_up;
+    if (feed->call.is_running) {
+        return;
+    }
+    if (nk_list_empty(&feed->watches) &&
+        atomic_load(&stream->base->backlog_bytes) < ETCD_WINDOW_BYTES) {
+        fill_catch_up_feed(stream);
+    }
+    if (!nk_list_empty(&feed->watches)) {
+        etcd_feed_read(feed, stream->owner->options.client, range_index_span(&feed->index), 0);
+    }
+}
+
+/* Answers the progress request of a stream whose watches are all in the live feed. They have been
+ * sent every event before the feed's cursor, so progress never precedes an event. A watch that has
+ * just caught up can be ahead of the feed, and the answer then waits for the feed. */
+static void answer_progress(struct etcd_stream *stream)
+{
+    int64_t revision = NK_BUG_INJECTED(progress_precedes_events)
+                           ? stream->progress_revision
+                           : stream->owner->live.cursor.revision - 1;
+    if (stream->by_id.count == 0) {
+        /* etcd does not answer either. */
+        stream->progress_revision = 0;
+    } else if (stream->progress_revision != 0 && revision >= stream->progress_revision &&
+               revision >= stream->sent_revision) {
+        stream->progress_revision = 0;
+        send_progress(stream, NO_WATCH_ID, revision);
+    }
+}
+
+static void continue_stream(struct etcd_stream *stream)
+{
+    if (!nk_list_empty(&stream->waiting) || !nk_list_empty(&stream->catch_up.watches)) {
+        continue_catch_up(stream);
+        return;
+    }
+    answer_progress(stream);
+    if (stream->progress_revision == 0) {
+        nk_list_remove(&stream->pending_link);
+    }
+}
+
+static void check_leader(struct etcd_watches *watches, uint64_t now_us)
+{
+    if (nk_list_empty(&watches->streams) || keyspace_client_has_leader(watches->options.client)) {
+        watches->leader_seen_us = now_us;
+    } else if (now_us - watches->leader_seen_us >= NO_LEADER_TIMEOUT_US) {
+        watches->leader_seen_us = now_us;
+        NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->streams, link) {
+            if (stream->base->requires_leader) {
+                fail_stream(stream, NK_NOT_LEADER, "the shard of the keyspace has no leader");
+            }
+        }
+    }
+}
+
+void etcd_watches_tick(struct etcd_watches *watches, uint64_t now_us)
+{
+    check_leader(watches, now_us);
+    if (atomic_load(&watches->has_changed) && atomic_exchange(&watches->has_changed, false)) {
+        NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->pending, pending_link) {
+            continue_stream(stream);
+        }
+    }
+    continue_live_feed(watches, now_us);
+}
+
+bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream, size_t size)
+{
+    int64_t previous = atomic_fetch_sub(&stream->backlog_bytes, (int64_t)size);
+    bool has_opened = previous >= ETCD_WINDOW_BYTES && previous - (int64_t)size < ETCD_WINDOW_BYTES;
+    return has_opened && !atomic_exchange(&watches->has_changed, true);
+}
+
+/* ---- Requests ---- */
+
+static struct etcd_watch *new_watch(struct etcd_stream *stream,
+                                    const Etcdserverpb__WatchCreateRequest *request,
+                                    const keyspace_response *status)
+{
+    /* An empty key stands for the smallest key. */
+    struct nk_bytes key =
+        request->key.len > 0 ? nk_bytes_of_binary(request->key) : nk_bytes_of("", 1);
+    struct nk_bytes end = nk_bytes_of_binary(request->range_end);
+    size_t size = sizeof(struct etcd_watch) + etcd_range_bytes(key, end);
+    struct etcd_watch *watch = nk_alloc_zero(1, size);
+    watch->stream = stream;
+    watch->id = request->watch_id;
+    watch->charged_bytes = size + MAP_ENTRY_BYTES;
+    watch->node.range = etcd_range_copy(key, end, watch->bounds);
+    watch->next_revision =
+        request->start_revision != 0 ? request->start_revision : status->revision + 1;
+
+    /* The previous values of the compacted revision are no longer part of the history. */
+    watch->prev_kv_after = request->prev_kv ? status->compacted_revision : INT64_MAX;
+    watch->allows_fragments = request->fragment;
+    watch->wants_progress = request->progress_notify;
+    for (size_t i = 0; i < request->n_filters; i++) {
+        watch->omits_puts |=
+            request->filters[i] == ETCD_PB(WATCH_CREATE_REQUEST__FILTER_TYPE__NOPUT);
+        watch->omits_deletions |=
+            request->filters[i] == ETCD_PB(WATCH_CREATE_REQUEST__FILTER_TYPE__NODELETE);
+    }
+    nk_list_init(&watch->link);
+    nk_list_init(&watch->matched_link);
+    return watch;
+}
+
+/* Gives a new watch its ID and adds it to its stream. Returns NULL, or the reason for a failure. */
+static const char *admit_watch(struct etcd_watch *watch)
+{
+    struct etcd_stream *stream = watch->stream;
+    if (nk_key_range_is_empty(watch->node.range)) {
+        return "mvcc: watcher range is empty";
+    }
+    if (watch->id != 0 && find_watch(stream, watch->id) != NULL) {
+        return "mvcc: duplicate watch ID provided on the WatchStream";
+    }
+    if (!nk_charge_grow(stream->charge, watch->charged_bytes)) {
+        return ETCD_OVERLOADED.text;
+    }
+    if (watch->id == 0) {
+        do {
+            watch->id = stream->next_id++;
+        } while (find_watch(stream, watch->id) != NULL);
+    }
+    uint64_t key = map_key_of(stream, watch->id);
+    (void)nk_map_put(&stream->by_id, nk_map_key_u64(&key), watch);
+    nk_gauge_add(&stream->owner->watch_count, 1);
+    etcd_watch_move(watch, NULL);
+    return NULL;
+}
+
+static void create_watch(struct etcd_stream *stream,
+                         const Etcdserverpb__WatchCreateRequest *request,
+                         const keyspace_response *status)
+{
+    struct etcd_watch *watch = new_watch(stream, request, status);
+    const char *reason = admit_watch(watch);
+    etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
+    response.created = true;
+    response.canceled = reason != NULL;
+    response.cancel_reason = etcd_string(reason != NULL ? reason : "");
+    send_response(stream, response, reason != NULL ? NO_WATCH_ID : watch->id, status->revision);
+    if (reason != NULL) {
+        nk_free(watch);
+    } else if (watch->next_revision < status->compacted_revision || watch->next_revision < 0) {
+        end_compacted_watch(watch, status->compacted_revision);
+    } else {
+        try_to_go_live(watch, status->revision);
+    }
+}
+
+static void cancel_watch(struct etcd_stream *stream, int64_t id, int64_t revision)
+{
+    struct etcd_watch *watch = find_watch(stream, id);
+    if (watch != NULL) {
+        free_watch(watch);
+        etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
+        response.canceled = true;
+        send_response(stream, response, id, revision);
+    }
+}
+
+void etcd_watches_execute(struct gateway_watch *base, const etcd_watch_request *request,
+                          const keyspace_response *status)
+{
+    struct etcd_stream *stream = base->entry;
+    if (stream == NULL) {
+        return;
+    }
+    stream->owner->raft_term = status->raft_term;
+    switch (request->request_union_case) {
+    case ETCD_PB(WATCH_REQUEST__REQUEST_UNION_CREATE_REQUEST):
+        create_watch(stream, request->create_request, status);
+        break;
+    case ETCD_PB(WATCH_REQUEST__REQUEST_UNION_CANCEL_REQUEST):
+        cancel_watch(stream, request->cancel_request->watch_id, status->revision);
+        break;
+    case ETCD_PB(WATCH_REQUEST__REQUEST_UNION_PROGRESS_REQUEST):
+        stream->progress_revision = status->revision;
+        break;
+    default:
+        /* etcd ignores a request that it does not know. */
+        break;
+    }
+    mark_pending(stream);
+}
+
+/* ---- Streams ---- */
+
+static enum nk_err authorize_stream(struct etcd_watches *watches, struct gateway_watch *stream)
+{
+    struct nk_text text;
+    nk_text_init(&text, stream->text, sizeof stream->text);
+    return gateway_authorizer_check(watches->options.authorizer, &stream->caller,
+                                    GATEWAY_PERMISSION_KEYSPACE, (struct nk_bytes){0}, &text);
+}
+
+enum nk_err etcd_watches_add(struct etcd_watches *watches, struct gateway_watch *base)
+{
+    enum nk_err err = authorize_stream(watches, base);
+    if (err != NK_OK) {
+        return err;
+    }
+    struct etcd_stream *stream = nk_alloc_zero(1, sizeof *stream);
+    stream->owner = watches;
+    stream->base = base;
+    stream->charge = base->caller.account != NULL ? &base->charge : NULL;
+    nk_list_init(&stream->pending_link);
+    nk_list_init(&stream->waiting);
+    nk_map_init(&stream->by_id);
+    etcd_feed_init(&stream->catch_up, watches->options.random_seed, handle_catch_up_read);
+    stream->catch_up.call.charge = stream->charge;
+    nk_list_append(&watches->streams, &stream->link);
+    base->entry = stream;
+    return NK_OK;
+}
+
+static_assert(sizeof(struct etcd_stream) < GATEWAY_WATCH_BYTES,
+              "the fixed cost must cover a stream");
+
+void etcd_watches_remove(struct gateway_watch *base)
+{
+    struct etcd_stream *stream = base->entry;
+    if (stream == NULL) {
+        return;
+    }
+    size_t position = 0;
+    for (struct nk_map_entry *entry; (entry = nk_map_next(&stream->by_id, &position)) != NULL;) {
+        free_watch(entry->value);
+    }
+    etcd_feed_deinit(&stream->catch_up);
+    nk_map_deinit(&stream->by_id);
+    nk_list_remove(&stream->link);
+    nk_list_remove(&stream->pending_link);
+    nk_free(stream);
+    base->entry = NULL;
+}
+
+void etcd_watches_reauthorize(struct etcd_watches *watches)
+{
+    NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->streams, link) {
+        enum nk_err err = authorize_stream(watches, stream->base);
+        if (err != NK_OK) {
+            watches->options.failed(watches->options.ctx, stream->base, err);
+        }
+    }
+}
+
+void etcd_watches_fail_all(struct etcd_watches *watches, enum nk_err err, const char *text)
+{
+    NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->streams, link) {
+        fail_stream(stream, err, text);
+    }
+}
+
+void etcd_watches_open(const struct etcd_watches_options *options,
+                       struct etcd_watches **out_watches)
+{
+    struct etcd_watches *watches = nk_alloc_zero(1, sizeof *watches);
+    watches->options = *options;
+    nk_list_init(&watches->streams);
+    nk_list_init(&watches->pending);
+    etcd_feed_init(&watches->live, options->random_seed, handle_live_read);
+    nk_registry_gauge(options->metrics, "gateway_etcd_watches",
+                      "Number of open watches of the etcd API.", &watches->watch_count);
+    nk_registry_counter(options->metrics, "gateway_etcd_watches_paused_total",
+                        "Total number of times that a watch of the etcd API was paused because its "
+                        "client was slow or the budget was exhausted.",
+                        &watches->pause_count);
+    *out_watches = watches;
+}
+
+void etcd_watches_close(struct etcd_watches **watches)
+{
+    NK_ASSERT(nk_list_empty(&(*watches)->streams));
+    etcd_feed_deinit(&(*watches)->live);
+    nk_free(*watches);
+    *watches = NULL;
+}

@@ -1,0 +1,54 @@
+#pragma once
+
+/* Serves the Watch streams of one keyspace. README.md describes the design. All functions must be
+ * called on the event loop thread unless noted otherwise. */
+
+#include "services/gateway/etcd/keyspace_client.h"
+
+struct etcd_watches_options {
+    /* These pointers are borrowed. `metrics` must not be rendered after the module is closed. */
+    struct keyspace_client *client;
+    struct gateway_authorizer *authorizer;
+    struct nk_registry *metrics;
+    uint64_t progress_interval_us;
+    uint64_t random_seed;
+
+    /* Ends a stream whose `text` has been set. It must call etcd_watches_remove. */
+    void (*failed)(void *ctx, struct gateway_watch *stream, enum nk_err err);
+    void *ctx;
+};
+
+struct etcd_watches;
+
+void etcd_watches_open(const struct etcd_watches_options *options,
+                       struct etcd_watches **out_watches);
+
+/* Frees the module, which must have no streams. */
+void etcd_watches_close(struct etcd_watches **watches);
+
+/* Authorizes and adds a stream of the kind GATEWAY_WATCH_ETCD. Sets its `text` on failure. */
+NK_MUST_CHECK enum nk_err etcd_watches_add(struct etcd_watches *watches,
+                                           struct gateway_watch *stream);
+
+/* Removes a stream and its watches. Does nothing if the stream has not been added. */
+void etcd_watches_remove(struct gateway_watch *stream);
+
+/* Executes a request of a stream. `status` is a response that the leader has produced after the
+ * request arrived. Does nothing if the stream has ended. */
+void etcd_watches_execute(struct gateway_watch *stream, const etcd_watch_request *request,
+                          const keyspace_response *status);
+
+/* Implements gateway_watch_consumed. Returns true if the caller must wake the event loop.
+ * Thread-safe. */
+NK_MUST_CHECK bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream,
+                                         size_t size);
+
+/* Starts the reads and sends the progress responses that are due. Call it after
+ * keyspace_client_tick, and at least once a second. */
+void etcd_watches_tick(struct etcd_watches *watches, uint64_t now_us);
+
+/* Ends the streams whose callers have lost their permission. */
+void etcd_watches_reauthorize(struct etcd_watches *watches);
+
+/* Ends all streams with an error. */
+void etcd_watches_fail_all(struct etcd_watches *watches, enum nk_err err, const char *text);

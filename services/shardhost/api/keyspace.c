@@ -1,0 +1,248 @@
+/* A write is passed on to write.c. A read follows the rules of read.h, and is first attempted on
+ * the event loop. Otherwise, it runs on a read worker, one slice at a time.
+ *
+ * A poll that finds no events is held in replica->requests.awaiting_events, and is
+ * served again when any keyspace of the shard changes, or when it has waited long enough. */
+
+#include "services/shardhost/api/keyspace.h"
+
+#include "common/base/alloc.h"
+#include "common/service/version.h"
+#include "proto/binary.h"
+#include "proto/frame.h"
+#include "services/shardhost/api/ownership.h"
+#include "services/shardhost/api/read.h"
+#include "services/shardhost/api/write.h"
+#include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/replica/disk_pressure.h"
+#include "services/shardhost/replica/table_read.h"
+#include "services/shardhost/replica/write_response.h"
+
+typedef Norikv__Internal__V1__KeyspaceWrite write_message;
+typedef Norikv__Internal__V1__KeyspaceRead read_message;
+
+struct keyspace_api {
+    /* No held poll has to be resumed before this monotonic time. */
+    uint64_t resume_us;
+};
+
+static const char too_many_reads_text[] = "OVERLOADED: too many pending disk reads";
+
+/* Returns false after rejecting a request that this shard must not serve. */
+static bool admit_request(const struct request *request)
+{
+    struct host *host = request->replica->host;
+    if (request->replica->shard_id == host->total_shards) {
+        read_reject(request, NK_INVALID, "the system shard has no keyspaces");
+        return false;
+    }
+    if (cluster_version_current(host) < NK_VERSION_0_11) {
+        read_reject(request, NK_UNAVAILABLE, "keyspaces require cluster version 0.11.0");
+        return false;
+    }
+    return true;
+}
+
+/* ---- Writes ---- */
+
+/* Removes the values of the request's puts. Returns whether it has any put or grants a lease. */
+static bool remove_values(write_message *request)
+{
+    if (request->command_case != NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_TXN) {
+        return request->command_case == NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_GRANT_LEASE;
+    }
+    bool has_put = false;
+    for (size_t i = 0; i < request->txn->n_ops; i++) {
+        Norikv__Internal__V1__KeyspaceOp *op = request->txn->ops[i];
+        if (op->op_case == NORIKV__INTERNAL__V1__KEYSPACE_OP__OP_PUT) {
+            op->put->value.len = 0;
+            has_put = true;
+        }
+    }
+    return has_put;
+}
+
+/* Serves a write while the disks accept no puts, for the reason `err`. Only applying a transaction
+ * shows whether it selects a put, so it is proposed with a flag that makes its puts fail. Their
+ * values would only take up space in the log. */
+static void serve_without_puts(const struct request *write, enum nk_err err, const char *message)
+{
+    struct nk_arena *arena = &write->replica->host->decode;
+    nk_arena_reset(arena);
+    write_message *request = (write_message *)nk_unpack(
+        &norikv__internal__v1__keyspace_write__descriptor, write->bytes, arena);
+    if (request == NULL || !remove_values(request)) {
+        write_serve(write);
+    } else if (err != NK_NO_SPACE) {
+        read_reject(write, err, message);
+    } else {
+        struct nk_buf packed = {0};
+        request->disk_full = true;
+        nk_pack(&request->base, &packed);
+        struct request reduced = *write;
+        reduced.bytes = nk_buf_bytes(&packed);
+        write_serve(&reduced);
+        nk_buf_deinit(&packed);
+    }
+}
+
+void keyspace_api_serve_write(const struct request *write)
+{
+    if (!admit_request(write)) {
+        return;
+    }
+    const char *message = NULL;
+    enum nk_err err = disk_pressure_check_write(write->replica, true, &message);
+    if (err == NK_OK) {
+        write_serve(write);
+    } else {
+        serve_without_puts(write, err, message);
+    }
+}
+
+/* ---- Polls ---- */
+
+/* Holds a poll that has found no events in the snapshot at `index`. Returns false if the poll must
+ * receive its response now. */
+static bool hold_poll(const struct request *poll, struct kv_query *query, raft_index index)
+{
+    struct replica *replica = poll->replica;
+    struct host *host = replica->host;
+    const Norikv__Internal__V1__KeyspaceResponse *response = kv_query_response(query);
+    if (response->events == NULL) {
+        return false;
+    }
+
+    /* A quarter of the timeout is left for the response. */
+    const Norikv__Internal__V1__KeyspaceEventsQuery *events = kv_query_request(query)->events;
+    uint64_t resume_us =
+        poll->received_us + nk_min_u64((uint64_t)events->wait_ms * NK_US_PER_MS,
+                                       (poll->deadline_us - poll->received_us) / 4 * 3);
+    if (events->start->revision <= response->revision || resume_us <= host_now_us(host) ||
+        kv_keyspace_change_index(replica->kv) > index || !replica->is_leader || host->stopping) {
+        return false;
+    }
+    replica_await_events(poll, index, resume_us);
+    host->keyspace_api->resume_us = nk_min_u64(host->keyspace_api->resume_us, resume_us);
+    return true;
+}
+
+void keyspace_api_observe(struct replica *replica)
+{
+    struct pending *poll;
+    while ((poll = pending_first(&replica->requests.awaiting_events)) != NULL &&
+           poll->index < kv_keyspace_change_index(replica->kv)) {
+        replica_resume_read(replica, poll);
+    }
+}
+
+uint64_t keyspace_api_tick(struct host *host)
+{
+    struct keyspace_api *api = host->keyspace_api;
+    if (host->tick_us < api->resume_us && !host->stopping) {
+        return UINT64_MAX;
+    }
+    api->resume_us = UINT64_MAX;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_POLLS) {
+        NK_LIST_FOR_EACH_SAFE (struct pending, poll, &replica->requests.awaiting_events, link) {
+            if (poll->resume_us <= host->tick_us || host->stopping) {
+                replica_resume_read(replica, poll);
+            } else {
+                api->resume_us = nk_min_u64(api->resume_us, poll->resume_us);
+            }
+        }
+        work_queue_set(replica, WORK_POLLS, !nk_list_empty(&replica->requests.awaiting_events));
+    }
+    return UINT64_MAX;
+}
+
+uint64_t keyspace_api_next_us(const struct host *host)
+{
+    return host->keyspace_api->resume_us;
+}
+
+/* ---- Reads ---- */
+
+/* Completes a read whose query has ended with `err` on the snapshot at `index`. */
+static void complete_query(const struct request *read, struct kv_query *query, raft_index index,
+                           enum nk_err err)
+{
+    struct replica *replica = read->replica;
+    if (err != NK_OK) {
+        read_fail(read, err);
+    } else if (!replica->is_leader &&
+               kv_query_response(query)->error ==
+                   NORIKV__INTERNAL__V1__KEYSPACE_ERROR__KEYSPACE_ERROR_FUTURE_REVISION) {
+        /* The leader may already have that revision. */
+        replies_not_leader(replica->host->replies, read->caller, replica_leader_node(replica));
+    } else if (!hold_poll(read, query, index)) {
+        write_response_send_query(read, query);
+    }
+}
+
+static void query_slice_run(struct nk_job *job)
+{
+    struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
+    read->err = kv_query_run(read->query, &read->reader, LSM_DISK);
+}
+
+/* A query that has been canceled or has expired gets no further slice. */
+static void query_slice_done(struct nk_job *job)
+{
+    struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
+    const struct nk_worker *worker = &read->replica->host->env->worker;
+    if (read->err == NK_WOULD_BLOCK && read->pending != NULL &&
+        nk_worker_submit(worker, NK_LANE_READ, job) == NK_OK) {
+        return;
+    }
+    const struct request *request = table_read_request(read);
+    if (request != NULL && read->err == NK_WOULD_BLOCK) {
+        read_reject(request, NK_BUSY, too_many_reads_text);
+    } else if (request != NULL) {
+        complete_query(request, read->query, lsm_snapshot_index(read->reader.snapshot), read->err);
+    }
+    table_read_end(read);
+}
+
+/* Sets *query to NULL if a worker takes it over. */
+static void run_query(const struct request *read, struct kv_query **query)
+{
+    struct kv_reader reader;
+    kv_reader_acquire(read->replica->kv, &reader);
+    raft_index index = lsm_snapshot_index(reader.snapshot);
+    enum nk_err err = kv_query_run(*query, &reader, LSM_MEMORY);
+    kv_reader_release(&reader);
+    if (err != NK_WOULD_BLOCK) {
+        complete_query(read, *query, index, err);
+    } else if (table_read_begin_query(read, query, query_slice_run, query_slice_done) != NK_OK) {
+        read_reject(read, NK_BUSY, too_many_reads_text);
+    }
+}
+
+void keyspace_api_serve_read(const struct request *read)
+{
+    struct kv_query *query;
+    if (kv_query_open(read->bytes, replica_time_ms(read->replica), &query) != NK_OK) {
+        read_reject(read, NK_INVALID, "malformed KeyspaceRead");
+        return;
+    }
+    const read_message *request = kv_query_request(query);
+    enum nk_consistency mode = request->any_replica ? NK_CONSISTENCY_STALE : NK_CONSISTENCY_LEASE;
+    if (admit_request(read) && ownership_require_key(read, nk_bytes_of_binary(request->keyspace)) &&
+        read_ensure_consistent(read, mode) && read_ensure_open(read)) {
+        run_query(read, &query);
+    }
+    kv_query_close(&query);
+}
+
+void keyspace_api_open(struct host *host)
+{
+    host->keyspace_api = nk_alloc_zero(1, sizeof *host->keyspace_api);
+    host->keyspace_api->resume_us = UINT64_MAX;
+}
+
+void keyspace_api_close(struct host *host)
+{
+    nk_free(host->keyspace_api);
+    host->keyspace_api = NULL;
+}

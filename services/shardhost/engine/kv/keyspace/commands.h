@@ -1,0 +1,44 @@
+#pragma once
+
+/* The functions that plan the commands of a KeyspaceWrite. They return the errors of plan.h. */
+
+#include "plan.h"
+#include "request.h"
+
+/* ---- Transactions (txn.c) ---- */
+
+/* Evaluates the conditions of a valid transaction, and plans the operations that they select. A
+ * range only receives its position, at which range.h reads it later. */
+NK_MUST_CHECK enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn);
+
+/* ---- Leases (lease.c) ---- */
+
+/* Looks up a lease, and rejects the request if the lease is missing or has been revoked. */
+NK_MUST_CHECK enum nk_err keyspace_require_lease(struct keyspace_plan *plan, int64_t id,
+                                                 struct keyspace_lease *out_lease);
+
+/* Writes a lease with its full TTL. */
+void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, bool is_new);
+
+NK_MUST_CHECK enum nk_err keyspace_plan_grant(struct keyspace_plan *plan, int64_t id,
+                                              int64_t ttl_s);
+NK_MUST_CHECK enum nk_err keyspace_plan_renewal(struct keyspace_plan *plan, int64_t id);
+NK_MUST_CHECK enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id);
+
+/* Revokes those of the leases whose deadline has passed, each in its own revision. It may stop
+ * early if they have many keys. */
+NK_MUST_CHECK enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids,
+                                                   size_t count);
+
+/* ---- History (history.c) ---- */
+
+NK_MUST_CHECK enum nk_err keyspace_plan_compaction(struct keyspace_plan *plan, int64_t revision);
+
+/* Removes the next part of the compacted history, if a collection is due. */
+NK_MUST_CHECK enum nk_err keyspace_plan_collection(struct keyspace_plan *plan);
+
+/* ---- Restores (import.c) ---- */
+
+/* Adds the missing keys and leases of a valid chunk, unless the keyspace predates the restore. */
+NK_MUST_CHECK enum nk_err keyspace_plan_import(struct keyspace_plan *plan,
+                                               const chunk_message *chunk);

@@ -1,0 +1,27 @@
+#pragma once
+
+/* Connects keyspaces to the rest of the state machine. */
+
+#include "messages.h"
+#include "services/shardhost/engine/kv/state.h"
+
+/* Applies a valid request, whose encoding is `packed`, and fails like kv_apply. If the request
+ * cannot be planned on the event loop, it is appended to kv->missing. */
+NK_MUST_CHECK enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
+                                           const write_message *request, struct nk_bytes packed,
+                                           struct kv_result *result);
+
+/* Plans a request that keyspace_execute has deferred. The result must be passed to
+ * kv_provide_records. Blocks on disk I/O, and may be called on any thread. */
+NK_MUST_CHECK enum nk_err keyspace_plan_deferred(const struct kv_reader *reader,
+                                                 struct nk_bytes deferred, struct nk_buf *out_plan);
+
+/* Returns the outcome's contribution to the digest. */
+uint64_t keyspace_outcome_hash(const struct keyspace_outcome *outcome);
+
+/* Appends the keys of the uncached records that a valid request will probably read. */
+void keyspace_prefetch(struct kv *kv, const write_message *request, struct nk_buf *out_keys);
+
+/* Raises the revision floor above every revision that the shard may have issued, including those
+ * that it has lost. `wall_ms` is the wall clock time of the command. */
+void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version, uint64_t wall_ms);

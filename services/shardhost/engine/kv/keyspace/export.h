@@ -1,0 +1,18 @@
+#pragma once
+
+/* Reads the leases and the live keys of all keyspaces of a snapshot as chunks, for a restore. Every
+ * keyspace yields at least one chunk. The functions block on disk I/O. */
+
+#include "services/shardhost/engine/kv/kv.h"
+
+struct keyspace_export;
+
+/* `snapshot` must outlive the export. */
+struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot);
+
+/* Does nothing if *export is NULL. */
+void keyspace_export_close(struct keyspace_export **export);
+
+/* Returns the next chunk like kv_export_next. */
+NK_MUST_CHECK enum nk_err keyspace_export_next(struct keyspace_export *export,
+                                               struct kv_exported *out_record);

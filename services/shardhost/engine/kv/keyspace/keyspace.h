@@ -1,0 +1,114 @@
+#pragma once
+
+/* The part of the state machine's interface that concerns keyspaces. README.md describes the
+ * design, and keyspace.proto the requests. Other libraries include this header through kv.h. */
+
+#include "common/base/buf.h"
+#include "common/base/err.h"
+#include "common/base/text.h"
+#include "proto/norikv/internal/v1/keyspace.pb-c.h"
+#include "services/shardhost/engine/lsm/lsm.h"
+
+struct kv;
+struct kv_reader;
+struct keyspace_outcome;
+
+/* The time for which compacted revisions remain readable for the requests in progress. It affects
+ * the records, so it is part of the command format. */
+#define KV_COLLECTION_DELAY_MS ((uint64_t)60000)
+
+/* The part of the state image that all keyspaces of a shard share. */
+struct kv_keyspaces {
+    /* The last ID that was assigned, and its value when the shard was last closed. A restore writes
+     * only to the keyspaces in between, which it has created itself. */
+    uint64_t last_id;
+    uint64_t closed_id;
+
+    /* Every keyspace, including one that does not exist, is at least at the revision `floor`, and
+     * is compacted up to it. No keyspace has had a revision above `highest_revision`. */
+    int64_t floor;
+    int64_t highest_revision;
+
+    /* The number of live records that belong to keyspaces. */
+    uint64_t record_count;
+};
+
+/* Returns whether the shard has ever stored a keyspace. */
+bool kv_has_keyspaces(const struct kv *kv);
+
+/* Returns the index of the last entry that has raised the revision of any keyspace, or 0 if there
+ * has been no such entry since kv_open. */
+uint64_t kv_keyspace_change_index(const struct kv *kv);
+
+/* Returns the earliest deadline of the leases that have been written since the previous call, or
+ * UINT64_MAX. */
+uint64_t kv_take_lease_deadline_ms(struct kv *kv);
+
+/* ---- Queries (query.c) ----
+ *
+ * A query builds the response to a request. It may be used by one thread at a time. */
+
+struct kv_query;
+
+/* Decodes a packed KeyspaceRead. Returns NK_INVALID if it is malformed or exceeds a limit. `now_ms`
+ * is the log time from which the remaining TTL of a lease is measured. */
+NK_MUST_CHECK enum nk_err kv_query_open(struct nk_bytes request, uint64_t now_ms,
+                                        struct kv_query **out_query);
+
+/* Frees the query and sets *query to NULL. Does nothing if *query is NULL. */
+void kv_query_close(struct kv_query **query);
+
+const Norikv__Internal__V1__KeyspaceRead *kv_query_request(const struct kv_query *query);
+
+/* Performs a few milliseconds of work at most, unless a single step takes longer. Returns NK_OK if
+ * the response is complete, or a read error. After NK_WOULD_BLOCK, the function must be called
+ * again on a worker, with LSM_DISK.
+ *
+ * An attempt with LSM_MEMORY retains nothing of `reader`, and starts over if it fails. All calls
+ * with LSM_DISK must have the same reader, which must outlive the query. */
+NK_MUST_CHECK enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
+                                       enum lsm_reach reach);
+
+/* Returns a complete query with the response to the write that kv_apply has just applied. The
+ * response has only the pages that could be read from memory. */
+struct kv_query *kv_query_of_write(struct kv *kv, const struct keyspace_outcome *outcome);
+
+/* Returns the response of a complete query, to which the caller adds the Raft term. */
+Norikv__Internal__V1__KeyspaceResponse *kv_query_response(struct kv_query *query);
+
+/* ---- Maintenance (maintenance.c) ---- */
+
+/* The maximum number of commands that one review proposes. */
+#define KV_REVIEW_COMMANDS_MAX ((size_t)8)
+
+/* A search for expired leases, and for history that is due to be compacted or collected. All times
+ * are log times. */
+struct kv_keyspace_review {
+    /* The caller sets these fields and zeroes the others. History is not compacted if `history_ms`
+     * is 0, and leases are ignored unless `checks_leases` is set. */
+    uint64_t now_ms;
+    uint64_t history_ms;
+    bool checks_leases;
+
+    /* The requests of the KV_OP_KEYSPACE commands to propose, which the caller frees. Each command
+     * checks its own conditions, so it is safe to propose it late or more than once. */
+    struct nk_buf commands[KV_REVIEW_COMMANDS_MAX];
+    size_t command_count;
+
+    /* The earliest deadline of any lease, including the expired leases, and the earliest time at
+     * which history needs a command. Each is UINT64_MAX if there is none. */
+    uint64_t lease_due_ms;
+    uint64_t history_due_ms;
+};
+
+/* Reviews all keyspaces of a snapshot. Blocks on disk I/O, and may be called on any thread. */
+NK_MUST_CHECK enum nk_err kv_reader_review_keyspaces(const struct kv_reader *reader,
+                                                     struct kv_keyspace_review *review);
+
+/* ---- Verification (check.c) ---- */
+
+/* Checks the invariants of README.md for all keyspaces of a snapshot. Returns NK_CORRUPT and
+ * describes the first violation in `problem`, or returns another read error. Blocks on disk I/O,
+ * and may be called on any thread. */
+NK_MUST_CHECK enum nk_err kv_check_keyspaces(struct lsm_snapshot *snapshot,
+                                             struct nk_text *problem);

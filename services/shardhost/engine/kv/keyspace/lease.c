@@ -1,0 +1,113 @@
+/* A lease lives until a command revokes it, so a renewal succeeds even after the deadline. */
+
+#include "commands.h"
+
+#include "common/base/injected_bug.h"
+#include "services/shardhost/engine/kv/expire.h"
+
+/* An expiration does not start on another lease once it has deleted this many keys. */
+#define EXPIRED_KEYS_SOFT ((size_t)1024)
+
+enum nk_err keyspace_require_lease(struct keyspace_plan *plan, int64_t id,
+                                   struct keyspace_lease *out_lease)
+{
+    enum nk_err err = keyspace_get_lease(&plan->view, id, out_lease);
+    return err == NK_NOT_FOUND || (err == NK_OK && out_lease->ttl_s == 0)
+               ? keyspace_reject(plan, KEYSPACE_ERROR(LEASE_NOT_FOUND))
+               : err;
+}
+
+void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, bool is_new)
+{
+    uint64_t ttl_ms = (uint64_t)ttl_s * NK_MS_PER_SEC;
+    plan->outcome.lease = (struct keyspace_lease){
+        .id = id,
+        .ttl_s = ttl_s,
+        .deadline_ms = ttl_s != 0 ? kv_expire_at(plan->now_ms, ttl_ms) : 0,
+    };
+    struct kv_key name;
+    keyspace_lease_key(&name, plan->view.meta.id, id);
+    keyspace_lease_encode(&plan->outcome.lease, &plan->record);
+    keyspace_plan_write(plan, &name, is_new);
+    plan->view.meta.lease_count += is_new;
+}
+
+enum nk_err keyspace_plan_grant(struct keyspace_plan *plan, int64_t id, int64_t ttl_s)
+{
+    if (plan->is_full) {
+        return keyspace_reject(plan, KEYSPACE_ERROR(NO_SPACE));
+    }
+    enum nk_err err = keyspace_get_lease(&plan->view, id, &(struct keyspace_lease){0});
+    if (err != NK_NOT_FOUND) {
+        return err == NK_OK ? keyspace_reject(plan, KEYSPACE_ERROR(LEASE_EXISTS)) : err;
+    }
+    if (plan->view.meta.lease_count >= NK_KEYSPACE_LEASES_MAX) {
+        return keyspace_reject(plan, KEYSPACE_ERROR(TOO_MANY_LEASES));
+    }
+    keyspace_plan_lease(plan, id, ttl_s, true);
+    return NK_OK;
+}
+
+enum nk_err keyspace_plan_renewal(struct keyspace_plan *plan, int64_t id)
+{
+    struct keyspace_lease lease;
+    enum nk_err err = keyspace_require_lease(plan, id, &lease);
+    if (err == NK_OK) {
+        keyspace_plan_lease(plan, id, lease.ttl_s, false);
+    }
+    return err;
+}
+
+/* Deletes the keys of a lease in one revision, and then the lease. If it has too many keys, the
+ * lease remains with a deadline of 0, so that the leader continues the revocation. */
+static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
+{
+    struct keyspace_cursor cursor;
+    keyspace_open_attachments(&cursor, &plan->view, id, (struct nk_bytes){0});
+    struct nk_bytes key;
+    enum nk_err err;
+    while ((err = keyspace_next_key(&cursor, &key)) == NK_OK &&
+           plan->event_count < NK_KEYSPACE_READ_KEYS_MAX) {
+        struct keyspace_head head;
+        err = keyspace_get_head(&plan->view, key, &head);
+        if (err != NK_OK || head.lease != id) {
+            err = err == NK_OK ? NK_CORRUPT : err;
+            break;
+        }
+        keyspace_plan_delete(plan, key, &head);
+    }
+    if (err == NK_OK) {
+        keyspace_plan_lease(plan, id, 0, false);
+    } else if (err == NK_NOT_FOUND) {
+        struct kv_key name;
+        keyspace_lease_key(&name, plan->view.meta.id, id);
+        keyspace_plan_remove(plan, &name);
+        plan->view.meta.lease_count--;
+    }
+    plan->read_keys += plan->event_count;
+    keyspace_plan_end_revision(plan);
+    return keyspace_cursor_finish(&cursor, err);
+}
+
+enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id)
+{
+    enum nk_err err = keyspace_require_lease(plan, id, &(struct keyspace_lease){0});
+    return err == NK_OK ? revoke_lease(plan, id) : err;
+}
+
+enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids, size_t count)
+{
+    for (size_t i = 0; i < count && plan->read_keys < EXPIRED_KEYS_SOFT; i++) {
+        /* The lease may have been renewed or revoked since the leader found it. */
+        struct keyspace_lease lease;
+        enum nk_err err = keyspace_get_lease(&plan->view, ids[i], &lease);
+        if (err == NK_OK &&
+            (lease.deadline_ms <= plan->now_ms || NK_BUG_INJECTED(lease_revoked_early))) {
+            err = revoke_lease(plan, ids[i]);
+        }
+        if (err != NK_OK && err != NK_NOT_FOUND) {
+            return err;
+        }
+    }
+    return NK_OK;
+}

@@ -1,0 +1,74 @@
+#include "output.h"
+
+void keyspace_output_init(struct keyspace_output *output, size_t bytes_max, bool admits_first)
+{
+    *output = (struct keyspace_output){.bytes_max = bytes_max, .admits_first = admits_first};
+    nk_arena_init(&output->arena, 4 * NK_KIB, 0);
+}
+
+void keyspace_output_deinit(struct keyspace_output *output)
+{
+    nk_arena_deinit(&output->arena);
+    nk_buf_deinit(&output->list);
+}
+
+bool keyspace_output_admit(struct keyspace_output *output, size_t bytes)
+{
+    if (output->bytes + bytes > output->bytes_max && (output->bytes > 0 || !output->admits_first)) {
+        return false;
+    }
+    output->bytes += bytes;
+    return true;
+}
+
+void *keyspace_output_new(struct keyspace_output *output, const ProtobufCMessageDescriptor *type)
+{
+    void *message = nk_arena_alloc(&output->arena, type->sizeof_message);
+    protobuf_c_message_init(type, message);
+    return message;
+}
+
+ProtobufCBinaryData keyspace_output_bytes(struct keyspace_output *output, struct nk_bytes bytes)
+{
+    ProtobufCBinaryData copy = {.len = bytes.size};
+    if (bytes.size > 0) {
+        copy.data = memcpy(nk_arena_alloc(&output->arena, bytes.size), bytes.data, bytes.size);
+    }
+    return copy;
+}
+
+position_message *keyspace_output_position(struct keyspace_output *output,
+                                           struct keyspace_position position)
+{
+    position_message *message =
+        keyspace_output_new(output, &norikv__internal__v1__keyspace_position__descriptor);
+    message->revision = position.revision;
+    message->event = position.event;
+    return message;
+}
+
+Mvccpb__KeyValue *keyspace_output_kv(struct keyspace_output *output, struct nk_bytes key,
+                                     const struct keyspace_head *head, struct nk_bytes value)
+{
+    Mvccpb__KeyValue *kv = keyspace_output_new(output, &mvccpb__key_value__descriptor);
+    kv->key = keyspace_output_bytes(output, key);
+    kv->create_revision = head->create_revision;
+    kv->mod_revision = head->position.revision;
+    kv->version = head->version;
+    kv->value = keyspace_output_bytes(output, value);
+    kv->lease = head->lease;
+    return kv;
+}
+
+void keyspace_output_append(struct keyspace_output *output, const void *message)
+{
+    nk_buf_append(&output->list, nk_bytes_of(&message, sizeof message));
+}
+
+void *keyspace_output_take_list(struct keyspace_output *output, size_t size, size_t *out_count)
+{
+    void *array = keyspace_output_bytes(output, nk_buf_bytes(&output->list)).data;
+    *out_count = output->list.size / size;
+    nk_buf_clear(&output->list);
+    return array;
+}

@@ -1,0 +1,129 @@
+#include "plan.h"
+
+/* The value size that marks a tombstone in a batch. */
+#define TOMBSTONE_SIZE UINT32_MAX
+
+enum nk_err keyspace_plan_init(struct keyspace_plan *plan, const struct kv_reader *reader,
+                               enum lsm_reach reach, struct nk_bytes name, uint64_t now_ms)
+{
+    *plan = (struct keyspace_plan){
+        .view = {.reader = reader, .reach = reach},
+        .now_ms = now_ms,
+        .outcome.shard = reader->keyspaces,
+    };
+    nk_map_init(&plan->written);
+    return keyspace_view_select(&plan->view, name);
+}
+
+void keyspace_plan_deinit(struct keyspace_plan *plan)
+{
+    keyspace_view_deinit(&plan->view);
+    nk_buf_deinit(&plan->results);
+    nk_buf_deinit(&plan->batch);
+    nk_buf_deinit(&plan->record);
+    nk_map_deinit(&plan->written);
+}
+
+static void add_to_batch(struct keyspace_plan *plan, const struct kv_key *key, uint32_t value_size)
+{
+    uint8_t *header = nk_buf_extend(&plan->batch, 6);
+    nk_put_u16(header, (uint16_t)key->size);
+    nk_put_u32(header + 2, value_size);
+    nk_buf_append(&plan->batch, kv_key_bytes(key));
+}
+
+void keyspace_plan_write(struct keyspace_plan *plan, const struct kv_key *key, bool is_new)
+{
+    add_to_batch(plan, key, (uint32_t)plan->record.size);
+    nk_buf_append(&plan->batch, nk_buf_bytes(&plan->record));
+    nk_buf_clear(&plan->record);
+    plan->outcome.shard.record_count += is_new;
+}
+
+void keyspace_plan_remove(struct keyspace_plan *plan, const struct kv_key *key)
+{
+    add_to_batch(plan, key, TOMBSTONE_SIZE);
+    plan->outcome.shard.record_count--;
+}
+
+void keyspace_batch_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes batch)
+{
+    for (struct nk_reader reader = nk_reader_of(batch); nk_reader_remaining(&reader) > 0;) {
+        size_t key_size = nk_read_u16(&reader);
+        uint32_t value_size = nk_read_u32(&reader);
+        struct lsm_record record = {.sequence = version, .tombstone = value_size == TOMBSTONE_SIZE};
+        record.key = nk_read_bytes(&reader, key_size);
+        record.value = nk_read_bytes(&reader, record.tombstone ? 0 : value_size);
+        NK_ASSERT(!reader.failed);
+        kv_write(kv, &record);
+    }
+}
+
+void keyspace_plan_event(struct keyspace_plan *plan, struct nk_bytes key,
+                         const struct keyspace_head *old, const struct keyspace_head *head,
+                         struct nk_bytes value)
+{
+    struct keyspace_meta *meta = &plan->view.meta;
+    const struct keyspace_event event = {
+        .head = *head,
+        .key = key,
+        .value = value,
+        .time_ms = plan->now_ms,
+        .previous = old->position,
+        .previous_bytes = old->version != 0 ? keyspace_event_bytes(key.size, old->value_size) : 0,
+    };
+    struct kv_key name;
+    keyspace_event_key(&name, meta->id, head->position);
+    keyspace_event_encode(&event, &plan->record);
+    keyspace_plan_write(plan, &name, true);
+
+    keyspace_head_key(&name, meta->id, key);
+    keyspace_head_encode(head, &plan->record);
+    keyspace_plan_write(plan, &name, old->position.revision == 0);
+
+    if (old->lease != head->lease && old->lease != 0) {
+        keyspace_attachment_key(&name, meta->id, old->lease, key);
+        keyspace_plan_remove(plan, &name);
+    }
+    if (old->lease != head->lease && head->lease != 0) {
+        keyspace_attachment_key(&name, meta->id, head->lease, key);
+        keyspace_plan_write(plan, &name, true);
+    }
+    meta->key_count = meta->key_count + (head->version != 0) - (old->version != 0);
+    meta->bytes += keyspace_event_bytes(key.size, value.size);
+}
+
+static struct keyspace_position take_position(struct keyspace_plan *plan)
+{
+    return (struct keyspace_position){plan->view.meta.revision + 1, plan->event_count++};
+}
+
+void keyspace_plan_put(struct keyspace_plan *plan, struct nk_bytes key,
+                       const struct keyspace_head *old, struct nk_bytes value, int64_t lease)
+{
+    struct keyspace_position position = take_position(plan);
+    const struct keyspace_head head = {
+        .position = position,
+        .create_revision = old->version != 0 ? old->create_revision : position.revision,
+        .version = old->version + 1,
+        .lease = lease,
+        .value_size = (uint32_t)value.size,
+    };
+    keyspace_plan_event(plan, key, old, &head, value);
+}
+
+void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
+                          const struct keyspace_head *old)
+{
+    const struct keyspace_head head = {.position = take_position(plan)};
+    keyspace_plan_event(plan, key, old, &head, (struct nk_bytes){0});
+}
+
+void keyspace_plan_end_revision(struct keyspace_plan *plan)
+{
+    if (plan->event_count > 0) {
+        plan->event_count = 0;
+        plan->view.meta.revision++;
+        plan->outcome.raises_revision = true;
+    }
+}

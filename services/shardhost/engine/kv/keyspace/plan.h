@@ -1,0 +1,115 @@
+#pragma once
+
+/* A plan is the evaluation of a request against a snapshot. It consists of an outcome and of a
+ * batch of records to write, and depends only on the request, the live records and log time. It
+ * changes nothing, so it can be computed on any thread, and be abandoned at any point.
+ *
+ * A plan does not see its own writes. The functions that extend a plan return NK_CONFLICT if the
+ * request fails with outcome.error, and otherwise the errors of view.h. */
+
+#include "common/base/map.h"
+
+#include "messages.h"
+#include "view.h"
+
+/* The result of an executed operation. The fields are those of a KeyspaceResult. */
+struct keyspace_result {
+    uint32_t op;
+    bool succeeded;
+    uint32_t deleted;
+    int64_t revision;
+    struct keyspace_position position;
+};
+
+struct keyspace_outcome {
+    keyspace_error error;
+
+    /* The state after the request. */
+    struct kv_keyspaces shard;
+    struct keyspace_meta meta;
+    bool raises_revision;
+
+    /* The last lease that was written, or zeros. */
+    struct keyspace_lease lease;
+
+    /* Set when the plan is applied. `hash` is the contribution to the digest. */
+    const write_message *request;
+    uint64_t hash;
+
+    /* In a finished plan, the results follow this struct in memory. */
+    size_t result_count;
+};
+
+static inline const struct keyspace_result *keyspace_results(const struct keyspace_outcome *outcome)
+{
+    return (const struct keyspace_result *)(outcome + 1);
+}
+
+struct keyspace_plan {
+    /* view.meta includes the effects of the plan so far. */
+    struct keyspace_view view;
+    uint64_t now_ms;
+    struct keyspace_outcome outcome;
+
+    /* An array of struct keyspace_result. */
+    struct nk_buf results;
+
+    /* The records to write (FORMAT.md, "Keyspaces"), and the value of the next record. */
+    struct nk_buf batch;
+    struct nk_buf record;
+
+    /* Set if view.meta must be written even if the batch is empty. */
+    bool changes_meta;
+
+    /* The number of events in the revision that follows view.meta.revision. */
+    uint32_t event_count;
+
+    /* Set if the keyspace is above its quota, or the leader's disk is full. */
+    bool is_full;
+
+    /* The keys that the plan has written. Only commands that might repeat a key use the set. */
+    struct nk_map written;
+
+    /* The amounts that count toward NK_KEYSPACE_READ_KEYS_MAX and NK_KEYSPACE_READ_BYTES_MAX. */
+    size_t read_keys;
+    size_t read_bytes;
+};
+
+/* Starts a plan for the keyspace `name` at the log time `now_ms`. The plan must be released even if
+ * the call fails. */
+NK_MUST_CHECK enum nk_err keyspace_plan_init(struct keyspace_plan *plan,
+                                             const struct kv_reader *reader, enum lsm_reach reach,
+                                             struct nk_bytes name, uint64_t now_ms);
+void keyspace_plan_deinit(struct keyspace_plan *plan);
+
+NK_MUST_CHECK static inline enum nk_err keyspace_reject(struct keyspace_plan *plan,
+                                                        keyspace_error error)
+{
+    plan->outcome.error = error;
+    return NK_CONFLICT;
+}
+
+/* Adds a record whose value is plan->record, and empties that buffer. `is_new` must be set exactly
+ * if the key has no live record. */
+void keyspace_plan_write(struct keyspace_plan *plan, const struct kv_key *key, bool is_new);
+
+/* Removes a record, which must be live. */
+void keyspace_plan_remove(struct keyspace_plan *plan, const struct kv_key *key);
+
+/* Adds an event at the position of `head`, and updates the head, the attachments and the counters.
+ * `old` is the key's current head. */
+void keyspace_plan_event(struct keyspace_plan *plan, struct nk_bytes key,
+                         const struct keyspace_head *old, const struct keyspace_head *head,
+                         struct nk_bytes value);
+
+/* These functions add an event to the next revision. */
+void keyspace_plan_put(struct keyspace_plan *plan, struct nk_bytes key,
+                       const struct keyspace_head *old, struct nk_bytes value, int64_t lease);
+void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
+                          const struct keyspace_head *old);
+
+/* Completes the next revision if it has any events. */
+void keyspace_plan_end_revision(struct keyspace_plan *plan);
+
+/* Writes the records of a batch to the tree. */
+void keyspace_batch_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes batch);

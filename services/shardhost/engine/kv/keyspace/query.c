@@ -1,0 +1,415 @@
+/* Builds responses. A read-only transaction is planned like a write, and in both cases the pages
+ * are then read at the positions of the results. The other queries take a single slice. */
+
+#include <stdlib.h>
+
+#include "common/base/alloc.h"
+#include "proto/frame.h"
+#include "services/shardhost/engine/kv/command.h"
+
+#include "commands.h"
+#include "range.h"
+
+struct kv_query {
+    /* `request` is NULL for the response to a write. */
+    struct nk_arena request_arena;
+    const read_message *request;
+    uint64_t now_ms;
+
+    /* The plan provides the view, and never writes. */
+    struct keyspace_plan plan;
+    bool has_started;
+
+    struct keyspace_output output;
+    response_message response;
+
+    /* For a transaction, the index of the result whose page is read next. */
+    const txn_message *txn;
+    size_t next_result;
+    struct keyspace_range range;
+    bool range_is_open;
+};
+
+static struct kv_query *new_query(void)
+{
+    struct kv_query *query = nk_alloc_zero(1, sizeof *query);
+    nk_arena_init(&query->request_arena, NK_KIB, KV_REQUEST_ARENA_BYTES_MAX);
+    return query;
+}
+
+enum nk_err kv_query_open(struct nk_bytes request, uint64_t now_ms, struct kv_query **out_query)
+{
+    struct kv_query *query = new_query();
+    query->request = (const read_message *)nk_unpack(
+        &norikv__internal__v1__keyspace_read__descriptor, request, &query->request_arena);
+    query->now_ms = now_ms;
+    if (query->request == NULL || !keyspace_read_is_valid(query->request, request.size)) {
+        kv_query_close(&query);
+        return NK_INVALID;
+    }
+    *out_query = query;
+    return NK_OK;
+}
+
+static void start_query(struct kv_query *query, size_t page_bytes, bool admits_first)
+{
+    keyspace_output_init(&query->output, nk_min_size(page_bytes, NK_KEYSPACE_PAGE_BYTES_MAX),
+                         admits_first);
+    norikv__internal__v1__keyspace_response__init(&query->response);
+    query->next_result = 0;
+    query->range_is_open = false;
+    query->has_started = true;
+}
+
+/* Discards the response and the progress. */
+static void stop_query(struct kv_query *query)
+{
+    if (query->has_started) {
+        keyspace_range_close(&query->range);
+        keyspace_plan_deinit(&query->plan);
+        keyspace_output_deinit(&query->output);
+        query->has_started = false;
+    }
+}
+
+void kv_query_close(struct kv_query **query)
+{
+    if (*query == NULL) {
+        return;
+    }
+    stop_query(*query);
+    nk_arena_deinit(&(*query)->request_arena);
+    nk_free(*query);
+    *query = NULL;
+}
+
+const read_message *kv_query_request(const struct kv_query *query)
+{
+    return query->request;
+}
+
+response_message *kv_query_response(struct kv_query *query)
+{
+    return &query->response;
+}
+
+/* ---- Transactions ---- */
+
+static void add_results(struct kv_query *query, const txn_message *txn,
+                        const struct keyspace_result *results, size_t count)
+{
+    struct keyspace_output *output = &query->output;
+    for (size_t i = 0; i < count; i++) {
+        result_message *message =
+            keyspace_output_new(output, &norikv__internal__v1__keyspace_result__descriptor);
+        message->op = results[i].op;
+        message->succeeded = results[i].succeeded;
+        message->deleted = results[i].deleted;
+        message->revision = results[i].revision;
+        message->position = keyspace_output_position(output, results[i].position);
+        keyspace_output_append(output, message);
+    }
+    query->txn = txn;
+    query->response.results =
+        keyspace_output_take_list(output, sizeof(void *), &query->response.n_results);
+}
+
+/* Reads the pages of the results in order, up to the first page that is incomplete. */
+static enum nk_err read_pages(struct kv_query *query)
+{
+    for (; query->next_result < query->response.n_results; query->next_result++) {
+        result_message *result = query->response.results[query->next_result];
+        struct keyspace_position position = {result->position->revision, result->position->event};
+        if (!query->range_is_open &&
+            !keyspace_range_open(&query->range, &query->plan.view, query->txn->ops[result->op],
+                                 position, &query->output)) {
+            continue;
+        }
+        query->range_is_open = true;
+        enum nk_err err = keyspace_range_run(&query->range);
+        if (err != NK_OK) {
+            return err;
+        }
+        query->range_is_open = false;
+        result->page = query->range.page;
+        if (result->page->next_key.len > 0) {
+            break;
+        }
+    }
+    return NK_OK;
+}
+
+static enum nk_err evaluate_txn(struct kv_query *query, const txn_message *txn)
+{
+    struct keyspace_plan *plan = &query->plan;
+    enum nk_err err = keyspace_plan_txn(plan, txn);
+    if (err == NK_OK) {
+        add_results(query, txn, (const struct keyspace_result *)plan->results.data,
+                    plan->results.size / sizeof(struct keyspace_result));
+    }
+    return err;
+}
+
+/* ---- Events ---- */
+
+static bool selects_key(const Norikv__Internal__V1__KeyspaceEventsQuery *request,
+                        struct nk_bytes key)
+{
+    struct nk_bytes start = nk_bytes_of_binary(request->key);
+    struct nk_bytes end = nk_bytes_of_binary(request->range_end);
+    if (end.size == 0) {
+        return start.size == 0 || nk_bytes_equal(key, start);
+    }
+    return nk_bytes_compare(key, start) >= 0 &&
+           (keyspace_is_unbounded(end) || nk_bytes_compare(key, end) < 0);
+}
+
+/* Returns NK_RESPONSE_FULL if the event does not fit. */
+static enum nk_err add_event(struct kv_query *query, const struct keyspace_event *event)
+{
+    struct keyspace_view *view = &query->plan.view;
+    struct keyspace_output *output = &query->output;
+    bool has_previous = query->request->events->prev_kv && event->previous_bytes != 0 &&
+                        event->head.position.revision > keyspace_oldest_revision(view);
+    size_t bytes = keyspace_event_bytes(event->key.size, event->value.size);
+    if (!keyspace_output_admit(output, bytes + (has_previous ? event->previous_bytes : 0))) {
+        return NK_RESPONSE_FULL;
+    }
+    Mvccpb__Event *message = keyspace_output_new(output, &mvccpb__event__descriptor);
+    message->type = event->head.version != 0 ? MVCCPB__EVENT__EVENT_TYPE__PUT
+                                             : MVCCPB__EVENT__EVENT_TYPE__DELETE;
+    message->kv = keyspace_output_kv(output, event->key, &event->head, event->value);
+    keyspace_output_append(output, message);
+    if (!has_previous) {
+        return NK_OK;
+    }
+    struct keyspace_event previous;
+    enum nk_err err = keyspace_get_event(view, event->previous, &previous);
+    if (err == NK_OK) {
+        message->prev_kv = keyspace_output_kv(output, previous.key, &previous.head, previous.value);
+    }
+    return err;
+}
+
+/* Adds the events from *next on, and advances *next past them. */
+static enum nk_err add_events(struct kv_query *query, struct keyspace_position *next)
+{
+    struct keyspace_view *view = &query->plan.view;
+    struct keyspace_cursor cursor;
+    keyspace_open_events(&cursor, view, *next);
+    struct keyspace_event event;
+    enum nk_err err = NK_OK;
+    for (bool is_first = true; err == NK_OK; is_first = false) {
+        if ((err = keyspace_next_event(&cursor, &event)) != NK_OK) {
+            break;
+        }
+        *next = event.head.position;
+        if (!is_first && view->work >= KEYSPACE_SLICE_WORK) {
+            err = NK_RESPONSE_FULL;
+        } else if (selects_key(query->request->events, event.key)) {
+            err = add_event(query, &event);
+        }
+    }
+    if (err == NK_NOT_FOUND) {
+        *next = (struct keyspace_position){view->meta.revision + 1, 0};
+    }
+    return keyspace_cursor_finish(&cursor, err == NK_RESPONSE_FULL ? NK_OK : err);
+}
+
+static enum nk_err read_events(struct kv_query *query)
+{
+    const struct keyspace_view *view = &query->plan.view;
+    const position_message *start = query->request->events->start;
+    if (start->revision < keyspace_oldest_revision(view)) {
+        return keyspace_reject(&query->plan, KEYSPACE_ERROR(COMPACTED));
+    }
+    struct keyspace_position next = {start->revision, start->event};
+    enum nk_err err = next.revision <= view->meta.revision ? add_events(query, &next) : NK_OK;
+    struct keyspace_output *output = &query->output;
+    Norikv__Internal__V1__KeyspaceEvents *events =
+        keyspace_output_new(output, &norikv__internal__v1__keyspace_events__descriptor);
+    events->events = keyspace_output_take_list(output, sizeof(void *), &events->n_events);
+    events->next = keyspace_output_position(output, next);
+    query->response.events = events;
+    return err;
+}
+
+/* ---- Leases ---- */
+
+static void describe_lease(struct kv_query *query, const struct keyspace_lease *lease,
+                           uint64_t now_ms)
+{
+    Norikv__Internal__V1__KeyspaceLease *message =
+        keyspace_output_new(&query->output, &norikv__internal__v1__keyspace_lease__descriptor);
+    message->granted_ttl_s = lease->ttl_s;
+    message->remaining_ms = lease->deadline_ms - nk_min_u64(lease->deadline_ms, now_ms);
+    query->response.lease = message;
+}
+
+static enum nk_err read_lease(struct kv_query *query)
+{
+    const Norikv__Internal__V1__KeyspaceLeaseQuery *request = query->request->lease;
+    struct keyspace_lease lease;
+    enum nk_err err = keyspace_require_lease(&query->plan, request->id, &lease);
+    if (err != NK_OK) {
+        return err;
+    }
+    describe_lease(query, &lease, query->plan.now_ms);
+    if (!request->keys) {
+        return NK_OK;
+    }
+    Norikv__Internal__V1__KeyspaceLease *message = query->response.lease;
+    struct keyspace_output *output = &query->output;
+    struct keyspace_cursor cursor;
+    keyspace_open_attachments(&cursor, &query->plan.view, lease.id,
+                              nk_bytes_of_binary(request->start_key));
+    struct nk_bytes key;
+    while (message->next_key.len == 0 && (err = keyspace_next_key(&cursor, &key)) == NK_OK) {
+        ProtobufCBinaryData copy = keyspace_output_bytes(output, key);
+        if (keyspace_output_admit(output, keyspace_event_bytes(key.size, 0))) {
+            nk_buf_append(&output->list, nk_bytes_of(&copy, sizeof copy));
+        } else {
+            message->next_key = copy;
+        }
+    }
+    message->keys = keyspace_output_take_list(output, sizeof *message->keys, &message->n_keys);
+    return keyspace_cursor_finish(&cursor, err);
+}
+
+struct listed_lease {
+    int64_t id;
+    uint64_t deadline_ms;
+
+    /* The log index of the last grant or renewal, which orders the leases of one millisecond. */
+    uint64_t index;
+};
+
+static int compare_by_deadline(const void *a, const void *b)
+{
+    const struct listed_lease *left = a;
+    const struct listed_lease *right = b;
+    if (left->deadline_ms != right->deadline_ms) {
+        return left->deadline_ms < right->deadline_ms ? -1 : 1;
+    }
+    if (left->index != right->index) {
+        return left->index < right->index ? -1 : 1;
+    }
+    return (left->id > right->id) - (left->id < right->id);
+}
+
+static enum nk_err list_leases(struct kv_query *query)
+{
+    struct keyspace_output *output = &query->output;
+    struct keyspace_cursor cursor;
+    keyspace_open_table(&cursor, &query->plan.view, KEYSPACE_LEASES);
+    struct keyspace_lease lease;
+    enum nk_err err;
+    while ((err = keyspace_next_lease(&cursor, &lease)) == NK_OK) {
+        struct listed_lease listed = {lease.id, lease.deadline_ms, cursor.entry.sequence.index};
+        if (lease.ttl_s != 0) {
+            nk_buf_append(&output->list, nk_bytes_of(&listed, sizeof listed));
+        }
+    }
+    size_t count;
+    struct listed_lease *leases = keyspace_output_take_list(output, sizeof *leases, &count);
+    if (count > 0) {
+        qsort(leases, count, sizeof *leases, compare_by_deadline);
+    }
+    for (size_t i = 0; i < count; i++) {
+        nk_buf_append(&output->list, nk_bytes_of(&leases[i].id, sizeof leases[i].id));
+    }
+    query->response.lease_ids =
+        keyspace_output_take_list(output, sizeof(int64_t), &query->response.n_lease_ids);
+    return keyspace_cursor_finish(&cursor, err);
+}
+
+/* ---- Running ---- */
+
+static void describe_status(struct kv_query *query)
+{
+    const struct keyspace_view *view = &query->plan.view;
+    Norikv__Internal__V1__KeyspaceStatus *status =
+        keyspace_output_new(&query->output, &norikv__internal__v1__keyspace_status__descriptor);
+    status->keys = view->meta.key_count;
+    status->leases = view->meta.lease_count;
+    status->bytes = view->meta.bytes;
+    status->applied_index = lsm_snapshot_index(view->reader->snapshot);
+    query->response.status = status;
+}
+
+static void set_header(struct kv_query *query, keyspace_error error,
+                       const struct keyspace_meta *meta)
+{
+    query->response.error = error;
+    query->response.revision = meta->revision;
+    query->response.compacted_revision = meta->compacted;
+}
+
+static enum nk_err evaluate_request(struct kv_query *query)
+{
+    switch (query->request->query_case) {
+    case KEYSPACE_QUERY(TXN):
+        return evaluate_txn(query, query->request->txn);
+    case KEYSPACE_QUERY(EVENTS):
+        return read_events(query);
+    case KEYSPACE_QUERY(LEASE):
+        return read_lease(query);
+    case KEYSPACE_QUERY(LIST_LEASES):
+        return list_leases(query);
+    default:
+        describe_status(query);
+        return NK_OK;
+    }
+}
+
+enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
+                         enum lsm_reach reach)
+{
+    struct keyspace_plan *plan = &query->plan;
+    if (query->has_started) {
+        NK_ASSERT(reach == LSM_DISK && plan->view.reach == LSM_DISK);
+        plan->view.work = 0;
+        return read_pages(query);
+    }
+    const read_message *request = query->request;
+    start_query(query, request->page_bytes != 0 ? request->page_bytes : SIZE_MAX, true);
+    enum nk_err err = keyspace_plan_init(plan, reader, reach, nk_bytes_of_binary(request->keyspace),
+                                         query->now_ms);
+    err = err == NK_OK ? evaluate_request(query) : err;
+    set_header(query, plan->outcome.error, &plan->view.meta);
+    err = err == NK_OK ? read_pages(query) : err == NK_CONFLICT ? NK_OK : err;
+    if (err != NK_OK && reach == LSM_MEMORY) {
+        stop_query(query);
+    }
+    return err;
+}
+
+/* An error only leaves a page out. The gateway then requests the page, and that read reports the
+ * error. */
+static void read_pages_of_write(struct kv_query *query, struct kv *kv,
+                                const struct keyspace_meta *meta)
+{
+    struct kv_reader reader;
+    kv_reader_acquire(kv, &reader);
+    struct keyspace_view *view = &query->plan.view;
+    *view = (struct keyspace_view){.reader = &reader, .reach = LSM_MEMORY, .meta = *meta};
+    (void)!read_pages(query);
+    keyspace_range_close(&query->range);
+    kv_reader_release(&reader);
+}
+
+struct kv_query *kv_query_of_write(struct kv *kv, const struct keyspace_outcome *outcome)
+{
+    const write_message *request = outcome->request;
+    struct kv_query *query = new_query();
+    start_query(query, request->page_bytes, false);
+    set_header(query, outcome->error, &outcome->meta);
+    if (outcome->lease.ttl_s != 0) {
+        describe_lease(query, &outcome->lease, kv->time.log_ms);
+    }
+    if (outcome->result_count > 0) {
+        add_results(query, request->txn, keyspace_results(outcome), outcome->result_count);
+        read_pages_of_write(query, kv, &outcome->meta);
+    }
+    return query;
+}

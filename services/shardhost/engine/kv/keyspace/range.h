@@ -1,0 +1,41 @@
+#pragma once
+
+/* Reads one page of a range at a position. Counting a large range, or following the events of a key
+ * that has been written often since that position, can take long, so the read runs in slices. */
+
+#include "output.h"
+#include "view.h"
+
+/* The work of one slice (see struct keyspace_view). */
+#define KEYSPACE_SLICE_WORK ((size_t)4096)
+
+struct keyspace_range {
+    Etcdserverpb__RangeRequest request;
+    struct keyspace_position position;
+    bool skips_count;
+    struct keyspace_output *output;
+    page_message *page;
+    struct keyspace_cursor cursor;
+
+    /* The number of keys so far that satisfy the bounds on revisions. */
+    int64_t match_count;
+
+    /* The current key. While `is_rewinding` is set, only head.position is valid, and names the next
+     * event to visit. */
+    struct nk_bytes key;
+    struct keyspace_head head;
+    bool is_rewinding;
+};
+
+/* Starts to read the keys that an operation returns. Returns false if it returns none, because it
+ * is neither a range nor a write with `prev_kv`. The other arguments must outlive the range. */
+bool keyspace_range_open(struct keyspace_range *range, struct keyspace_view *view,
+                         const op_message *op, struct keyspace_position position,
+                         struct keyspace_output *output);
+
+/* A zeroed or closed range is also accepted. */
+void keyspace_range_close(struct keyspace_range *range);
+
+/* Returns NK_OK once range->page is finished, or NK_WOULD_BLOCK when the view's work has reached
+ * KEYSPACE_SLICE_WORK. */
+NK_MUST_CHECK enum nk_err keyspace_range_run(struct keyspace_range *range);

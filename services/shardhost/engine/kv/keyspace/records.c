@@ -1,0 +1,196 @@
+#include "records.h"
+
+#define META_VERSION 1
+
+static_assert(KEYSPACE_PREFIX_BYTES + 8 + NK_KEYSPACE_KEY_BYTES_MAX + 1 <= 1 + NK_KEY_BYTES_MAX,
+              "an attachment must fit in a tree key");
+
+/* ---- Keys ---- */
+
+static void append_number(struct kv_key *key, uint64_t number)
+{
+    kv_put_ordered_u64(key->bytes + key->size, number);
+    key->size += 8;
+}
+
+static void append_user_key(struct kv_key *key, struct nk_bytes user_key)
+{
+    size_t size = nk_min_size(user_key.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);
+    if (size > 0) {
+        memcpy(key->bytes + key->size, user_key.data, size);
+        key->size += size;
+    }
+}
+
+void keyspace_table_key(struct kv_key *out, uint64_t id, enum keyspace_table table)
+{
+    out->bytes[0] = KV_SPACE_KEYSPACE_DATA;
+    out->size = 1;
+    append_number(out, id);
+    out->bytes[out->size++] = (uint8_t)table;
+}
+
+void keyspace_head_key(struct kv_key *out, uint64_t id, struct nk_bytes key)
+{
+    keyspace_table_key(out, id, KEYSPACE_HEADS);
+    append_user_key(out, key);
+}
+
+void keyspace_event_key(struct kv_key *out, uint64_t id, struct keyspace_position position)
+{
+    keyspace_table_key(out, id, KEYSPACE_EVENTS);
+    append_number(out, (uint64_t)position.revision);
+    nk_put_u32(out->bytes + out->size, __builtin_bswap32(position.event));
+    out->size += 4;
+}
+
+void keyspace_lease_key(struct kv_key *out, uint64_t id, int64_t lease)
+{
+    keyspace_table_key(out, id, KEYSPACE_LEASES);
+    append_number(out, (uint64_t)lease);
+}
+
+void keyspace_attachment_key(struct kv_key *out, uint64_t id, int64_t lease, struct nk_bytes key)
+{
+    keyspace_table_key(out, id, KEYSPACE_ATTACHMENTS);
+    append_number(out, (uint64_t)lease);
+    append_user_key(out, key);
+}
+
+/* ---- Values ---- */
+
+static void add_varint(struct nk_buf *out, uint64_t value)
+{
+    nk_buf_reserve(out, NK_VARINT_BYTES_MAX);
+    out->size += nk_put_varint(out->data + out->size, value);
+}
+
+static void add_position(struct nk_buf *out, struct keyspace_position position)
+{
+    add_varint(out, (uint64_t)position.revision);
+    add_varint(out, position.event);
+}
+
+/* Reads a varint, and fails the reader if the value exceeds `max`. */
+static int64_t read_bounded(struct nk_reader *reader, int64_t max)
+{
+    uint64_t value = nk_read_varint(reader);
+    reader->failed |= value > (uint64_t)max;
+    return reader->failed ? 0 : (int64_t)value;
+}
+
+static struct keyspace_position read_position(struct nk_reader *reader)
+{
+    int64_t revision = read_bounded(reader, KEYSPACE_REVISION_MAX);
+    return (struct keyspace_position){revision, (uint32_t)read_bounded(reader, UINT32_MAX)};
+}
+
+static enum nk_err finish_reading(const struct nk_reader *reader)
+{
+    return !reader->failed && nk_reader_remaining(reader) == 0 ? NK_OK : NK_CORRUPT;
+}
+
+void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
+{
+    add_varint(out, META_VERSION);
+    add_varint(out, meta->id);
+    add_varint(out, (uint64_t)meta->revision);
+    add_varint(out, (uint64_t)(meta->compacted + 1));
+    add_varint(out, (uint64_t)meta->collected);
+    add_varint(out, (uint64_t)meta->collecting);
+    add_varint(out, meta->collect_at_ms);
+    add_position(out, meta->cursor);
+    add_varint(out, meta->key_count);
+    add_varint(out, meta->lease_count);
+    add_varint(out, meta->bytes);
+}
+
+enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *out)
+{
+    struct nk_reader reader = nk_reader_of(value);
+    uint64_t version = nk_read_varint(&reader);
+    if (version != META_VERSION) {
+        return version > META_VERSION ? NK_FORMAT_TOO_NEW : NK_CORRUPT;
+    }
+    out->id = nk_read_varint(&reader);
+    out->revision = read_bounded(&reader, KEYSPACE_REVISION_MAX);
+    out->compacted = read_bounded(&reader, out->revision + 1) - 1;
+    out->collected = read_bounded(&reader, out->revision);
+    out->collecting = read_bounded(&reader, out->revision);
+    out->collect_at_ms = nk_read_varint(&reader);
+    out->cursor = read_position(&reader);
+    out->key_count = nk_read_varint(&reader);
+    out->lease_count = nk_read_varint(&reader);
+    out->bytes = nk_read_varint(&reader);
+    return finish_reading(&reader);
+}
+
+void keyspace_head_encode(const struct keyspace_head *head, struct nk_buf *out)
+{
+    add_position(out, head->position);
+    add_varint(out, (uint64_t)head->create_revision);
+    add_varint(out, (uint64_t)head->version);
+    add_varint(out, (uint64_t)head->lease);
+    add_varint(out, head->value_size);
+}
+
+static void read_head(struct nk_reader *reader, struct keyspace_head *out)
+{
+    out->position = read_position(reader);
+    out->create_revision = read_bounded(reader, out->position.revision);
+    out->version = read_bounded(reader, KEYSPACE_REVISION_MAX);
+    out->lease = (int64_t)nk_read_varint(reader);
+    out->value_size = (uint32_t)read_bounded(reader, NK_KEYSPACE_PACKED_BYTES_MAX);
+}
+
+enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *out)
+{
+    struct nk_reader reader = nk_reader_of(value);
+    read_head(&reader, out);
+    return finish_reading(&reader);
+}
+
+void keyspace_event_encode(const struct keyspace_event *event, struct nk_buf *out)
+{
+    keyspace_head_encode(&event->head, out);
+    add_varint(out, event->time_ms);
+    add_position(out, event->previous);
+    add_varint(out, event->previous_bytes);
+    add_varint(out, event->key.size);
+    nk_buf_append(out, event->key);
+    nk_buf_append(out, event->value);
+}
+
+enum nk_err keyspace_event_decode(struct nk_bytes value, struct keyspace_event *out)
+{
+    struct nk_reader reader = nk_reader_of(value);
+    read_head(&reader, &out->head);
+    out->time_ms = nk_read_varint(&reader);
+    out->previous = read_position(&reader);
+    out->previous_bytes = (uint32_t)read_bounded(&reader, UINT32_MAX);
+    out->key = nk_read_bytes(&reader, (uint64_t)read_bounded(&reader, NK_KEYSPACE_KEY_BYTES_MAX));
+    out->value = nk_read_bytes(&reader, out->head.value_size);
+
+    /* A read follows the chain of previous events, which must therefore end. */
+    return keyspace_is_before(out->previous, out->head.position) ? finish_reading(&reader)
+                                                                 : NK_CORRUPT;
+}
+
+void keyspace_lease_encode(const struct keyspace_lease *lease, struct nk_buf *out)
+{
+    add_varint(out, (uint64_t)lease->ttl_s);
+    add_varint(out, lease->deadline_ms);
+}
+
+enum nk_err keyspace_lease_decode(struct nk_bytes suffix, struct nk_bytes value,
+                                  struct keyspace_lease *out)
+{
+    if (suffix.size != 8) {
+        return NK_CORRUPT;
+    }
+    struct nk_reader reader = nk_reader_of(value);
+    out->id = (int64_t)kv_get_ordered_u64(suffix.data);
+    out->ttl_s = read_bounded(&reader, NK_KEYSPACE_LEASE_TTL_S_MAX);
+    out->deadline_ms = nk_read_varint(&reader);
+    return finish_reading(&reader);
+}

@@ -1,0 +1,118 @@
+#pragma once
+
+/* The records of a keyspace, and their encodings (FORMAT.md, "Keyspaces"). */
+
+#include "services/shardhost/engine/kv/state.h"
+
+/* The byte that follows the ID of the keyspace in a tree key. */
+enum keyspace_table {
+    KEYSPACE_ATTACHMENTS = 'a',
+    KEYSPACE_HEADS = 'h',
+    KEYSPACE_LEASES = 'l',
+    KEYSPACE_EVENTS = 'r',
+};
+
+/* The size of the key space, the ID and the table at the start of a tree key. */
+#define KEYSPACE_PREFIX_BYTES ((size_t)10)
+
+/* Decoders reject higher revisions, so that arithmetic on revisions cannot overflow. */
+#define KEYSPACE_REVISION_MAX (INT64_MAX / 2)
+
+/* A revision, and the number of an event within it. No event has revision 0. */
+struct keyspace_position {
+    int64_t revision;
+    uint32_t event;
+};
+
+static inline bool keyspace_is_before(struct keyspace_position a, struct keyspace_position b)
+{
+    return a.revision != b.revision ? a.revision < b.revision : a.event < b.event;
+}
+
+static inline bool keyspace_is_same(struct keyspace_position a, struct keyspace_position b)
+{
+    return a.revision == b.revision && a.event == b.event;
+}
+
+/* The record that a keyspace's name leads to. */
+struct keyspace_meta {
+    /* 0 if the keyspace does not exist. */
+    uint64_t id;
+    int64_t revision;
+
+    /* The oldest revision that a new request may name, or -1. */
+    int64_t compacted;
+
+    /* The history before `collected` has been removed. If `collecting` is higher, a collection up
+     * to that revision starts at `collect_at_ms`. `cursor` is the next event of a collection that
+     * has started, and is otherwise zero. collected <= collecting <= max(compacted, 0). */
+    int64_t collected;
+    int64_t collecting;
+    uint64_t collect_at_ms;
+    struct keyspace_position cursor;
+
+    /* The numbers of live keys and of leases, and the sum of keyspace_event_bytes. */
+    uint64_t key_count;
+    uint64_t lease_count;
+    uint64_t bytes;
+};
+
+/* The state of a key after the event at `position`. A zeroed head stands for a missing key. */
+struct keyspace_head {
+    struct keyspace_position position;
+    int64_t create_revision;
+
+    /* 0 if the event has deleted the key. The other fields below are then 0 too. */
+    int64_t version;
+    int64_t lease;
+    uint32_t value_size;
+};
+
+struct keyspace_event {
+    struct keyspace_head head;
+    struct nk_bytes key;
+    struct nk_bytes value;
+    uint64_t time_ms;
+
+    /* The position of the key's previous event, or zero. `previous_bytes` is keyspace_event_bytes
+     * of that event if it was a put, and otherwise 0. */
+    struct keyspace_position previous;
+    uint32_t previous_bytes;
+};
+
+struct keyspace_lease {
+    int64_t id;
+
+    /* Both fields are 0 if the lease has been revoked, but some of its keys remain. */
+    int64_t ttl_s;
+    uint64_t deadline_ms;
+};
+
+/* Returns the size with which an event counts toward the quota. It is also an upper bound on the
+ * size of the corresponding KeyValue in a response. */
+static inline uint32_t keyspace_event_bytes(size_t key_size, size_t value_size)
+{
+    return (uint32_t)(key_size + value_size + 64);
+}
+
+/* These functions build tree keys. A user key that is too long to be stored is truncated to one
+ * byte above the limit, which does not change its order relative to any stored key. */
+void keyspace_table_key(struct kv_key *out, uint64_t id, enum keyspace_table table);
+void keyspace_head_key(struct kv_key *out, uint64_t id, struct nk_bytes key);
+void keyspace_event_key(struct kv_key *out, uint64_t id, struct keyspace_position position);
+void keyspace_lease_key(struct kv_key *out, uint64_t id, int64_t lease);
+void keyspace_attachment_key(struct kv_key *out, uint64_t id, int64_t lease, struct nk_bytes key);
+
+/* These functions append the value of a record to `out`. */
+void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out);
+void keyspace_head_encode(const struct keyspace_head *head, struct nk_buf *out);
+void keyspace_event_encode(const struct keyspace_event *event, struct nk_buf *out);
+void keyspace_lease_encode(const struct keyspace_lease *lease, struct nk_buf *out);
+
+/* These functions decode a record, or return NK_CORRUPT or NK_FORMAT_TOO_NEW. An event points into
+ * `value`. The argument `suffix` is the tree key without its first KEYSPACE_PREFIX_BYTES. */
+NK_MUST_CHECK enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *out);
+NK_MUST_CHECK enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *out);
+NK_MUST_CHECK enum nk_err keyspace_event_decode(struct nk_bytes value, struct keyspace_event *out);
+NK_MUST_CHECK enum nk_err keyspace_lease_decode(struct nk_bytes suffix, struct nk_bytes value,
+                                                struct keyspace_lease *out);

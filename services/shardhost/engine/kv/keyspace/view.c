@@ -1,0 +1,252 @@
+#include "view.h"
+
+/* The work that a view may do on the event loop, which takes about half a millisecond. */
+#define MEMORY_WORK_MAX ((size_t)1024)
+#define WORK_UNIT_BYTES ((size_t)(2 * NK_KIB))
+
+static bool must_leave_event_loop(const struct keyspace_view *view)
+{
+    return view->reach == LSM_MEMORY && view->work >= MEMORY_WORK_MAX;
+}
+
+enum nk_err keyspace_get(struct keyspace_view *view, const struct kv_key *key)
+{
+    if (must_leave_event_loop(view)) {
+        return NK_WOULD_BLOCK;
+    }
+    struct lsm_entry entry;
+    nk_buf_clear(&view->value);
+    enum nk_err err = lsm_snapshot_get(view->reader->snapshot, kv_key_bytes(key), view->reach,
+                                       &entry, &view->value);
+    view->work += 1 + view->value.size / WORK_UNIT_BYTES;
+    return err == NK_OK && entry.tombstone ? NK_NOT_FOUND : err;
+}
+
+/* Raising the floor rewrites no record, so every keyspace catches up with it when it is read. No
+ * request can use the history below the floor, which may therefore be collected at once. */
+static void apply_floor(struct keyspace_meta *meta, int64_t floor)
+{
+    if (meta->revision < floor) {
+        meta->revision = floor;
+        meta->compacted = floor;
+        if (meta->collecting == meta->collected) {
+            meta->collecting = floor;
+            meta->collect_at_ms = 0;
+        }
+    }
+}
+
+enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name)
+{
+    if (name.size == 0 || name.size > NK_KEYSPACE_NAME_BYTES_MAX) {
+        return NK_CORRUPT;
+    }
+    struct kv_key key;
+    kv_key_make(&key, KV_SPACE_KEYSPACE_NAME, name);
+    enum nk_err err = keyspace_get(view, &key);
+    if (err == NK_OK) {
+        err = keyspace_meta_decode(nk_buf_bytes(&view->value), &view->meta);
+    } else if (err == NK_NOT_FOUND) {
+        view->meta = (struct keyspace_meta){.revision = 1, .compacted = -1};
+        err = NK_OK;
+    }
+    apply_floor(&view->meta, view->reader->keyspaces.floor);
+    return err;
+}
+
+void keyspace_view_deinit(struct keyspace_view *view)
+{
+    nk_buf_deinit(&view->value);
+}
+
+int64_t keyspace_oldest_revision(const struct keyspace_view *view)
+{
+    const struct keyspace_meta *meta = &view->meta;
+    int64_t oldest = meta->cursor.revision != 0 ? meta->collecting : meta->collected;
+    return oldest > view->reader->keyspaces.floor ? oldest : view->reader->keyspaces.floor;
+}
+
+enum nk_err keyspace_get_head(struct keyspace_view *view, struct nk_bytes key,
+                              struct keyspace_head *out_head)
+{
+    struct kv_key name;
+    keyspace_head_key(&name, view->meta.id, key);
+    enum nk_err err = keyspace_get(view, &name);
+    if (err == NK_NOT_FOUND) {
+        *out_head = (struct keyspace_head){0};
+        return NK_OK;
+    }
+    return err == NK_OK ? keyspace_head_decode(nk_buf_bytes(&view->value), out_head) : err;
+}
+
+enum nk_err keyspace_get_event(struct keyspace_view *view, struct keyspace_position position,
+                               struct keyspace_event *out_event)
+{
+    struct kv_key name;
+    keyspace_event_key(&name, view->meta.id, position);
+    enum nk_err err = keyspace_get(view, &name);
+    if (err == NK_OK) {
+        err = keyspace_event_decode(nk_buf_bytes(&view->value), out_event);
+    }
+    bool is_missing = err == NK_NOT_FOUND ||
+                      (err == NK_OK && !keyspace_is_same(out_event->head.position, position));
+    return is_missing ? NK_CORRUPT : err;
+}
+
+static struct nk_bytes without_prefix(struct nk_bytes key, size_t prefix_size)
+{
+    return nk_bytes_of(key.data + prefix_size, key.size - prefix_size);
+}
+
+enum nk_err keyspace_get_lease(struct keyspace_view *view, int64_t id,
+                               struct keyspace_lease *out_lease)
+{
+    struct kv_key name;
+    keyspace_lease_key(&name, view->meta.id, id);
+    enum nk_err err = keyspace_get(view, &name);
+    struct nk_bytes suffix = without_prefix(kv_key_bytes(&name), KEYSPACE_PREFIX_BYTES);
+    return err == NK_OK ? keyspace_lease_decode(suffix, nk_buf_bytes(&view->value), out_lease)
+                        : err;
+}
+
+/* ---- Cursors ---- */
+
+static void init_cursor(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                        size_t prefix_size)
+{
+    cursor->view = view;
+    cursor->iter = NULL;
+    cursor->start_is_pending = false;
+    cursor->prefix_size = prefix_size;
+}
+
+static void open_up_to(struct keyspace_cursor *cursor, const struct kv_key *limit)
+{
+    struct nk_bytes start = kv_key_bytes(&cursor->start);
+    if (nk_bytes_compare(start, kv_key_bytes(limit)) < 0) {
+        lsm_iter_open(cursor->view->reader->snapshot, start, kv_key_bytes(limit), &cursor->iter);
+        lsm_iter_set_reach(cursor->iter, cursor->view->reach);
+    }
+}
+
+/* Opens the iterator for the keys from cursor->start on that have the same prefix. */
+static void open_within_prefix(struct keyspace_cursor *cursor)
+{
+    struct kv_key limit;
+    limit.size = cursor->prefix_size;
+    memcpy(limit.bytes, cursor->start.bytes, limit.size);
+
+    /* The first byte is a letter, so the carry ends there. */
+    while (++limit.bytes[limit.size - 1] == 0) {
+        limit.size--;
+    }
+    open_up_to(cursor, &limit);
+}
+
+void keyspace_open_names(struct keyspace_cursor *cursor, struct keyspace_view *view)
+{
+    init_cursor(cursor, view, 1);
+    cursor->start.bytes[0] = KV_SPACE_KEYSPACE_NAME;
+    cursor->start.size = 1;
+    open_within_prefix(cursor);
+}
+
+void keyspace_open_table(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                         enum keyspace_table table)
+{
+    init_cursor(cursor, view, KEYSPACE_PREFIX_BYTES);
+    keyspace_table_key(&cursor->start, view->meta.id, table);
+    open_within_prefix(cursor);
+}
+
+void keyspace_open_heads(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                         struct nk_bytes key, struct nk_bytes range_end)
+{
+    init_cursor(cursor, view, KEYSPACE_PREFIX_BYTES);
+    keyspace_head_key(&cursor->start, view->meta.id, key);
+    if (range_end.size == 0) {
+        /* Unlike an iterator, a point lookup can use the Bloom filters. */
+        cursor->start_is_pending = true;
+    } else if (keyspace_is_unbounded(range_end)) {
+        open_within_prefix(cursor);
+    } else {
+        struct kv_key limit;
+        keyspace_head_key(&limit, view->meta.id, range_end);
+        open_up_to(cursor, &limit);
+    }
+}
+
+void keyspace_open_events(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                          struct keyspace_position start)
+{
+    init_cursor(cursor, view, KEYSPACE_PREFIX_BYTES);
+    keyspace_event_key(&cursor->start, view->meta.id, start);
+    open_within_prefix(cursor);
+}
+
+void keyspace_open_attachments(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                               int64_t lease, struct nk_bytes start)
+{
+    init_cursor(cursor, view, KEYSPACE_PREFIX_BYTES + 8);
+    keyspace_attachment_key(&cursor->start, view->meta.id, lease, start);
+    open_within_prefix(cursor);
+}
+
+void keyspace_cursor_close(struct keyspace_cursor *cursor)
+{
+    lsm_iter_close(&cursor->iter);
+}
+
+static enum nk_err next_record(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
+                               struct nk_bytes *out_value)
+{
+    struct keyspace_view *view = cursor->view;
+    struct nk_bytes key = kv_key_bytes(&cursor->start);
+    enum nk_err err = NK_NOT_FOUND;
+    if (cursor->start_is_pending) {
+        cursor->start_is_pending = false;
+        err = keyspace_get(view, &cursor->start);
+        *out_value = nk_buf_bytes(&view->value);
+    } else if (cursor->iter != NULL) {
+        do {
+            err = must_leave_event_loop(view)
+                      ? NK_WOULD_BLOCK
+                      : lsm_iter_next(cursor->iter, &key, &cursor->entry, out_value);
+            view->work += 1 + (err == NK_OK ? out_value->size / WORK_UNIT_BYTES : 0);
+        } while (err == NK_OK && cursor->entry.tombstone);
+    }
+    if (err == NK_OK) {
+        *out_suffix = without_prefix(key, cursor->prefix_size);
+    }
+    return err;
+}
+
+enum nk_err keyspace_next_key(struct keyspace_cursor *cursor, struct nk_bytes *out_key)
+{
+    struct nk_bytes value;
+    return next_record(cursor, out_key, &value);
+}
+
+enum nk_err keyspace_next_head(struct keyspace_cursor *cursor, struct nk_bytes *out_key,
+                               struct keyspace_head *out_head)
+{
+    struct nk_bytes value;
+    enum nk_err err = next_record(cursor, out_key, &value);
+    return err == NK_OK ? keyspace_head_decode(value, out_head) : err;
+}
+
+enum nk_err keyspace_next_event(struct keyspace_cursor *cursor, struct keyspace_event *out_event)
+{
+    struct nk_bytes suffix;
+    struct nk_bytes value;
+    enum nk_err err = next_record(cursor, &suffix, &value);
+    return err == NK_OK ? keyspace_event_decode(value, out_event) : err;
+}
+
+enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor, struct keyspace_lease *out_lease)
+{
+    struct nk_bytes suffix;
+    struct nk_bytes value;
+    enum nk_err err = next_record(cursor, &suffix, &value);
+    return err == NK_OK ? keyspace_lease_decode(suffix, value, out_lease) : err;
+}

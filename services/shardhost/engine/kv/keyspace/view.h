@@ -1,0 +1,106 @@
+#pragma once
+
+/* Reads the records of one keyspace from a snapshot. Commands, queries and backups all read through
+ * a view, on the event loop thread or on a worker.
+ *
+ * With LSM_MEMORY, every function may return NK_WOULD_BLOCK, either because a record is on disk or
+ * because the view has done as much work as the event loop can afford. The caller then starts again
+ * on a worker. */
+
+#include "records.h"
+
+struct keyspace_view {
+    /* The caller sets these fields and zeroes the others. */
+    const struct kv_reader *reader;
+    enum lsm_reach reach;
+
+    /* One unit for each record that has been read, plus one for every 2 KiB of its value. */
+    size_t work;
+    struct keyspace_meta meta;
+
+    /* The value of the last point lookup. */
+    struct nk_buf value;
+};
+
+/* Directs the view to the keyspace `name`, which need not exist, and applies the revision floor. */
+NK_MUST_CHECK enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name);
+void keyspace_view_deinit(struct keyspace_view *view);
+
+/* Returns the oldest revision whose state and events are still stored. The previous values of that
+ * revision's events may have been removed. */
+int64_t keyspace_oldest_revision(const struct keyspace_view *view);
+
+/* Looks up a live record, and leaves its value in view->value. */
+NK_MUST_CHECK enum nk_err keyspace_get(struct keyspace_view *view, const struct kv_key *key);
+
+/* Returns a zeroed head if the key has no record. */
+NK_MUST_CHECK enum nk_err keyspace_get_head(struct keyspace_view *view, struct nk_bytes key,
+                                            struct keyspace_head *out_head);
+
+/* Returns NK_CORRUPT if the event is missing. The event is valid until the next lookup. */
+NK_MUST_CHECK enum nk_err keyspace_get_event(struct keyspace_view *view,
+                                             struct keyspace_position position,
+                                             struct keyspace_event *out_event);
+
+/* Returns NK_NOT_FOUND if the lease has no record. */
+NK_MUST_CHECK enum nk_err keyspace_get_lease(struct keyspace_view *view, int64_t id,
+                                             struct keyspace_lease *out_lease);
+
+/* ---- Cursors ---- */
+
+struct keyspace_cursor {
+    struct keyspace_view *view;
+
+    /* NULL if the range is empty, or consists only of `start`. */
+    struct lsm_iter *iter;
+    struct kv_key start;
+    bool start_is_pending;
+
+    /* The number of bytes that are removed from the front of each tree key. */
+    size_t prefix_size;
+
+    /* The metadata of the last record that `iter` has returned. */
+    struct lsm_entry entry;
+};
+
+/* These functions open a cursor over the names of all keyspaces, over a whole table, over the heads
+ * that `key` and `range_end` select as in a RangeRequest, over the events from `start` on, and over
+ * the keys of a lease from `start` on. */
+void keyspace_open_names(struct keyspace_cursor *cursor, struct keyspace_view *view);
+void keyspace_open_table(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                         enum keyspace_table table);
+void keyspace_open_heads(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                         struct nk_bytes key, struct nk_bytes range_end);
+void keyspace_open_events(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                          struct keyspace_position start);
+void keyspace_open_attachments(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                               int64_t lease, struct nk_bytes start);
+
+/* A zeroed or closed cursor is also accepted. */
+void keyspace_cursor_close(struct keyspace_cursor *cursor);
+
+/* These functions return the next live record, or NK_NOT_FOUND at the end. The bytes are valid
+ * until the cursor moves. keyspace_next_head also returns the heads of deleted keys. */
+NK_MUST_CHECK enum nk_err keyspace_next_key(struct keyspace_cursor *cursor,
+                                            struct nk_bytes *out_key);
+NK_MUST_CHECK enum nk_err keyspace_next_head(struct keyspace_cursor *cursor,
+                                             struct nk_bytes *out_key,
+                                             struct keyspace_head *out_head);
+NK_MUST_CHECK enum nk_err keyspace_next_event(struct keyspace_cursor *cursor,
+                                              struct keyspace_event *out_event);
+NK_MUST_CHECK enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor,
+                                              struct keyspace_lease *out_lease);
+
+/* Closes the cursor after a loop that has ended with `err`, and returns the loop's result. */
+NK_MUST_CHECK static inline enum nk_err keyspace_cursor_finish(struct keyspace_cursor *cursor,
+                                                               enum nk_err err)
+{
+    keyspace_cursor_close(cursor);
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+/* Returns whether `range_end` stands for a range without an upper bound. */
+static inline bool keyspace_is_unbounded(struct nk_bytes range_end)
+{
+    return range_end.size == 1 && range_end.data[0] == 0;
+}

@@ -1,0 +1,220 @@
+/* A *review* reads a snapshot on a worker, and yields the commands that are due and the times at
+ * which the next ones will be. A host runs one review at a time, in round-robin order, and reviews
+ * a shard again only after its commands have been applied.
+ *
+ * Nothing here is persisted. A new leader starts with a review. */
+
+#include "services/shardhost/maintenance/keyspace_review.h"
+
+#include "common/base/alloc.h"
+#include "services/shardhost/maintenance/expiration.h"
+
+/* A shard revokes no lease for this long after it has become available, so that the clients can
+ * renew the leases that have run out during an outage. It also applies after a leader transfer,
+ * because the election that ends an outage is often followed by one. */
+#define LEASE_GRACE_US (10 * NK_US_PER_SEC)
+
+#define INTERVAL_US    (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
+
+/* Later times are clamped to this delay, so that they do not overflow. */
+#define DELAY_MS_MAX   ((uint64_t)3600000)
+
+struct keyspace_review {
+    struct nk_job job;
+
+    /* The replica whose review is running, or NULL. */
+    struct replica *replica;
+    raft_term term;
+    struct kv_reader reader;
+    struct kv_keyspace_review review;
+    enum nk_err err;
+
+    /* No review is due before this monotonic time. */
+    uint64_t due_us;
+};
+
+static bool is_scheduled(const struct replica *replica)
+{
+    return replica->is_leader && replica->keyspaces.term == replica->term;
+}
+
+/* Converts a log time into a monotonic time that is not before `now_us`. */
+static uint64_t monotonic_time_us(const struct replica *replica, uint64_t due_ms, uint64_t now_us)
+{
+    uint64_t log_ms = log_clock_now_ms(&replica->clock, now_us);
+    return now_us + nk_min_u64(due_ms - nk_min_u64(due_ms, log_ms), DELAY_MS_MAX) * NK_US_PER_MS;
+}
+
+static uint64_t lease_review_us(const struct replica *replica, uint64_t now_us)
+{
+    const struct replica_keyspaces *state = &replica->keyspaces;
+    return nk_max_u64(monotonic_time_us(replica, state->lease_due_ms, now_us),
+                      state->lease_not_before_us);
+}
+
+/* Returns the monotonic time of the next review, or UINT64_MAX while commands are in progress. */
+static uint64_t review_time_us(const struct replica *replica, uint64_t now_us)
+{
+    const struct replica_keyspaces *state = &replica->keyspaces;
+    if (replica_applied(replica).index < state->proposed_index) {
+        return UINT64_MAX;
+    }
+    uint64_t due_us = nk_min_u64(lease_review_us(replica, now_us),
+                                 monotonic_time_us(replica, state->history_due_ms, now_us));
+    return nk_max_u64(due_us, state->retry_us);
+}
+
+void keyspace_review_schedule(struct replica *replica)
+{
+    struct host *host = replica->host;
+    struct replica_keyspaces *state = &replica->keyspaces;
+    if (!replica->is_leader || !kv_has_keyspaces(replica->kv)) {
+        return;
+    }
+    if (replica_applied(replica).term != replica->term ||
+        replica_check_open(replica, NULL) != NK_OK) {
+        state->term = 0;
+        return;
+    }
+    uint64_t now_us = host_now_us(host);
+    if (state->term != replica->term) {
+        *state = (struct replica_keyspaces){.term = replica->term,
+                                            .lease_not_before_us = now_us + LEASE_GRACE_US};
+        work_queue_add(replica, WORK_KEYSPACES);
+    }
+
+    /* The entries may have added events or compacted, which needs no command before this delay. */
+    uint64_t history_ms = host->config->etcd.history_ms;
+    uint64_t delay_ms =
+        nk_min_u64(history_ms != 0 ? history_ms : UINT64_MAX, KV_COLLECTION_DELAY_MS);
+    state->history_due_ms = nk_min_u64(state->history_due_ms, replica_time_ms(replica) + delay_ms);
+    state->lease_due_ms = nk_min_u64(state->lease_due_ms, kv_take_lease_deadline_ms(replica->kv));
+    host->keyspace_review->due_us =
+        nk_min_u64(host->keyspace_review->due_us, review_time_us(replica, now_us));
+}
+
+static void review_keyspaces_run(struct nk_job *job)
+{
+    struct keyspace_review *current = NK_CONTAINER_OF(job, struct keyspace_review, job);
+    current->err = kv_reader_review_keyspaces(&current->reader, &current->review);
+}
+
+/* A due time remains in the past after its command has been proposed, so that another review
+ * follows. Returns false if a command could not be proposed. */
+static bool follow_review(struct replica *replica, const struct kv_keyspace_review *review)
+{
+    struct replica_keyspaces *state = &replica->keyspaces;
+    state->history_due_ms = nk_min_u64(state->history_due_ms, review->history_due_ms);
+    if (review->checks_leases) {
+        state->lease_due_ms = nk_min_u64(state->lease_due_ms, review->lease_due_ms);
+
+        /* Reading all leases is expensive, so it is paced unless the revocations fall behind. */
+        bool is_behind = review->lease_due_ms < review->now_ms &&
+                         review->now_ms - review->lease_due_ms > 2 * EXPIRATION_INTERVAL_MS;
+        uint64_t next_us = host_now_us(replica->host) + (is_behind ? 0 : INTERVAL_US);
+        state->lease_not_before_us = nk_max_u64(state->lease_not_before_us, next_us);
+    }
+    for (size_t i = 0; i < review->command_count; i++) {
+        if (!expiration_may_propose(replica) ||
+            replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&review->commands[i]),
+                                     &state->proposed_index) != NK_OK) {
+            return false;
+        }
+    }
+    return true;
+}
+
+static void end_review(struct keyspace_review *current)
+{
+    struct replica *replica = current->replica;
+    const struct kv_keyspace_review *review = &current->review;
+    if (is_scheduled(replica) && replica->term == current->term &&
+        (current->err != NK_OK || !follow_review(replica, review))) {
+        replica->keyspaces.history_due_ms = 0;
+        replica->keyspaces.lease_due_ms = 0;
+        replica->keyspaces.retry_us = host_now_us(replica->host) + INTERVAL_US;
+    }
+    for (size_t i = 0; i < review->command_count; i++) {
+        nk_buf_deinit(&current->review.commands[i]);
+    }
+    kv_reader_release(&current->reader);
+    replica_unpin_tables(replica);
+    job_counter_end(&replica->host->jobs);
+    current->replica = NULL;
+    current->due_us = 0;
+}
+
+static void review_keyspaces_done(struct nk_job *job)
+{
+    struct keyspace_review *current = NK_CONTAINER_OF(job, struct keyspace_review, job);
+    struct replica *replica = current->replica;
+    if (current->err == NK_BUSY) {
+        disk_report_shortage(&replica->host->disk, "read");
+    } else if (current->err != NK_OK) {
+        replica_quarantine(replica, current->err, "reading keyspaces", lsm_last_fault(replica->db));
+    }
+    end_review(current);
+}
+
+static void start_review(struct replica *replica)
+{
+    struct host *host = replica->host;
+    struct keyspace_review *current = host->keyspace_review;
+    struct replica_keyspaces *state = &replica->keyspaces;
+    current->replica = replica;
+    current->term = replica->term;
+    current->review = (struct kv_keyspace_review){
+        .now_ms = replica_time_ms(replica),
+        .history_ms = host->config->etcd.history_ms,
+        .checks_leases = lease_review_us(replica, host->tick_us) <= host->tick_us,
+    };
+
+    /* From now on, the due times only reflect the entries that the snapshot lacks. */
+    state->history_due_ms = UINT64_MAX;
+    state->lease_due_ms = current->review.checks_leases ? UINT64_MAX : state->lease_due_ms;
+    work_queue_remove(replica, WORK_KEYSPACES);
+    work_queue_add(replica, WORK_KEYSPACES);
+    kv_reader_acquire(replica->kv, &current->reader);
+    replica_pin_tables(replica);
+    job_counter_begin(&host->jobs);
+    if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &current->job) != NK_OK) {
+        current->err = NK_BUSY;
+        end_review(current);
+    }
+}
+
+uint64_t keyspace_review_tick(struct host *host)
+{
+    struct keyspace_review *current = host->keyspace_review;
+    if (current->replica == NULL && current->due_us <= host->tick_us && !host->stopping) {
+        current->due_us = UINT64_MAX;
+        WORK_QUEUE_FOR_EACH (replica, host, WORK_KEYSPACES) {
+            if (!is_scheduled(replica)) {
+                work_queue_remove(replica, WORK_KEYSPACES);
+                continue;
+            }
+            current->due_us = nk_min_u64(current->due_us, review_time_us(replica, host->tick_us));
+            if (current->due_us <= host->tick_us) {
+                start_review(replica);
+                break;
+            }
+        }
+    }
+
+    /* The end of a job causes a tick. */
+    return current->replica == NULL && !host->stopping ? current->due_us : UINT64_MAX;
+}
+
+void keyspace_review_open(struct host *host)
+{
+    host->keyspace_review = nk_alloc_zero(1, sizeof *host->keyspace_review);
+    host->keyspace_review->job =
+        (struct nk_job){.run = review_keyspaces_run, .done = review_keyspaces_done};
+    host->keyspace_review->due_us = UINT64_MAX;
+}
+
+void keyspace_review_close(struct host *host)
+{
+    nk_free(host->keyspace_review);
+    host->keyspace_review = NULL;
+}

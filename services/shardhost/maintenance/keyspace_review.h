@@ -1,0 +1,20 @@
+#pragma once
+
+/* Revokes the expired leases of the keyspaces that this host leads, and compacts and collects their
+ * history. A shard without keyspaces costs nothing. All functions must be called on the event loop
+ * thread. */
+
+#include "services/shardhost/replica/replica.h"
+
+void keyspace_review_open(struct host *host);
+
+/* No job may be running. */
+void keyspace_review_close(struct host *host);
+
+/* Schedules the next review of a replica, if it is the leader. Must be called whenever the replica
+ * has applied entries. */
+void keyspace_review_schedule(struct replica *replica);
+
+/* Starts a review if one is due. Returns the monotonic time in microseconds at which the function
+ * must be called again, or UINT64_MAX if no timer is needed. */
+uint64_t keyspace_review_tick(struct host *host);

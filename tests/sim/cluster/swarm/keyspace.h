@@ -1,0 +1,118 @@
+#pragma once
+
+/* The workload on the keyspace "default", which uses the gateways' etcd API.
+ *
+ * The *history* holds the changes of each revision that a response or an event has revealed. A
+ * revision never denotes anything else, even after a recovery or a restore, so the history is never
+ * corrected. A revision floor has no changes and thus remains unknown, which separates the
+ * revisions before it from those after it. */
+
+#include "common/base/codec.h"
+#include "common/base/map.h"
+#include "proto/etcd/v3/rpc.pb-c.h"
+#include "tests/sim/cluster/frontend.h"
+#include "tests/sim/cluster/swarm/swarm.h"
+
+/* The keys are single letters from "a" on. */
+#define KEYSPACE_KEYS     8
+#define KEYSPACE_CLIENTS  3
+#define KEYSPACE_WATCHERS 2
+
+#define KEYSPACE_DELETED  UINT32_MAX
+
+/* For each key, 0 if the revision has not changed it, KEYSPACE_DELETED, or the number with which
+ * its value starts. No two puts have the same number. */
+struct keyspace_changes {
+    uint32_t values[KEYSPACE_KEYS];
+};
+
+/* What the clients had seen when a request was sent. */
+struct keyspace_moment {
+    uint64_t time_us;
+    int64_t revision;
+    int64_t size_bytes;
+};
+
+struct keyspace_client {
+    struct call *call;
+    enum gateway_op op;
+    struct keyspace_moment sent;
+
+    /* The revision that a range reads, or the mod_revision that a transaction expects of `key`. */
+    int64_t revision;
+    size_t key;
+
+    /* The puts of a transaction. */
+    struct keyspace_changes puts;
+
+    /* The client's lease or 0, and the times at which its grant and its last successful grant or
+     * renewal were sent. The client lets an abandoned lease expire. */
+    int64_t lease;
+    uint64_t granted_us;
+    uint64_t renewed_us;
+    bool abandons_lease;
+
+    /* The time at which the last successful transaction was sent. */
+    uint64_t served_us;
+};
+
+struct keyspace_watcher {
+    struct keyspace *keyspace;
+
+    /* NULL unless the stream is open or closing. */
+    struct machine *via;
+    bool is_closing;
+    struct frontend_connection connection;
+    struct gateway_watch stream;
+    size_t unconsumed_bytes;
+
+    /* The request in progress, and what had been seen when the last request was sent. */
+    struct call *call;
+    struct keyspace_moment sent;
+    bool has_requested_watch;
+
+    /* The last revision that has been received, or 0 to start at the current revision. */
+    int64_t revision;
+};
+
+struct keyspace {
+    struct swarm *swarm;
+    uint32_t shard;
+
+    /* Maps a revision to its struct keyspace_changes. */
+    struct nk_map history;
+    struct keyspace_moment seen;
+    uint32_t last_value;
+
+    /* The time of the first request, and the last time at which a recovery or a restore may have
+     * been discarding writes. */
+    uint64_t started_us;
+    uint64_t unstable_us;
+    size_t expired_count;
+
+    struct keyspace_client clients[KEYSPACE_CLIENTS];
+    struct keyspace_watcher watchers[KEYSPACE_WATCHERS];
+};
+
+/* ---- keyspace_history.c ---- */
+
+struct keyspace_moment keyspace_now(const struct keyspace *keyspace);
+
+/* Records the revision of a response, which must not precede what had been seen at `sent`. */
+void keyspace_observe(struct keyspace *keyspace, struct keyspace_moment sent, int64_t revision);
+
+/* Adds a put or a deletion to *changes. */
+void keyspace_add_change(struct keyspace *keyspace, const Mvccpb__KeyValue *kv, bool is_deletion,
+                         struct keyspace_changes *changes);
+
+/* Records the changes of a revision, which must equal any earlier report of them. */
+void keyspace_learn(struct keyspace *keyspace, int64_t revision,
+                    const struct keyspace_changes *changes);
+
+/* Checks that `range` lists all keys as of `revision`. */
+void keyspace_check_range(struct keyspace *keyspace, int64_t revision,
+                          const Etcdserverpb__RangeResponse *range);
+
+/* ---- keyspace_watchers.c ---- */
+
+void keyspace_watcher_step(struct keyspace_watcher *watcher);

@@ -1,0 +1,375 @@
+/* Each client has one request in progress, and never repeats a write. A transaction begins with a
+ * read of all keys, which reveals the state that its comparison has seen. */
+
+#include "common/base/alloc.h"
+#include "common/base/hash.h"
+#include "common/service/version.h"
+#include "proto/binary.h"
+#include "services/shardhost/shardhost.h"
+#include "tests/sim/cluster/swarm/keyspace.h"
+
+#define LEASE_TTL_S         2
+
+/* The TTL and the delay of a collection, less an allowance for the drift of the clocks. */
+#define LEASE_LIFETIME_US   (1800 * NK_US_PER_MS)
+#define COLLECTION_DELAY_US (54 * NK_US_PER_SEC)
+
+/* The TTL, the grace period of a new leader, and the time for a few leader transfers. */
+#define EXPIRATION_MS_MAX   ((uint64_t)40000)
+
+/* The lowest revision that a floor can have. */
+#define FLOOR_MIN           1000000000
+
+/* A few values fill the part of a response that a write may return. */
+#define VALUE_BYTES_MAX     ((size_t)1500)
+
+static struct sim_world *world_of(const struct keyspace *keyspace)
+{
+    return keyspace->swarm->scenario.world;
+}
+
+static uint64_t draw_below(struct keyspace *keyspace, uint64_t bound)
+{
+    return nk_prng_below(keyspace->swarm->scenario.prng, bound);
+}
+
+static ProtobufCBinaryData key_name(size_t key)
+{
+    return nk_binary_of(nk_bytes_of(&"abcdefghi"[key], 1));
+}
+
+static Etcdserverpb__RangeRequest range_of_all_keys(void)
+{
+    Etcdserverpb__RangeRequest range = ETCDSERVERPB__RANGE_REQUEST__INIT;
+    range.key = key_name(0);
+    range.range_end = key_name(KEYSPACE_KEYS);
+    return range;
+}
+
+/* ---- Requests ---- */
+
+static void submit(struct keyspace *keyspace, struct keyspace_client *client, enum gateway_op op,
+                   const ProtobufCMessage *request)
+{
+    client->op = op;
+    client->sent = keyspace_now(keyspace);
+    client->call = call_submit(machines_draw_running(&keyspace->swarm->scenario), op, request);
+}
+
+static int64_t draw_recent_revision(struct keyspace *keyspace)
+{
+    uint64_t newest = nk_max_u64((uint64_t)keyspace->seen.revision, 1);
+    return (int64_t)(newest - draw_below(keyspace, nk_min_u64(newest, 40)));
+}
+
+/* Puts one key, and deletes up to two of the keys after it, if a key is older than a revision. */
+static void send_txn(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    Etcdserverpb__Compare compare = ETCDSERVERPB__COMPARE__INIT;
+    client->key = draw_below(keyspace, KEYSPACE_KEYS);
+    client->revision = keyspace->seen.revision + 1 - (int64_t)draw_below(keyspace, 3);
+    compare.key = key_name(client->key);
+    compare.target = ETCDSERVERPB__COMPARE__COMPARE_TARGET__MOD;
+    compare.result = ETCDSERVERPB__COMPARE__COMPARE_RESULT__LESS;
+    compare.target_union_case = ETCDSERVERPB__COMPARE__TARGET_UNION_MOD_REVISION;
+    compare.mod_revision = client->revision;
+
+    uint8_t value[VALUE_BYTES_MAX] = {0};
+    client->puts = (struct keyspace_changes){0};
+    client->puts.values[client->key] = ++keyspace->last_value;
+    nk_put_u32(value, keyspace->last_value);
+    Etcdserverpb__PutRequest put = ETCDSERVERPB__PUT_REQUEST__INIT;
+    put.key = key_name(client->key);
+    put.value = (ProtobufCBinaryData){draw_below(keyspace, 4) == 0 ? sizeof value : 4, value};
+    put.lease = draw_below(keyspace, 4) == 0 ? client->lease : 0;
+
+    Etcdserverpb__DeleteRangeRequest deletion = ETCDSERVERPB__DELETE_RANGE_REQUEST__INIT;
+    deletion.key = key_name(client->key + 1);
+    deletion.range_end = key_name(nk_min_size(client->key + 3, KEYSPACE_KEYS));
+    deletion.prev_kv = true;
+
+    Etcdserverpb__RangeRequest range = range_of_all_keys();
+    Etcdserverpb__RequestOp ops[3] = {ETCDSERVERPB__REQUEST_OP__INIT,
+                                      ETCDSERVERPB__REQUEST_OP__INIT,
+                                      ETCDSERVERPB__REQUEST_OP__INIT};
+    ops[0].request_case = ETCDSERVERPB__REQUEST_OP__REQUEST_REQUEST_RANGE;
+    ops[0].request_range = &range;
+    ops[1].request_case = ETCDSERVERPB__REQUEST_OP__REQUEST_REQUEST_PUT;
+    ops[1].request_put = &put;
+    ops[2].request_case = ETCDSERVERPB__REQUEST_OP__REQUEST_REQUEST_DELETE_RANGE;
+    ops[2].request_delete_range = &deletion;
+    Etcdserverpb__TxnRequest txn = ETCDSERVERPB__TXN_REQUEST__INIT;
+    txn.compare = (Etcdserverpb__Compare *[]){&compare};
+    txn.n_compare = 1;
+    txn.success = txn.failure = (Etcdserverpb__RequestOp *[]){&ops[0], &ops[1], &ops[2]};
+    txn.n_success = draw_below(keyspace, 4) == 0 ? 3 : 2;
+    txn.n_failure = 1;
+    submit(keyspace, client, GATEWAY_OP_ETCD_TXN, &txn.base);
+}
+
+static void send_lease_request(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    if (client->lease == 0) {
+        Etcdserverpb__LeaseGrantRequest grant = ETCDSERVERPB__LEASE_GRANT_REQUEST__INIT;
+        grant.ttl = LEASE_TTL_S;
+        submit(keyspace, client, GATEWAY_OP_ETCD_LEASE_GRANT, &grant.base);
+    } else if (client->abandons_lease) {
+        Etcdserverpb__LeaseTimeToLiveRequest query = ETCDSERVERPB__LEASE_TIME_TO_LIVE_REQUEST__INIT;
+        query.id = client->lease;
+        submit(keyspace, client, GATEWAY_OP_ETCD_LEASE_TIME_TO_LIVE, &query.base);
+    } else {
+        Etcdserverpb__LeaseKeepAliveRequest renewal = ETCDSERVERPB__LEASE_KEEP_ALIVE_REQUEST__INIT;
+        renewal.id = client->lease;
+        submit(keyspace, client, GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE, &renewal.base);
+    }
+}
+
+static void send_keyspace_request(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    uint64_t choice = draw_below(keyspace, 100);
+    if (choice < 45) {
+        send_txn(keyspace, client);
+    } else if (choice < 70) {
+        send_lease_request(keyspace, client);
+    } else if (choice < 90) {
+        Etcdserverpb__RangeRequest range = range_of_all_keys();
+        range.revision = client->revision = choice < 80 ? draw_recent_revision(keyspace) : 0;
+        submit(keyspace, client, GATEWAY_OP_ETCD_RANGE, &range.base);
+    } else if (choice < 99) {
+        Etcdserverpb__StatusRequest status = ETCDSERVERPB__STATUS_REQUEST__INIT;
+        submit(keyspace, client, GATEWAY_OP_ETCD_STATUS, &status.base);
+    } else {
+        Etcdserverpb__CompactionRequest compaction = ETCDSERVERPB__COMPACTION_REQUEST__INIT;
+        compaction.revision = draw_recent_revision(keyspace);
+        submit(keyspace, client, GATEWAY_OP_ETCD_COMPACT, &compaction.base);
+    }
+}
+
+/* ---- Responses ---- */
+
+static void check_txn(struct keyspace *keyspace, struct keyspace_client *client,
+                      const Etcdserverpb__TxnResponse *txn)
+{
+    int64_t before = txn->header->revision - txn->succeeded;
+    const Etcdserverpb__RangeResponse *range = txn->responses[0]->response_range;
+    keyspace_observe(keyspace, client->sent, before);
+    keyspace_observe(keyspace, client->sent, txn->header->revision);
+    keyspace_check_range(keyspace, before, range);
+    int64_t mod_revision = 0;
+    for (size_t i = 0; i < range->n_kvs; i++) {
+        if (nk_bytes_equal(nk_bytes_of_binary(range->kvs[i]->key),
+                           nk_bytes_of_binary(key_name(client->key)))) {
+            mod_revision = range->kvs[i]->mod_revision;
+        }
+    }
+    if (txn->succeeded != (mod_revision < client->revision)) {
+        sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE, "a transaction took the wrong branch");
+    }
+    if (txn->n_responses == 3) {
+        const Etcdserverpb__DeleteRangeResponse *deletion =
+            txn->responses[2]->response_delete_range;
+        for (size_t i = 0; i < deletion->n_prev_kvs; i++) {
+            keyspace_add_change(keyspace, deletion->prev_kvs[i], true, &client->puts);
+        }
+    }
+    if (txn->succeeded) {
+        keyspace_learn(keyspace, txn->header->revision, &client->puts);
+    }
+    client->served_us = client->sent.time_us;
+}
+
+/* Only a collection reduces the size, and only a floor lets a collection start without a delay.
+ * Status is not linearizable, so the response may be outdated. */
+static void check_size(struct keyspace *keyspace, const struct keyspace_client *client,
+                       const Etcdserverpb__StatusResponse *status)
+{
+    if (status->header->revision >= FLOOR_MIN || status->header->revision < client->sent.revision ||
+        world_of(keyspace)->now_us >= keyspace->started_us + COLLECTION_DELAY_US) {
+        return;
+    }
+    if (status->dbsize < client->sent.size_bytes) {
+        sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE, "history was collected without a delay");
+    } else if (status->dbsize > keyspace->seen.size_bytes) {
+        keyspace->seen.size_bytes = status->dbsize;
+        keyspace_observe(keyspace, client->sent, status->header->revision);
+    }
+}
+
+static void handle_missing_lease(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    if (client->granted_us > keyspace->unstable_us) {
+        if (world_of(keyspace)->now_us < client->renewed_us + LEASE_LIFETIME_US) {
+            sim_fail(world_of(keyspace), SIM_CHECK_LEASE, "a lease was revoked within its TTL");
+        }
+        swarm_count(keyspace->swarm, EVENT_LEASE_EXPIRED);
+        keyspace->expired_count++;
+    }
+    client->lease = 0;
+}
+
+static void handle_response(struct keyspace *keyspace, struct keyspace_client *client,
+                            struct nk_arena *arena)
+{
+    const struct call *call = client->call;
+    if (client->op == GATEWAY_OP_ETCD_TXN) {
+        check_txn(keyspace, client,
+                  call_unpack(call, &etcdserverpb__txn_response__descriptor, arena));
+    } else if (client->op == GATEWAY_OP_ETCD_RANGE) {
+        const Etcdserverpb__RangeResponse *range =
+            call_unpack(call, &etcdserverpb__range_response__descriptor, arena);
+        keyspace_observe(keyspace, client->sent, range->header->revision);
+        keyspace_check_range(
+            keyspace, client->revision != 0 ? client->revision : range->header->revision, range);
+    } else if (client->op == GATEWAY_OP_ETCD_STATUS) {
+        check_size(keyspace, client,
+                   call_unpack(call, &etcdserverpb__status_response__descriptor, arena));
+    } else if (client->op == GATEWAY_OP_ETCD_LEASE_GRANT) {
+        const Etcdserverpb__LeaseGrantResponse *grant =
+            call_unpack(call, &etcdserverpb__lease_grant_response__descriptor, arena);
+        client->lease = grant->id;
+        client->granted_us = client->renewed_us = client->sent.time_us;
+        client->abandons_lease = client == &keyspace->clients[0];
+    } else if (client->op == GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE) {
+        const Etcdserverpb__LeaseKeepAliveResponse *renewal =
+            call_unpack(call, &etcdserverpb__lease_keep_alive_response__descriptor, arena);
+        if (renewal->ttl > 0) {
+            client->renewed_us = client->sent.time_us;
+        } else {
+            handle_missing_lease(keyspace, client);
+        }
+    } else if (client->op == GATEWAY_OP_ETCD_LEASE_TIME_TO_LIVE) {
+        const Etcdserverpb__LeaseTimeToLiveResponse *query =
+            call_unpack(call, &etcdserverpb__lease_time_to_live_response__descriptor, arena);
+        if (query->ttl < 0) {
+            handle_missing_lease(keyspace, client);
+        }
+    }
+}
+
+static void step_client(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    if (client->call != NULL && call_result(client->call) != CALL_PENDING) {
+        if (call_result(client->call) == CALL_SUCCEEDED) {
+            struct nk_arena arena;
+            nk_arena_init(&arena, 4 * NK_KIB, 0);
+            handle_response(keyspace, client, &arena);
+            nk_arena_deinit(&arena);
+        }
+        call_close(&client->call);
+    }
+    if (client->call == NULL && swarm_chance(keyspace->swarm, 25)) {
+        send_keyspace_request(keyspace, client);
+    }
+}
+
+void keyspace_clients_step(struct swarm *swarm)
+{
+    struct keyspace *keyspace = swarm->keyspace;
+    if (!swarm_has(swarm, FEATURE_KEYSPACE)) {
+        return;
+    }
+    if (swarm->disaster.phase != DISASTER_NONE || swarm->shards[keyspace->shard].closed_us != 0 ||
+        writers_is_being_restored(swarm, keyspace->shard)) {
+        keyspace->unstable_us = world_of(keyspace)->now_us;
+    }
+    for (size_t i = 0; i < KEYSPACE_CLIENTS; i++) {
+        step_client(keyspace, &keyspace->clients[i]);
+    }
+    for (size_t i = 0; i < KEYSPACE_WATCHERS; i++) {
+        keyspace_watcher_step(&keyspace->watchers[i]);
+    }
+}
+
+/* ---- Verification ---- */
+
+static bool has_caught_up(const struct keyspace *keyspace, struct keyspace_moment since)
+{
+    bool caught_up = true;
+    for (size_t i = 0; i < KEYSPACE_CLIENTS; i++) {
+        caught_up &= keyspace->clients[i].served_us > since.time_us;
+    }
+    for (size_t i = 0; i < KEYSPACE_WATCHERS; i++) {
+        caught_up &= keyspace->watchers[i].revision > since.revision;
+    }
+    return caught_up;
+}
+
+static bool has_expired_lease(struct swarm *swarm)
+{
+    return swarm->keyspace->expired_count > 0;
+}
+
+static void check_replicas(struct keyspace *keyspace)
+{
+    machine_set members = swarm_members(keyspace->swarm);
+    for (struct machine *machine;
+         (machine = machines_pop(&keyspace->swarm->scenario, &members)) != NULL;) {
+        char memory[128];
+        struct nk_text problem;
+        nk_text_init(&problem, memory, sizeof memory);
+        const void *role = machine_shardhost(machine);
+        if (role != NULL && !shardhost_check_keyspaces(role, keyspace->shard, &problem)) {
+            sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE, "on %s, %s", machine->node->node_id,
+                     memory);
+        }
+    }
+}
+
+void keyspace_clients_verify(struct swarm *swarm)
+{
+    struct keyspace *keyspace = swarm->keyspace;
+    struct sim_world *world = world_of(keyspace);
+    if (!swarm_has(swarm, FEATURE_KEYSPACE) ||
+        oracle_registry(swarm->scenario.oracle)->cluster_version < NK_VERSION_0_11) {
+        return;
+    }
+    struct keyspace_moment since = keyspace_now(keyspace);
+    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
+    while (!has_caught_up(keyspace, since) && scenario_wait(&swarm->scenario, SCENARIO_STEP_US)) {
+        if (world->now_us >= deadline_us) {
+            sim_fail(world, SIM_CHECK_AVAILABILITY,
+                     "a client or a watch of the keyspace is stalled");
+        }
+    }
+    keyspace->expired_count = 0;
+    if (swarm_chance(swarm, 30) && !swarm_await(swarm, EXPIRATION_MS_MAX, has_expired_lease)) {
+        sim_fail(world, SIM_CHECK_LEASE, "an abandoned lease does not expire");
+    }
+    check_replicas(keyspace);
+}
+
+/* ---- Lifecycle ---- */
+
+void keyspace_clients_open(struct swarm *swarm)
+{
+    struct keyspace *keyspace = nk_alloc_zero(1, sizeof *keyspace);
+    keyspace->swarm = swarm;
+    keyspace->shard = nk_shard_of_key(nk_bytes_of_string("default"), swarm->total_shards);
+    keyspace->started_us = swarm->scenario.world->now_us;
+    nk_map_init(&keyspace->history);
+    for (size_t i = 0; i < KEYSPACE_WATCHERS; i++) {
+        keyspace->watchers[i].keyspace = keyspace;
+    }
+    swarm->keyspace = keyspace;
+}
+
+void keyspace_clients_stop(struct swarm *swarm)
+{
+    for (size_t i = 0; i < KEYSPACE_CLIENTS; i++) {
+        call_close(&swarm->keyspace->clients[i].call);
+    }
+    for (size_t i = 0; i < KEYSPACE_WATCHERS; i++) {
+        call_close(&swarm->keyspace->watchers[i].call);
+    }
+}
+
+void keyspace_clients_close(struct swarm *swarm)
+{
+    size_t position = 0;
+    for (struct nk_map_entry *entry;
+         (entry = nk_map_next(&swarm->keyspace->history, &position)) != NULL;) {
+        nk_free(entry->value);
+    }
+    nk_map_deinit(&swarm->keyspace->history);
+    nk_free(swarm->keyspace);
+}

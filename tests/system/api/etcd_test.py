@@ -1,0 +1,192 @@
+"""Tests the parts of the etcd API in which a comparison with etcd says little: large requests and
+responses, flow control, credentials, failures and shutdown."""
+
+import grpc
+
+from support import clients, etcd, harness
+from support.cluster import Cluster
+from support.keys import settings
+from support.users import UsersTest
+
+MIB = 1 << 20
+
+
+def prefix(key):
+    return {"key": key + b"/", "range_end": key + b"0"}
+
+
+class OneNode(harness.NodeTest, clients.Assertions):
+    flags = ("--total-shards", "2", *settings(etcd__progress_interval_ms=100))
+
+    def setUp(self):
+        self.client = etcd.Client(self, self.node.rpc_address)
+
+    def watch(self, **fields):
+        stream = self.client.open("Watch")
+        stream.send(create_request=fields)
+        self.assertTrue(stream.receive().created)
+        return stream
+
+    def test_responses_and_revisions_may_exceed_a_frame(self):
+        keys = [b"large/%02d" % number for number in range(15)]
+        value = bytes(1_400_000)
+        for key in keys:
+            self.client.call("Put", key=key, value=value)
+        listing = self.client.call("Range", **prefix(b"large"), sort_order="DESCEND")
+        self.assertEqual([(each.key, each.value) for each in listing.kvs],
+                         [(key, value) for key in reversed(keys)])
+        whole, fragments = (self.watch(**prefix(b"large"), prev_kv=True, fragment=fragment)
+                            for fragment in (False, True))
+        deletion = self.client.call("DeleteRange", **prefix(b"large"), prev_kv=True)
+        self.assertEqual(list(deletion.prev_kvs), list(reversed(listing.kvs)))
+        self.assertEqual([event.prev_kv for event in whole.receive().events],
+                         list(deletion.prev_kvs))
+        self.assertEqual([fragments.receive().fragment for _ in keys], [True] * 14 + [False])
+
+    def test_invalid_requests_change_nothing(self):
+        revision = self.client.call("Status").header.revision
+        self.expect_status("INVALID_ARGUMENT", "etcdserver: request is too large", self.client.call,
+                           method="Put", key=b"k", value=bytes(3 * MIB // 2))
+        self.expect_status("INVALID_ARGUMENT", "1,000 bytes", self.client.call, method="Put",
+                           key=bytes(1001))
+        self.expect_status("INVALID_ARGUMENT", "invalid sort option", self.client.call,
+                           method="Range", key=b"k", sort_target=9)
+        self.expect_status("INTERNAL", "error unmarshalling", self.client.call, method="Txn",
+                           success=[{"request_put": {"key": b"k"}}, {"request_txn": b"\xff"}])
+        self.expect_status("FAILED_PRECONDITION", "etcdserver: authentication is not enabled",
+                           self.client.call, method="Authenticate")
+        self.assertEqual(self.client.call("Status").header.revision, revision)
+
+    def test_a_watch_continues_after_its_client_has_stalled(self):
+        stream = self.client.open("Watch")
+        stream.send(create_request=prefix(b"slow"))
+        stream.half_close()
+        harness.wait_for(lambda: self.node.metric("gateway_etcd_watches", "gateway") == 1,
+                         "the watch to be the only one")
+        paused = self.node.metric("gateway_etcd_watches_paused_total", "gateway")
+        revisions = []
+        while self.node.metric("gateway_etcd_watches_paused_total", "gateway") == paused:
+            response = self.client.call("Put", key=b"slow/", value=bytes(MIB))
+            revisions.append(response.header.revision)
+        self.assertEqual([event.kv.mod_revision for event in stream.receive_events(len(revisions))],
+                         revisions)
+
+    def test_an_idle_watch_reports_the_revisions_of_other_keys(self):
+        stream = self.watch(key=b"idle", progress_notify=True)
+        revision = self.client.call("Put", key=b"other").header.revision
+        harness.wait_for(lambda: stream.receive().header.revision == revision, "a notification")
+
+    def test_keep_alives_are_answered_in_order(self):
+        lease = self.client.call("LeaseGrant", TTL=600).ID
+        expected = [(lease, 600) if number % 2 else (number, 0) for number in range(3000)]
+        stream = self.client.open("LeaseKeepAlive")
+        for each, _ in expected:
+            stream.send(ID=each)
+        stream.half_close()
+        self.assertEqual([(each.ID, each.TTL) for each in iter(stream.receive, None)], expected)
+
+
+class Credentials(UsersTest, clients.Assertions):
+    def test_only_administrators_may_use_the_api(self):
+        node = self.start(*self.keys.secret, *settings(auth__required="true"))
+        admin = self.keys.user(node, "add", "admin", "--admin")
+        writer = self.keys.user(node, "add", "writer", "--write", "")
+        self.wait_for_status(node, writer, 200, "/time")
+        anonymous = etcd.Client(self, node.rpc_address)
+        self.expect_status("INVALID_ARGUMENT", "etcdserver: user name is empty", anonymous.call,
+                           method="Range", key=b"k")
+        for password in ("", "x" * 32):
+            self.expect_status("INVALID_ARGUMENT", "etcdserver: authentication failed",
+                               anonymous.call, method="Authenticate", password=password)
+        self.expect_status("PERMISSION_DENIED", "etcdserver: permission denied",
+                           etcd.Client(self, node.rpc_address, [("token", writer)]).call,
+                           method="Put", key=b"k")
+
+        token = anonymous.call("Authenticate", name="admin", password=admin).token
+        client = etcd.Client(self, node.rpc_address, [("token", token)])
+        watch, renewals = client.open("Watch"), client.open("LeaseKeepAlive")
+        watch.send(create_request={"key": b"k"})
+        renewals.send(ID=1)
+        self.assertEqual((watch.receive().created, renewals.receive().ID), (True, 1))
+        self.keys.user(node, "remove", "admin")
+        for stream in (watch, renewals):
+            self.expect_status("UNAUTHENTICATED", "etcdserver: invalid auth token", stream.receive)
+
+
+class Failures(clients.Assertions):
+    def put(self, client, value):
+        """Returns once the key has the value. A failed attempt may also have written it."""
+        clients.retry(lambda: client.call("Put", key=b"k", value=value))
+
+    def expect_value(self, stream, value):
+        while not any(event.kv.value == value for event in stream.receive().events):
+            pass
+
+    def test_watches_survive_outages_unless_they_require_a_leader(self):
+        cluster = Cluster(self, shards=1)
+        nodes = cluster.bootstrap()
+        (leader,) = (node for node in nodes if node.node_id in cluster.leaders().values())
+        survivor, other = (node for node in nodes if node is not leader)
+        client = etcd.Client(self, survivor.rpc_address)
+        patient = client.open("Watch")
+        strict = etcd.Client(self, survivor.rpc_address, [("hasleader", "true")]).open("Watch")
+        for stream in (patient, strict):
+            stream.send(create_request={"key": b"k"})
+            self.assertTrue(stream.receive().created)
+        self.assertEqual(len(client.call("MemberList").members), 3)
+
+        leader.kill()
+        self.put(client, b"1")
+        for stream in (patient, strict):
+            self.expect_value(stream, b"1")
+
+        other.kill()
+        with self.assertRaises(grpc.RpcError) as raised:
+            self.expect_value(strict, b"never")
+        self.assertEqual(raised.exception.details(), "etcdserver: no leader")
+        self.assertEqual(client.call("Range", key=b"k", serializable=True).count, 1)
+        self.assertEqual(client.call("Status").errors, ["etcdserver: no leader"])
+        self.expect_status("UNAVAILABLE", "etcdserver: no leader", client.call, method="Put",
+                           key=b"k")
+
+        other.start()
+        self.put(client, b"2")
+        self.expect_value(patient, b"2")
+
+    def test_a_restore_keeps_keys_and_leases_and_compacts_all_revisions(self):
+        target = settings(backup__target=harness.make_directory("backups"))
+        source, restored = (Cluster(self, *target, size=1, shards=shards).start()
+                            for shards in (2, 3))
+        old, new = (etcd.Client(self, each.nodes[0].rpc_address) for each in (source, restored))
+        lease = old.call("LeaseGrant", TTL=600).ID
+        for key in (b"k/1", b"k/2", b"k/1"):
+            old.call("Put", key=key, value=key, lease=lease)
+        before = old.call("Range", **prefix(b"k"))
+        watch = new.open("Watch")
+        watch.send(create_request=prefix(b"k"))
+        self.assertTrue(watch.receive().created)
+
+        restored.json("restore", source.back_up())
+        after = new.call("Range", **prefix(b"k"))
+        self.assertEqual(after.kvs, before.kvs)
+        self.assertGreaterEqual(after.header.revision, before.header.revision + 10**9)
+        self.assertEqual(new.call("LeaseTimeToLive", ID=lease, keys=True).keys, [b"k/1", b"k/2"])
+        self.assertEqual(watch.receive().compact_revision, after.header.revision)
+        self.expect_status("OUT_OF_RANGE", "has been compacted", new.call, method="Range",
+                           key=b"k/1", revision=before.header.revision)
+
+    def test_a_shutdown_ends_streams_so_that_clients_reconnect(self):
+        node = harness.Node(harness.make_directory("shutdown"), "--total-shards", "1")
+        self.addCleanup(node.kill)
+        client = etcd.Client(self, node.start().rpc_address)
+        watch, renewals = client.open("Watch"), client.open("LeaseKeepAlive")
+        watch.send(create_request={"key": b"k"})
+        renewals.send(ID=1)
+        self.assertEqual((watch.receive().created, renewals.receive().ID), (True, 1))
+        self.assertEqual(node.stop(), 0)
+        for stream in (watch, renewals):
+            self.expect_status("UNAVAILABLE", "", stream.receive)
+
+
+if __name__ == "__main__":
+    harness.main()

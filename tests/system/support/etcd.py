@@ -1,0 +1,133 @@
+"""Provides etcd's own programs, and a client for the etcd API."""
+
+import fcntl
+import queue
+import shutil
+import subprocess
+import threading
+
+import grpc
+
+from support import clients, harness
+
+rpc = clients.stub_module("etcd.v3.rpc_pb2")
+
+# The Debian releases that contain etcd 3.4.23 and 3.5.16.
+RELEASES = {"3.4": "bookworm", "3.5": "trixie"}
+STREAMS = ("Watch", "LeaseKeepAlive")
+
+
+def fetch(version, *packages):
+    """Returns a directory with the files of Debian's packages for a version of etcd. They are
+    downloaded once into the build directory, because a system can install only one version."""
+    target = harness.BUILD / "tests/system/etcd" / "_".join((version, *packages))
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with open(target.parent / "lock", "wb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not target.exists():
+            staging = target.parent / "staging"
+            shutil.rmtree(staging, ignore_errors=True)
+            subprocess.run([harness.SOURCE / "tests/system/support/fetch-etcd", staging,
+                            RELEASES[version], *packages], check=True)
+            staging.rename(target)
+    return target
+
+
+def program(version, name):
+    return fetch(version, "etcd-client", "etcd-server") / "usr/bin" / name
+
+
+def start_server(case, name):
+    """Starts etcd 3.5 until the end of the test `case`, and returns its address."""
+    directory = harness.make_directory(name)
+    address = f"127.0.0.1:{harness.free_port()}"
+    # The election timeout makes the minimum TTL one second, as it is in NoriKV.
+    command = (program("3.5", "etcd"), "--data-dir", directory / "data", "--unsafe-no-fsync",
+               "--election-timeout=500", "--heartbeat-interval=50",
+               f"--listen-client-urls=http://{address}",
+               f"--advertise-client-urls=http://{address}",
+               f"--listen-peer-urls=http://127.0.0.1:{harness.free_port()}")
+    with open(directory / "etcd.txt", "wb") as log:
+        process = subprocess.Popen(harness.with_parent_death_signal(*command), stdout=log,
+                                   stderr=log)
+    case.addCleanup(process.wait)
+    case.addCleanup(process.kill)
+    client = Client(case, address)
+    clients.retry(lambda: client.call("Range", key=b"ready"))
+    return address
+
+
+class Client:
+    """Calls etcd's methods by name. It is closed at the end of the test `case`."""
+
+    def __init__(self, case, address, metadata=()):
+        self.case = case
+        self.metadata = metadata
+        self.channel = clients.channel(address)
+        case.addCleanup(self.channel.close)
+        self._methods = {}
+        for service in rpc.DESCRIPTOR.services_by_name.values():
+            for method in service.methods:
+                request, response = (getattr(rpc, each.name)
+                                     for each in (method.input_type, method.output_type))
+                make = self.channel.stream_stream if method.name in STREAMS else \
+                    self.channel.unary_unary
+                self._methods[method.name] = request, make(
+                    f"/{service.full_name}/{method.name}", request.SerializeToString,
+                    response.FromString)
+
+    def call(self, method, **fields):
+        """Sends one request, also to a streaming method, and returns the first response."""
+        request, function = self._methods[method]
+        if method in STREAMS:
+            return next(function(iter([request(**fields)]), harness.TIMEOUT_S, self.metadata))
+        return function(request(**fields), harness.TIMEOUT_S, self.metadata)
+
+    def open(self, method):
+        stream = Stream(*self._methods[method], self.metadata)
+        self.case.addCleanup(stream.close)
+        return stream
+
+
+class Stream:
+    """A bidirectional call. A thread reads the responses once the first one has been requested."""
+
+    def __init__(self, request, function, metadata):
+        self._request = request
+        self._requests = queue.Queue()
+        self._responses = None
+        self._call = function(iter(self._requests.get, None), None, metadata)
+
+    def send(self, **fields):
+        self._requests.put(self._request(**fields))
+
+    def half_close(self):
+        self._requests.put(None)
+
+    def close(self):
+        self._call.cancel()
+        self.half_close()
+
+    def _read(self):
+        try:
+            for response in self._call:
+                self._responses.put(response)
+            self._responses.put(None)
+        except grpc.RpcError as error:
+            self._responses.put(error)
+
+    def receive(self, timeout_s=harness.TIMEOUT_S):
+        """Returns the next response, or None at the end. Raises the call's error or queue.Empty."""
+        if self._responses is None:
+            self._responses = queue.Queue()
+            threading.Thread(target=self._read, daemon=True).start()
+        response = self._responses.get(timeout=timeout_s)
+        if isinstance(response, grpc.RpcError):
+            raise response
+        return response
+
+    def receive_events(self, count):
+        events = []
+        while len(events) < count:
+            events += self.receive().events
+        return events

@@ -1,0 +1,230 @@
+/* Tests what a real shardhost does not produce on demand: partial pages, failures between pages and
+ * lost replies. The system tests compare the ordinary results with those of etcd. */
+
+#include <criterion/criterion.h>
+
+#include "tests/unit/gateway/etcd/rig.h"
+
+static struct etcd_rig rig;
+static struct etcd_rig_call call;
+
+static void open_rig(void)
+{
+    etcd_rig_open(&rig, NK_VERSION_0_11);
+    call.request.charge = test_connection_charge(&rig.connection, 0);
+}
+
+static void close_rig(void)
+{
+    etcd_rig_end(&call);
+    etcd_rig_close(&rig);
+}
+
+TestSuite(etcd_calls, .init = open_rig, .fini = close_rig, .timeout = 20);
+
+struct page {
+    /* One character for each key, or NULL if the result has no page. */
+    const char *keys;
+    const char *next_key;
+    int64_t count;
+    uint64_t remaining_bytes;
+    uint32_t deleted;
+};
+
+/* Answers a transaction of one operation at the position {8, 0}. */
+static void reply_with_page(struct page model)
+{
+    etcd_key_value keys[8];
+    etcd_key_value *list[8];
+    keyspace_page page = KEYSPACE_PB(PAGE__INIT);
+    for (; model.keys != NULL && model.keys[page.n_kvs] != '\0'; page.n_kvs++) {
+        list[page.n_kvs] = &keys[page.n_kvs];
+        mvccpb__key_value__init(list[page.n_kvs]);
+        keys[page.n_kvs].key = nk_binary_of(nk_bytes_of(&model.keys[page.n_kvs], 1));
+    }
+    page.kvs = list;
+    page.next_key = binary_of_string(model.next_key != NULL ? model.next_key : "");
+    page.count = model.count;
+    page.remaining_bytes = model.remaining_bytes;
+    keyspace_position position = KEYSPACE_PB(POSITION__INIT);
+    position.revision = 8;
+    keyspace_result result = KEYSPACE_PB(RESULT__INIT);
+    result.position = &position;
+    result.deleted = model.deleted;
+    result.page = model.keys != NULL ? &page : NULL;
+    keyspace_response response = KEYSPACE_PB(RESPONSE__INIT);
+    response.revision = 7;
+    response.results = (keyspace_result *[]){&result};
+    response.n_results = 1;
+    etcd_rig_reply(&rig, 0, NK_OK, &response);
+}
+
+static etcd_range_request range_request(void)
+{
+    etcd_range_request request = ETCD_PB(RANGE_REQUEST__INIT);
+    request.key = binary_of_string("a");
+    request.range_end = binary_of_string("z");
+    return request;
+}
+
+static void start_deletion(void)
+{
+    Etcdserverpb__DeleteRangeRequest request = ETCD_PB(DELETE_RANGE_REQUEST__INIT);
+    request.key = binary_of_string("a");
+    request.range_end = binary_of_string("z");
+    request.prev_kv = true;
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_DELETE_RANGE, &request.base);
+}
+
+static const keyspace_op *requested_op(void)
+{
+    cr_assert_eq(rig.request_count, 1);
+    return rig.requests[0].read->txn->ops[0];
+}
+
+static const void *response_as(const ProtobufCMessageDescriptor *type)
+{
+    cr_assert(call.is_done);
+    cr_assert_eq(call.request.err, NK_OK, "%s", call.request.text);
+    return nk_unpack(type, nk_buf_bytes(&call.response), &rig.arena);
+}
+
+static void expect_keys(etcd_key_value *const *keys, size_t count, const char *expected)
+{
+    cr_assert_eq(count, strlen(expected));
+    for (size_t i = 0; i < count; i++) {
+        cr_expect_eq(keys[i]->key.data[0], expected[i]);
+    }
+}
+
+static void expect_error(enum nk_err err, const char *text)
+{
+    cr_assert(call.is_done);
+    struct etcd_error error = etcd_error_for_client(ETCD_ERROR(call.request.err, call.request.text),
+                                                    &call.request.caller);
+    cr_expect_eq(error.err, err);
+    cr_expect_not_null(strstr(error.text, text), "%s", error.text);
+    cr_expect_eq(rig.request_count, 0);
+}
+
+Test(etcd_calls, reads_further_pages_at_the_position_of_the_first)
+{
+    etcd_range_request request = range_request();
+    request.limit = 5;
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    reply_with_page((struct page){"ab", "c", .count = 9, .remaining_bytes = NK_MIB});
+    cr_expect_geq(budget_used_bytes(rig.budget), 2 * NK_MIB);
+    cr_expect_eq(requested_op()->position->revision, 8);
+    cr_expect_eq(requested_op()->range->key.data[0], 'c');
+    cr_expect_eq(requested_op()->range->limit, 3);
+    cr_expect(requested_op()->skip_count);
+    reply_with_page((struct page){"", .next_key = "d"});
+    reply_with_page((struct page){.keys = "def"});
+    const Etcdserverpb__RangeResponse *response =
+        response_as(&etcdserverpb__range_response__descriptor);
+    expect_keys(response->kvs, response->n_kvs, "abdef");
+    cr_expect_eq(response->count, 9);
+    cr_expect_eq(response->header->revision, 7);
+}
+
+Test(etcd_calls, sorts_all_pages_before_it_applies_the_limit)
+{
+    etcd_range_request request = range_request();
+    request.limit = 3;
+    request.sort_order = ETCD_PB(RANGE_REQUEST__SORT_ORDER__DESCEND);
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    cr_expect_eq(requested_op()->range->limit, 0);
+    reply_with_page((struct page){"abc", "d", .count = 5});
+    reply_with_page((struct page){.keys = "de"});
+    const Etcdserverpb__RangeResponse *response =
+        response_as(&etcdserverpb__range_response__descriptor);
+    expect_keys(response->kvs, response->n_kvs, "edc");
+    cr_expect(response->more);
+}
+
+Test(etcd_calls, rejects_a_response_that_exceeds_half_of_the_budget)
+{
+    etcd_range_request request = range_request();
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    reply_with_page((struct page){"a", "b", .remaining_bytes = ETCD_RIG_BYTES_MAX / 2});
+    expect_error(NK_RESPONSE_FULL, "memory.limit_bytes");
+}
+
+Test(etcd_calls, does_not_shorten_a_response_that_has_no_memory)
+{
+    etcd_range_request request = range_request();
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    struct nk_charge *other = test_connection_charge(&rig.connection, ETCD_RIG_BYTES_MAX / 2);
+    reply_with_page((struct page){"a", "b", .remaining_bytes = ETCD_RIG_BYTES_MAX / 3});
+    expect_error(NK_BUSY, "etcdserver: too many requests");
+    nk_charge_close(other);
+}
+
+Test(etcd_calls, reads_the_previous_values_that_a_write_has_omitted)
+{
+    start_deletion();
+    reply_with_page((struct page){.deleted = 2});
+    cr_expect_eq(requested_op()->position->revision, 8);
+    reply_with_page((struct page){.keys = "ab"});
+    const Etcdserverpb__DeleteRangeResponse *response =
+        response_as(&etcdserverpb__delete_range_response__descriptor);
+    expect_keys(response->prev_kvs, response->n_prev_kvs, "ab");
+    cr_expect_eq(response->deleted, 2);
+}
+
+Test(etcd_calls, never_reports_an_applied_write_as_rejected)
+{
+    start_deletion();
+    reply_with_page((struct page){.deleted = 2});
+    etcd_rig_reply(&rig, 0, NK_BUSY, NULL);
+    expect_error(NK_UNAVAILABLE, "etcdserver: request timed out");
+}
+
+Test(etcd_calls, resends_a_write_only_if_it_had_no_effect)
+{
+    start_deletion();
+    etcd_rig_reply(&rig, 0, NK_NOT_LEADER, NULL);
+    etcd_rig_run(&rig, 50);
+    etcd_rig_reply(&rig, 0, NK_TIMEOUT, NULL);
+    expect_error(NK_UNAVAILABLE, "etcdserver: request timed out");
+}
+
+Test(etcd_calls, resends_a_renewal_whose_outcome_is_unknown)
+{
+    Etcdserverpb__LeaseKeepAliveRequest request = ETCD_PB(LEASE_KEEP_ALIVE_REQUEST__INIT);
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE, &request.base);
+    etcd_rig_reply(&rig, 0, NK_TIMEOUT, NULL);
+    etcd_rig_run(&rig, 50);
+    cr_expect_not(call.is_done);
+    cr_expect_eq(rig.request_count, 1);
+}
+
+Test(etcd_calls, reads_from_any_replica_only_without_a_leader)
+{
+    etcd_range_request request = range_request();
+    request.serializable = true;
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    cr_expect_not(rig.requests[0].read->any_replica);
+    etcd_rig_end(&call);
+    etcd_rig_set_term(&rig, 0);
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    cr_expect(rig.requests[rig.request_count - 1].read->any_replica);
+}
+
+Test(etcd_calls, reports_a_response_without_results_as_an_internal_error)
+{
+    start_deletion();
+    etcd_rig_end(&call);
+    etcd_range_request request = range_request();
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    etcd_rig_reply(&rig, 0, NK_OK, &(keyspace_response)KEYSPACE_PB(RESPONSE__INIT));
+    expect_error(NK_CORRUPT, "internal error");
+}
+
+Test(etcd_calls, sends_nothing_before_the_cluster_version_allows_it)
+{
+    close_rig();
+    etcd_rig_open(&rig, NK_VERSION_0_11 - 1);
+    start_deletion();
+    expect_error(NK_UNSUPPORTED, "complete the upgrade first");
+}

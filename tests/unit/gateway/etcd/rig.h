@@ -1,0 +1,75 @@
+#pragma once
+
+/* Runs the etcd API of a gateway with its dispatcher. The test acts as the only shardhost, and
+ * decides when and how each request is answered. */
+
+#include "services/gateway/etcd/calls.h"
+#include "services/gateway/etcd/watches.h"
+#include "tests/unit/fake_env/fake_env.h"
+#include "tests/unit/gateway/connection.h"
+
+#define ETCD_RIG_BYTES_MAX   (64 * NK_MIB)
+#define ETCD_RIG_PROGRESS_MS 1000
+
+/* A request that the shardhost has received. Either `read` or `write` is set. */
+struct etcd_rig_request {
+    uint64_t id;
+    const keyspace_read *read;
+    const keyspace_write *write;
+};
+
+struct etcd_rig {
+    struct fake_env fake;
+    struct nk_budget *budget;
+    struct test_connection connection;
+    struct gateway_dispatcher *dispatcher;
+    struct gateway_authorizer *authorizer;
+    struct keyspace_client client;
+    struct etcd_calls calls;
+    struct etcd_watches *watches;
+    uint64_t frame_number;
+
+    /* The requests that have been neither answered nor canceled, oldest first. */
+    struct etcd_rig_request requests[64];
+    size_t request_count;
+
+    /* Holds the decoded messages. */
+    struct nk_arena arena;
+};
+
+struct etcd_rig_call {
+    struct gateway_request request;
+    struct nk_buf message;
+    bool is_done;
+    struct nk_buf response;
+};
+
+/* Closing checks that the whole budget has been released. */
+void etcd_rig_open(struct etcd_rig *rig, uint32_t cluster_version);
+void etcd_rig_close(struct etcd_rig *rig);
+
+/* Runs the gateway until it has nothing to do, and receives its requests. */
+void etcd_rig_settle(struct etcd_rig *rig);
+
+/* Advances the clock while the shardhost sends heartbeats. */
+void etcd_rig_run(struct etcd_rig *rig, uint64_t duration_ms);
+
+/* Announces that the shardhost leads the shard, or that it does not if `term` is 0. */
+void etcd_rig_set_term(struct etcd_rig *rig, uint64_t term);
+
+/* Answers and removes one request, and settles. `response` is NULL unless `err` is NK_OK. */
+void etcd_rig_reply(struct etcd_rig *rig, size_t index, enum nk_err err,
+                    const keyspace_response *response);
+
+/* Starts a call and settles. The caller may have set `request.stream` and `request.charge`, and has
+ * zeroed the other fields. */
+void etcd_rig_start(struct etcd_rig *rig, struct etcd_rig_call *call, enum gateway_op op,
+                    const ProtobufCMessage *message);
+
+/* Cancels the call unless it is done, and zeroes it. */
+void etcd_rig_end(struct etcd_rig_call *call);
+
+static inline ProtobufCBinaryData binary_of_string(const char *text)
+{
+    return nk_binary_of(nk_bytes_of_string(text));
+}

@@ -1,0 +1,238 @@
+/* Tests how a shardhost serves and maintains keyspaces. The requests themselves are tested in
+ * engine/kv/keyspace_test.c. */
+
+#include <criterion/criterion.h>
+
+#include "common/service/version.h"
+#include "services/shardhost/engine/kv/kv.h"
+#include "services/shardhost/host/host.h"
+#include "tests/unit/shardhost/test_cluster.h"
+#include "tests/unit/shardhost/test_keyspace.h"
+
+TestSuite(shardhost_keyspace, .timeout = 120);
+
+#define OP(name)   NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_##name
+#define WRITE(...) test_write_txn(TEST_OPS(__VA_ARGS__))
+#define READ(...)  test_read_txn(TEST_OPS(__VA_ARGS__))
+
+static uint64_t send_write(struct test_host *node, write_message *request)
+{
+    request->keyspace = test_host_key(node, "default");
+    return test_host_send_message(node, OP(WRITE), &request->base);
+}
+
+static uint64_t send_read(struct test_host *node, read_message *request)
+{
+    request->keyspace = test_host_key(node, "default");
+    bool is_poll = request->query_case == KEYSPACE_QUERY(EVENTS);
+    return test_host_send_message(node, is_poll ? OP(POLL) : OP(READ), &request->base);
+}
+
+static const response_message *response_of(struct test_host *node, uint64_t id)
+{
+    cr_assert_eq(test_host_err(node, id), NK_OK, "%s", test_host_reply(node, id)->message);
+    return test_keyspace_unpack(nk_bytes_of_binary(test_host_reply(node, id)->response));
+}
+
+static const char *result_of(struct test_host *node, uint64_t id)
+{
+    return test_keyspace_format(response_of(node, id));
+}
+
+/* Runs a single host until it is idle, and returns the result of a request. */
+static const char *await_result(struct test_host *node, uint64_t id)
+{
+    test_host_settle(node);
+    return result_of(node, id);
+}
+
+static void run_for(struct test_host *node, uint64_t span_ms)
+{
+    for (uint64_t i = 0; i < span_ms / 100; i++) {
+        fake_env_advance(&node->fake, 100);
+        test_host_settle(node);
+    }
+}
+
+Test(shardhost_keyspace, a_cold_keyspace_is_read_and_written_without_blocking_the_event_loop)
+{
+    struct test_host node;
+    test_host_open_cold(&node);
+    (void)send_write(&node, WRITE({.put = "a", .value = "1"}, {.put = "b", .value = "2"}));
+    (void)test_host_put_many(&node, 8);
+    test_host_restart_cold(&node);
+    node.tables.loop_calls = node.tables.worker_calls = 0;
+    cr_expect_str_eq(await_result(&node, send_read(&node, READ({.get = "a", .end = ""}))),
+                     "2: [a=1@2 b=2@2]");
+    cr_expect_eq(node.tables.loop_calls, 0);
+    test_host_restart_cold(&node);
+    node.tables.loop_calls = node.tables.worker_calls = 0;
+    cr_expect_str_eq(await_result(&node, send_write(&node, WRITE({.remove = "a", .end = ""}))),
+                     "3: -2");
+    cr_expect_eq(node.tables.loop_calls, 0);
+    test_host_close(&node);
+}
+
+Test(shardhost_keyspace, rejects_the_keyspaces_of_other_shards)
+{
+    struct test_host node;
+    test_host_open(&node);
+    write_message *write = WRITE({.put = "a", .value = "1"});
+    read_message *read = test_read_status();
+    write->keyspace = read->keyspace = test_host_key(&node, "default");
+    uint32_t shards[] = {TEST_HOST_SHARD + 1, node.fake.config.cluster.total_shards};
+    for (size_t i = 0; i < NK_COUNT_OF(shards); i++) {
+        node.shard = shards[i];
+        uint64_t ids[] = {test_host_send_message(&node, OP(WRITE), &write->base),
+                          test_host_send_message(&node, OP(READ), &read->base)};
+        test_host_settle(&node);
+        cr_expect_eq(test_host_err(&node, ids[0]), NK_INVALID);
+        cr_expect_eq(test_host_err(&node, ids[1]), NK_INVALID);
+    }
+    test_host_close(&node);
+}
+
+Test(shardhost_keyspace, holds_a_poll_until_there_is_an_event_or_the_time_has_passed)
+{
+    struct test_host node;
+    test_host_open(&node);
+    uint64_t next = send_read(&node, test_read_events(2, 500));
+    uint64_t later = send_read(&node, test_read_events(3, 500));
+    uint64_t longest = send_read(&node, test_read_events(3, UINT32_MAX));
+    uint64_t canceled = send_read(&node, test_read_events(2, 500));
+    test_host_cancel(&node, &canceled, 1);
+    (void)test_host_send_put(&node, "native", "1");
+    (void)await_result(&node, send_write(&node, test_write_grant(1, 100)));
+    cr_expect_null(test_host_reply(&node, next));
+    (void)send_write(&node, WRITE({.put = "a", .value = "1"}));
+    cr_expect_str_eq(await_result(&node, next), "2: a=1@2");
+    run_for(&node, 400);
+    cr_expect_null(test_host_reply(&node, later));
+    run_for(&node, 100);
+    cr_expect_str_eq(result_of(&node, later), "2:");
+    cr_expect_null(test_host_reply(&node, longest));
+    run_for(&node, 300);
+    cr_expect_str_eq(result_of(&node, longest), "2:");
+    cr_expect_null(test_host_reply(&node, canceled));
+    test_host_close(&node);
+}
+
+Test(shardhost_keyspace, an_idle_leader_revokes_leases_and_collects_history)
+{
+    struct test_host node;
+    test_host_open(&node);
+    node.fake.config.etcd.history_ms = 5000;
+    (void)send_write(&node, test_write_grant(1, 12));
+    (void)await_result(&node, send_write(&node, WRITE({.put = "a", .value = "1", .lease = 1})));
+    run_for(&node, 11900);
+    cr_expect_str_eq(await_result(&node, send_read(&node, READ({.get = "a"}))), "2: [a=1@2]");
+    run_for(&node, 700);
+    cr_expect_str_eq(await_result(&node, send_read(&node, test_read_events(3, 0))), "3: a@3<a=1@2");
+    run_for(&node, 2 * KV_COLLECTION_DELAY_MS);
+    cr_expect_str_eq(await_result(&node, send_read(&node, test_read_events(2, 0))), "COMPACTED");
+    test_host_close(&node);
+}
+
+static const response_message *cluster_response(struct test_cluster *cluster, size_t at,
+                                                uint64_t id)
+{
+    test_cluster_run(cluster, 100);
+    return response_of(&cluster->hosts[at], id);
+}
+
+static uint64_t count_leases(struct test_cluster *cluster)
+{
+    size_t at = test_cluster_leader(cluster, 5000);
+    uint64_t id = send_read(&cluster->hosts[at], test_read_status());
+    return cluster_response(cluster, at, id)->status->leases;
+}
+
+Test(shardhost_keyspace, live_clients_keep_their_leases_after_an_outage)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    for (int64_t lease = 1; lease <= 201; lease++) {
+        (void)send_write(&cluster.hosts[0], test_write_grant(lease, 12));
+    }
+    test_cluster_run(&cluster, 11000);
+    cr_assert_eq(count_leases(&cluster), 201);
+    test_cluster_isolate(&cluster, 0, true);
+    test_cluster_isolate(&cluster, 1, true);
+    test_cluster_run(&cluster, 800);
+    uint64_t poll = send_read(&cluster.hosts[0], test_read_events(2, 0));
+    test_cluster_kill(&cluster, 1);
+    test_cluster_run(&cluster, 15000);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], poll), NK_NOT_LEADER);
+    test_cluster_start(&cluster, 1);
+    test_cluster_isolate(&cluster, 0, false);
+    test_cluster_isolate(&cluster, 1, false);
+
+    /* The clients need a few seconds to reconnect, and one of them never does. */
+    test_cluster_run(&cluster, 6000);
+    cr_expect_eq(count_leases(&cluster), 201);
+    struct test_host *leader = &cluster.hosts[test_cluster_leader(&cluster, 5000)];
+    for (int64_t lease = 1; lease <= 200; lease++) {
+        (void)send_write(leader, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), lease));
+    }
+    test_cluster_run(&cluster, 11000);
+    cr_expect_eq(count_leases(&cluster), 200);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_keyspace, a_follower_serves_only_the_revisions_that_it_has)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    (void)cluster_response(&cluster, 0,
+                           send_write(&cluster.hosts[0], WRITE({.put = "a", .value = "1"})));
+    test_cluster_run(&cluster, 500);
+    struct test_host *follower = &cluster.hosts[1];
+    read_message *reads[] = {READ({.get = "a"}), READ({.get = "a", .revision = 3})};
+    reads[0]->any_replica = reads[1]->any_replica = true;
+    uint64_t ids[] = {send_read(follower, reads[0]), send_read(follower, reads[1]),
+                      send_read(follower, READ({.get = "a"}))};
+    test_cluster_run(&cluster, 100);
+    cr_expect_str_eq(result_of(follower, ids[0]), "2: [a=1@2]");
+    cr_expect_eq(test_host_err(follower, ids[1]), NK_NOT_LEADER);
+    cr_expect_eq(test_host_err(follower, ids[2]), NK_NOT_LEADER);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_keyspace, proposes_nothing_that_version_0_10_cannot_apply)
+{
+    struct test_host node;
+    test_host_open(&node);
+    struct nk_gossip_client *gossip = ((struct host *)node.role)->gossip_client;
+    struct nk_cluster_member self = *nk_gossip_client_self(gossip);
+    self.cluster_version = nk_version_parse("0.10.0");
+    nk_gossip_client_set_self(gossip, &self);
+    uint64_t id = send_write(&node, WRITE({.put = "a", .value = "1"}));
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, id), NK_UNAVAILABLE);
+    test_host_close(&node);
+}
+
+static write_message *delete_or_put(void)
+{
+    return WRITE({.compare = "a", .value = "1"}, {.guard = 1, .remove = "a"},
+                 {.guard = -1, .put = "a", .value = "2"});
+}
+
+Test(shardhost_keyspace, only_the_selected_puts_fail_on_full_disks)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    (void)cluster_response(&cluster, 0,
+                           send_write(&cluster.hosts[0], WRITE({.put = "a", .value = "1"})));
+    const char *results[] = {"3: then -1", "NO_SPACE", "4:"};
+    for (size_t i = 0; i < NK_COUNT_OF(results); i++) {
+        for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+            test_cluster_limit_disk(&cluster, at, i < 2 ? 75 : TEST_CLUSTER_NO_LIMIT);
+        }
+        test_cluster_run(&cluster, 3000);
+        size_t at = test_cluster_leader(&cluster, 1000);
+        uint64_t id = send_write(&cluster.hosts[at], delete_or_put());
+        cr_expect_str_eq(test_keyspace_format(cluster_response(&cluster, at, id)), results[i]);
+    }
+    test_cluster_close(&cluster);
+}

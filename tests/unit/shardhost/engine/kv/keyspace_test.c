@@ -1,0 +1,680 @@
+/* Tests keyspaces in the state machine. Every command is also applied to a second replica, which
+ * has no block cache and applies as the shardhost does. The digests must remain equal. */
+
+#include <criterion/criterion.h>
+
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "services/shardhost/engine/kv/keyspace/records.h"
+#include "tests/unit/shardhost/test_keyspace.h"
+
+#include "store.h"
+
+#define STEP(name)         NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__##name
+#define WRITE(...)         test_write_txn(TEST_OPS(__VA_ARGS__))
+#define READ(...)          test_read_txn(TEST_OPS(__VA_ARGS__))
+#define COMMAND(name, n)   test_write_number(KEYSPACE_COMMAND(name), n)
+#define READ_ALL(at)       READ({.get = "a", .end = "", .revision = (at)})
+#define EXPECT_WRITE(r, s) cr_expect_str_eq(test_keyspace_format(apply_write(r)), s)
+#define EXPECT_READ(r, s)  cr_expect_str_eq(test_keyspace_format(run_read(r)), s)
+
+static struct store store;
+static struct store follower;
+
+/* The number of plans that the follower has deferred, and of the slices of the last read. */
+static size_t deferred_count;
+static size_t slice_count;
+
+static void start_stores(void)
+{
+    store_start(&store);
+    store.stamp.uses_0_11_format = true;
+    store.stamp.time.wall_ms = 1800000000000;
+    store_start(&follower);
+    store_close(&follower);
+    follower.options.block_cache_bytes = 0;
+    store_recover(&follower);
+}
+
+static enum nk_err check_invariants(char problem[static 128])
+{
+    struct nk_text text;
+    nk_text_init(&text, problem, 128);
+    struct kv_reader reader;
+    kv_reader_acquire(store.kv, &reader);
+    enum nk_err err = kv_check_keyspaces(reader.snapshot, &text);
+    kv_reader_release(&reader);
+    return err;
+}
+
+static void expect_invariants(void)
+{
+    char problem[128];
+    cr_assert_eq(check_invariants(problem), NK_OK, "%s", problem);
+    cr_assert_eq(store.kv->keyspaces.record_count,
+                 store_count(&store, 'e') + store_count(&store, 'm'));
+}
+
+static void stop_stores(void)
+{
+    expect_invariants();
+    store_stop(&store);
+    store_stop(&follower);
+}
+
+TestSuite(kv_keyspace, .timeout = 120);
+
+#define KEYSPACE_TEST(name)                                                                        \
+    static void name(void);                                                                        \
+    Test(kv_keyspace, name)                                                                        \
+    {                                                                                              \
+        start_stores();                                                                            \
+        name();                                                                                    \
+        stop_stores();                                                                             \
+    }                                                                                              \
+    static void name(void)
+
+static void apply_on_follower(struct nk_bytes payload)
+{
+    struct lsm_sequence version = store.entries[store.entry_count - 1].version;
+    struct nk_buf request = {0};
+    struct nk_buf plan = {0};
+    struct kv_result result;
+    enum nk_err err = kv_apply(follower.kv, version, payload, &request, &result);
+    if (err == NK_WOULD_BLOCK) {
+        deferred_count++;
+        struct kv_reader reader;
+        kv_reader_acquire(follower.kv, &reader);
+        cr_assert_eq(kv_reader_copy(&reader, nk_buf_bytes(&request), &plan), NK_OK);
+        kv_reader_release(&reader);
+        kv_provide_records(follower.kv, nk_buf_bytes(&plan));
+        nk_buf_clear(&request);
+        err = kv_apply(follower.kv, version, payload, &request, &result);
+    }
+    cr_assert_eq(err, NK_OK);
+    cr_assert_eq(kv_digest(follower.kv).hash, kv_digest(store.kv).hash);
+    nk_buf_deinit(&request);
+    nk_buf_deinit(&plan);
+}
+
+static struct kv_result apply_request(enum kv_op op, struct nk_bytes request)
+{
+    cr_assert_eq(kv_request_check(store.kv, op, request), NK_OK);
+    struct nk_buf payload = {0};
+    kv_command_encode(op, &store.stamp, request, &payload);
+    struct kv_result result = store_apply_payload(&store, nk_buf_bytes(&payload));
+    apply_on_follower(nk_buf_bytes(&payload));
+    nk_buf_deinit(&payload);
+    return result;
+}
+
+static response_message *take_response(struct kv_query *query)
+{
+    response_message *copy = test_keyspace_unpack(test_keyspace_pack(kv_query_response(query)));
+    kv_query_close(&query);
+    return copy;
+}
+
+static response_message *apply_write(const write_message *request)
+{
+    struct kv_result result = apply_request(KV_OP_KEYSPACE, test_keyspace_pack(request));
+    cr_assert_eq(result.err, NK_OK);
+    return take_response(kv_query_of_write(store.kv, result.keyspace));
+}
+
+static response_message *run_read(const read_message *request)
+{
+    struct kv_query *query;
+    cr_assert_eq(kv_query_open(test_keyspace_pack(request), store.stamp.time.log_ms, &query),
+                 NK_OK);
+    struct kv_reader reader;
+    kv_reader_acquire(follower.kv, &reader);
+    enum nk_err err = kv_query_run(query, &reader, LSM_MEMORY);
+    for (slice_count = 0; err == NK_WOULD_BLOCK; slice_count++) {
+        err = kv_query_run(query, &reader, LSM_DISK);
+    }
+    cr_assert_eq(err, NK_OK, "%s", nk_err_name(err));
+    response_message *response = take_response(query);
+    kv_reader_release(&reader);
+    return response;
+}
+
+static int64_t put(const char *key, const char *value)
+{
+    return apply_write(WRITE({.put = key, .value = value}))->revision;
+}
+
+/* Puts `count` keys that start with "n", in one revision for every thousand. */
+static void put_many(size_t count, int64_t lease)
+{
+    static struct test_op ops[1000];
+    for (size_t i = 0; i < count; i++) {
+        ops[i % 1000] = (struct test_op){
+            .put = test_keyspace_printf("n%05zu", i), .value = "v", .lease = lease};
+        if (i % 1000 == 999 || i == count - 1) {
+            cr_assert_eq(apply_write(test_write_txn(ops, i % 1000 + 1))->error, 0);
+        }
+    }
+}
+
+/* Advances log time, and applies the commands of reviews until none is due. Returns their
+ * number. */
+static size_t maintain(uint64_t elapsed_ms, uint64_t history_ms)
+{
+    store.stamp.time.log_ms += elapsed_ms;
+    for (size_t count = 0;;) {
+        struct kv_keyspace_review review = {
+            .now_ms = store.stamp.time.log_ms, .history_ms = history_ms, .checks_leases = true};
+        struct kv_reader reader;
+        kv_reader_acquire(store.kv, &reader);
+        cr_assert_eq(kv_reader_review_keyspaces(&reader, &review), NK_OK);
+        kv_reader_release(&reader);
+        if (review.command_count == 0) {
+            cr_assert(review.lease_due_ms > review.now_ms && review.history_due_ms > review.now_ms);
+            return count;
+        }
+        for (size_t i = 0; i < review.command_count; i++, count++) {
+            (void)apply_request(KV_OP_KEYSPACE, nk_buf_bytes(&review.commands[i]));
+            nk_buf_deinit(&review.commands[i]);
+        }
+    }
+}
+
+static void flush_follower(void)
+{
+    cr_assert_eq(store_flush_some(&follower), NK_OK);
+}
+
+/* ---- Transactions ---- */
+
+KEYSPACE_TEST(revisions_count_the_commands_that_change_keys)
+{
+    EXPECT_READ(READ_ALL(0), "1: []");
+    EXPECT_WRITE(WRITE({.remove = "a"}), "1:");
+    cr_expect_not(kv_has_keyspaces(store.kv));
+    EXPECT_WRITE(WRITE({.put = "a", .value = "1"}, {.put = "b", .value = "2"}), "2:");
+    EXPECT_WRITE(WRITE({.put = "a", .prev_kv = true}), "3: [a=1@2]");
+    EXPECT_WRITE(WRITE({.remove = "b", .prev_kv = true}), "4: -1 [b=2@2]");
+    EXPECT_WRITE(WRITE({.put = "b"}), "KEY_NOT_FOUND");
+    EXPECT_READ(READ_ALL(0), "4: [a=1@3]");
+    EXPECT_READ(READ_ALL(2), "4: [a=1@2 b=2@2]");
+    EXPECT_READ(READ_ALL(1), "4: []");
+    EXPECT_READ(READ_ALL(5), "FUTURE_REVISION");
+    const Mvccpb__KeyValue *kv = run_read(READ({.get = "a"}))->results[0]->page->kvs[0];
+    cr_expect(kv->create_revision == 2 && kv->version == 2);
+    cr_expect_str_eq(store_get(&store, "a"), "");
+}
+
+KEYSPACE_TEST(keyspaces_are_independent)
+{
+    (void)put("a", "1");
+    write_message *other = WRITE({.put = "b", .value = "2"}, {.get = "a", .end = ""});
+    other->keyspace = nk_binary_of(nk_bytes_of_string("other"));
+    EXPECT_WRITE(other, "2: [b=2@2]");
+    EXPECT_READ(READ_ALL(0), "2: [a=1@2]");
+}
+
+KEYSPACE_TEST(conditions_see_the_old_state_and_ranges_see_earlier_writes)
+{
+    (void)put("a", "1");
+    EXPECT_WRITE(WRITE({.compare = "a", .revision = 2}, {.guard = 1, .get = "a"},
+                       {.guard = 1, .put = "a", .value = "2"},
+                       {.guard = 1, .compare = "a", .value = "1"}, {.guard = 4, .get = "a"},
+                       {.guard = -4, .remove = "x"}, {.guard = -1, .compare = "a", .value = "x"},
+                       {.guard = -7, .put = "b", .value = "3"}),
+                 "3: then [a=1@2] then [a=2@3]");
+    EXPECT_READ(READ({.compare = "missing", .revision = 0}), "3: then");
+    EXPECT_READ(READ({.compare = "missing", .value = ""}), "3:");
+    (void)put("b", "2");
+    EXPECT_READ(READ({.compare = "a", .end = "c", .value = "2"}), "4: then");
+    EXPECT_READ(READ({.compare = "a", .end = "c", .revision = 3}), "4:");
+}
+
+KEYSPACE_TEST(a_failed_transaction_has_no_effect)
+{
+    (void)put("a", "1");
+    EXPECT_WRITE(WRITE({.put = "b", .value = "2"}, {.put = "c", .value = "3", .lease = 7}),
+                 "LEASE_NOT_FOUND");
+    EXPECT_WRITE(WRITE({.remove = "a"}, {.get = "a", .revision = 3}), "FUTURE_REVISION");
+    EXPECT_WRITE(WRITE({.remove = "a", .end = ""}, {.put = "a", .value = "2"}), "DUPLICATE_KEY");
+    EXPECT_WRITE(WRITE({.put = "a", .value = "2"}, {.remove = "a", .end = ""}), "DUPLICATE_KEY");
+    EXPECT_READ(READ_ALL(0), "2: [a=1@2]");
+    EXPECT_WRITE(WRITE({.remove = "a"}, {.remove = "a", .end = "", .prev_kv = true}), "3: -1 []");
+}
+
+KEYSPACE_TEST(invalid_requests_are_not_proposed)
+{
+    const write_message *requests[] = {
+        WRITE({.put = "", .value = "1"}),
+        WRITE({.put = test_keyspace_printf("%01001d", 0), .value = "1"}),
+        WRITE({.guard = 1, .compare = "a"}),
+        WRITE({.get = "a"}, {.guard = -1, .get = "a"}),
+        WRITE({.guard = INT32_MIN, .get = "a"}),
+        test_write_grant(0, 1),
+        test_write_grant(1, 0),
+        COMMAND(_NOT_SET, 0),
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        cr_expect_eq(kv_request_check(store.kv, KV_OP_KEYSPACE, test_keyspace_pack(requests[i])),
+                     NK_INVALID, "request %zu", i);
+    }
+    struct kv_query *query;
+    cr_expect_eq(kv_query_open(test_keyspace_pack(READ({.remove = "a"})), 0, &query), NK_INVALID);
+}
+
+KEYSPACE_TEST(bounds_may_be_longer_than_any_key)
+{
+    const char *key = test_keyspace_printf("%01000d", 0);
+    const char *longer = test_keyspace_printf("%02000d", 0);
+    (void)put(key, "1");
+    cr_expect_eq(run_read(READ({.get = "0", .end = longer}))->results[0]->page->count, 1);
+    EXPECT_READ(READ({.get = longer}, {.get = longer, .end = ""}, {.get = "b", .end = "a"}),
+                "2: [] [] []");
+}
+
+KEYSPACE_TEST(a_write_reads_a_limited_number_of_live_keys)
+{
+    put_many(NK_KEYSPACE_READ_KEYS_MAX + 1, 0);
+    EXPECT_WRITE(WRITE({.remove = "n", .end = ""}), "TOO_MANY_KEYS");
+    EXPECT_WRITE(WRITE({.remove = "n00000"}), "13: -1");
+    deferred_count = 0;
+    EXPECT_WRITE(WRITE({.remove = "n", .end = "", .prev_kv = true}), "14: -10000");
+    cr_expect_eq(deferred_count, 1);
+}
+
+KEYSPACE_TEST(only_puts_and_grants_fail_above_the_quota)
+{
+    (void)put("a", "1");
+    write_message *requests[] = {
+        WRITE({.put = "b", .value = "2"}),
+        test_write_grant(1, 1),
+        WRITE({.compare = "a", .value = "1"}, {.guard = 1, .remove = "a"},
+              {.guard = -1, .put = "b", .value = "2"}),
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        requests[i]->quota_bytes = 65;
+        EXPECT_WRITE(requests[i], i < 2 ? "NO_SPACE" : "3: then -1");
+    }
+
+    /* No further revision is needed to free the space of the deleted key. */
+    (void)maintain(1000, 1000);
+    (void)maintain(KV_COLLECTION_DELAY_MS, 1000);
+    EXPECT_WRITE(requests[0], "4:");
+}
+
+/* ---- Pages and events ---- */
+
+KEYSPACE_TEST(later_pages_continue_at_the_same_position)
+{
+    (void)apply_write(WRITE({.put = "a", .value = "1"}, {.put = "b", .value = "2"},
+                            {.put = "c", .value = "3"}, {.put = "d", .value = "4"}));
+    read_message *first = READ({.get = "a", .end = "", .limit = 3}, {.get = "d"});
+    first->page_bytes = 1;
+    const response_message *response = run_read(first);
+    cr_expect_str_eq(test_keyspace_format(response), "2: [a=1@2 ...]");
+    cr_expect_eq(response->results[0]->page->count, 4);
+    cr_expect_eq(response->results[0]->page->remaining_bytes, 2 * keyspace_event_bytes(1, 1));
+
+    (void)apply_write(WRITE({.remove = "b"}, {.put = "bb", .value = "5"}));
+    EXPECT_WRITE(COMMAND(COMPACT, 3), "3:");
+    EXPECT_READ(READ_ALL(2), "COMPACTED");
+    read_message *rest = READ({.get = "b", .end = "", .limit = 2});
+    rest->txn->ops[0]->position = response->results[0]->position;
+    rest->txn->ops[0]->skip_count = true;
+    (void)maintain(KV_COLLECTION_DELAY_MS - 1, 0);
+    EXPECT_READ(rest, "3: [b=2@2 c=3@2 more]");
+    (void)maintain(1, 0);
+    EXPECT_READ(rest, "COMPACTED");
+}
+
+KEYSPACE_TEST(long_reads_run_in_slices)
+{
+    for (size_t i = 0; i < 10000; i++) {
+        (void)put("a", i == 0 ? "first" : "later");
+    }
+    EXPECT_READ(READ_ALL(2), "10001: [a=first@2]");
+    cr_expect_geq(slice_count, 3);
+}
+
+KEYSPACE_TEST(a_page_of_events_may_end_within_a_revision)
+{
+    (void)apply_write(WRITE({.put = "a", .value = "1"}, {.put = "b", .value = "2"}));
+    (void)apply_write(WRITE({.remove = "a"}));
+    read_message *request = test_read_events(1, 0);
+    request->page_bytes = 1;
+    const char *pages[] = {"3: a=1@2", "3: b=2@2", "3: a@3<a=1@2", "3:"};
+    for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {
+        const response_message *response = run_read(request);
+        cr_expect_str_eq(test_keyspace_format(response), pages[i]);
+        request->events->start = response->events->next;
+        cr_expect_eq(request->events->start->event, i == 0);
+    }
+    cr_expect_eq(request->events->start->revision, 4);
+    request = test_read_events(1, 0);
+    request->events->key = nk_binary_of(nk_bytes_of_string("b"));
+    EXPECT_READ(request, "3: b=2@2");
+}
+
+/* ---- History ---- */
+
+KEYSPACE_TEST(collection_leaves_only_the_state_and_the_events_of_its_revision)
+{
+    put_many(3000, 0);
+    (void)apply_write(WRITE({.remove = "n", .end = ""}));
+    (void)put("a", "1");
+    (void)put("b", "2");
+    EXPECT_WRITE(WRITE({.remove = "b"}), "8: -1");
+    flush_follower();
+    EXPECT_WRITE(COMMAND(COMPACT, 9), "FUTURE_REVISION");
+    EXPECT_WRITE(COMMAND(COMPACT, 8), "8:");
+    EXPECT_WRITE(COMMAND(COMPACT, 8), "COMPACTED");
+    cr_expect_eq(maintain(KV_COLLECTION_DELAY_MS, 0), 6);
+    EXPECT_READ(test_read_events(7, 0), "COMPACTED");
+    EXPECT_READ(test_read_events(8, 0), "8: b@8");
+    EXPECT_READ(READ_ALL(8), "8: [a=1@6]");
+    cr_expect_eq(store_count(&store, 'e'), 4);
+    EXPECT_WRITE(COMMAND(COMPACT, put("a", "2")), "9:");
+    (void)maintain(KV_COLLECTION_DELAY_MS, 0);
+    cr_expect_eq(store_count(&store, 'e'), 2);
+}
+
+KEYSPACE_TEST(frequent_compactions_do_not_postpone_collection)
+{
+    for (size_t i = 0; i < 20; i++) {
+        (void)apply_write(COMMAND(COMPACT, put("a", "1")));
+        (void)maintain(KV_COLLECTION_DELAY_MS / 2, 0);
+    }
+    cr_expect_leq(store_count(&store, 'e'), 6);
+}
+
+KEYSPACE_TEST(old_history_is_compacted_automatically)
+{
+    for (size_t i = 0; i < 10; i++) {
+        (void)put("a", "1");
+        cr_expect_eq(maintain(100, 0), 0);
+    }
+    cr_expect_eq(maintain(0, 1001), 0);
+    cr_expect_eq(maintain(0, 450), 1);
+    cr_expect_eq(run_read(test_read_status())->compacted_revision, 7);
+}
+
+/* ---- Leases ---- */
+
+KEYSPACE_TEST(a_lease_deletes_its_keys_in_one_revision)
+{
+    EXPECT_WRITE(test_write_grant(-1, 5), "1:");
+    EXPECT_WRITE(test_write_grant(-1, 5), "LEASE_EXISTS");
+    (void)apply_write(WRITE({.put = "c", .value = "3", .lease = -1},
+                            {.put = "b", .value = "2", .lease = -1},
+                            {.put = "a", .value = "1", .lease = -1}));
+    (void)put("b", "detached");
+    flush_follower();
+    (void)maintain(4999, 0);
+    const response_message *response = run_read(test_read_lease(-1));
+    cr_expect(response->lease->n_keys == 2 && response->lease->remaining_ms == 1);
+    (void)maintain(1, 0);
+    EXPECT_READ(test_read_events(4, 0), "4: a@4<a=1@2 c@4<c=3@2");
+    EXPECT_READ(test_read_lease(-1), "LEASE_NOT_FOUND");
+    EXPECT_WRITE(COMMAND(RENEW_LEASE, -1), "LEASE_NOT_FOUND");
+    EXPECT_WRITE(COMMAND(REVOKE_LEASE, -1), "LEASE_NOT_FOUND");
+}
+
+KEYSPACE_TEST(a_renewal_overrides_an_expiration_that_was_planned_earlier)
+{
+    (void)apply_write(test_write_grant(1, 5));
+    (void)apply_write(test_write_grant(2, 5));
+    store.stamp.time.log_ms += 6000;
+    cr_expect_eq(apply_write(COMMAND(RENEW_LEASE, 1))->lease->granted_ttl_s, 5);
+    read_message *list = test_read_status();
+    list->query_case = KEYSPACE_QUERY(LIST_LEASES);
+    const response_message *response = run_read(list);
+    cr_assert(response->n_lease_ids == 2 && response->lease_ids[0] == 2);
+
+    Norikv__Internal__V1__KeyspaceLeaseIds ids = NORIKV__INTERNAL__V1__KEYSPACE_LEASE_IDS__INIT;
+    ids.ids = (int64_t[]){1, 2, 3};
+    ids.n_ids = 3;
+    write_message *expiration = COMMAND(EXPIRE_LEASES, 0);
+    expiration->expire_leases = &ids;
+    EXPECT_WRITE(expiration, "1:");
+    response = run_read(list);
+    cr_assert(response->n_lease_ids == 1 && response->lease_ids[0] == 1);
+}
+
+KEYSPACE_TEST(the_leader_finishes_the_revocation_of_a_large_lease)
+{
+    (void)apply_write(test_write_grant(1, 1000));
+    put_many(NK_KEYSPACE_READ_KEYS_MAX + 1, 1);
+    EXPECT_WRITE(COMMAND(REVOKE_LEASE, 1), "13:");
+    EXPECT_READ(READ_ALL(0), "13: [n10000=v@12]");
+    EXPECT_WRITE(WRITE({.put = "a", .value = "1", .lease = 1}), "LEASE_NOT_FOUND");
+    expect_invariants();
+    cr_expect_eq(maintain(0, 0), 1);
+    EXPECT_READ(READ_ALL(0), "14: []");
+    cr_expect_eq(run_read(test_read_status())->status->leases, 0);
+}
+
+/* ---- Restores ---- */
+
+static void apply_restore(int step, uint64_t operation, const struct kv_exported *chunk)
+{
+    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+    Norikv__Internal__V1__RestoredRecord *records[] = {&record};
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.step = step;
+    command.operation = operation;
+    if (chunk != NULL) {
+        record.key = nk_binary_of(chunk->key);
+        record.value = nk_binary_of(chunk->value);
+        record.keyspace = chunk->keyspace;
+        command.records = records;
+        command.n_records = 1;
+    }
+    cr_assert_eq(apply_request(KV_OP_RESTORE, test_keyspace_pack(&command)).err, NK_OK);
+}
+
+struct backup {
+    struct kv_exported chunks[16];
+    size_t count;
+};
+
+static struct backup create_backup(void)
+{
+    struct backup backup = {0};
+    struct kv_export *export;
+    struct kv_exported chunk;
+    kv_export_open(store.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
+    while (kv_export_next(export, 0, &chunk) == NK_OK) {
+        write_message *request =
+            norikv__internal__v1__keyspace_write__unpack(NULL, chunk.value.size, chunk.value.data);
+        chunk.key = nk_bytes_of_string("default");
+        chunk.value = test_keyspace_pack(request);
+        norikv__internal__v1__keyspace_write__free_unpacked(request, NULL);
+        cr_assert_lt(backup.count, NK_COUNT_OF(backup.chunks));
+        backup.chunks[backup.count++] = chunk;
+    }
+    kv_export_close(&export);
+    return backup;
+}
+
+/* Imports each chunk twice, in reverse order. */
+static void restore_backup(const struct backup *backup, bool replaces)
+{
+    uint64_t operation = kv_restore(store.kv).operation + 1;
+    apply_restore(STEP(CLOSE), operation, NULL);
+    if (replaces) {
+        apply_restore(STEP(CLEAR), ++operation, NULL);
+    }
+    for (size_t i = 2 * backup->count; i-- > 0;) {
+        apply_restore(STEP(IMPORT), operation, &backup->chunks[i / 2]);
+        expect_invariants();
+    }
+    store.stamp.time.wall_ms += 1000;
+    apply_restore(STEP(OPEN), operation, NULL);
+}
+
+KEYSPACE_TEST(a_restore_copies_keys_and_leases_without_history)
+{
+    (void)apply_write(test_write_grant(1, 10));
+    (void)apply_write(test_write_grant(2, 20));
+    put_many(1500, 1);
+    (void)put("a", "old");
+    (void)put("a", "new");
+    (void)put("b", test_keyspace_printf("%01500000d", 0));
+    (void)apply_write(WRITE({.remove = "n00000"}));
+    struct backup backup = create_backup();
+    cr_expect_gt(backup.count, 2);
+    (void)put("lost", "1");
+    store.stamp.time.log_ms += 5000;
+
+    restore_backup(&backup, true);
+    EXPECT_READ(READ({.get = "a"}, {.get = "lost"}), "18000000010000: [a=new@5] []");
+    cr_expect_eq(run_read(READ({.get = "a"}))->results[0]->page->kvs[0]->version, 2);
+    cr_expect_eq(run_read(test_read_status())->status->keys, 1501);
+    cr_expect_eq(run_read(test_read_lease(1))->lease->n_keys, 1499);
+    cr_expect_eq(run_read(test_read_lease(2))->lease->remaining_ms, 20000);
+    (void)maintain(10000, 0);
+    cr_expect_eq(run_read(test_read_status())->status->keys, 2);
+}
+
+KEYSPACE_TEST(a_restore_does_not_merge_two_versions_of_a_keyspace)
+{
+    (void)put("a", "1");
+    struct backup backup = create_backup();
+    (void)apply_write(WRITE({.remove = "a"}));
+    bool has_keys;
+    struct kv_reader reader;
+    kv_reader_acquire(store.kv, &reader);
+    cr_expect(kv_reader_has_keys(&reader, &has_keys) == NK_OK && has_keys);
+    kv_reader_release(&reader);
+    restore_backup(&backup, false);
+    EXPECT_READ(READ_ALL(0), "18000000010000: []");
+}
+
+KEYSPACE_TEST(no_revision_is_reused)
+{
+    apply_restore(STEP(RAISE_FLOOR), 0, NULL);
+    EXPECT_READ(READ_ALL(0), "18000000000000: []");
+    EXPECT_READ(test_read_events(2, 0), "COMPACTED");
+    int64_t revision = put("a", "1");
+    struct backup backup = create_backup();
+    for (size_t i = 0; i < 2; i++) {
+        restore_backup(&backup, true);
+        EXPECT_READ(READ_ALL(revision), "COMPACTED");
+        EXPECT_READ(test_read_events(revision + 1, 0), "COMPACTED");
+        cr_expect_gt(run_read(test_read_status())->revision, revision);
+        revision = put("a", "2");
+    }
+    store.stamp.time.wall_ms = 1;
+    apply_restore(STEP(RAISE_FLOOR), 0, NULL);
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+    cr_expect_eq(put("a", "3"), revision + 1000000001);
+    (void)maintain(0, 0);
+    (void)maintain(KV_COLLECTION_DELAY_MS, 0);
+    cr_expect_eq(store_count(&store, 'e'), 3);
+}
+
+KEYSPACE_TEST(the_state_image_of_0_10_is_used_until_a_keyspace_needs_more)
+{
+    store.stamp.uses_0_11_format = false;
+    restore_backup(&(struct backup){0}, true);
+    struct lsm_sequence applied;
+    struct nk_bytes image;
+    lsm_applied(store.db, &applied, &image);
+    cr_expect(image.data[0] == 7 && image.size == 120);
+}
+
+/* ---- Invariants ---- */
+
+Test(kv_keyspace, the_check_detects_every_missing_record)
+{
+    for (size_t damaged = 0; damaged < 4; damaged++) {
+        start_stores();
+        (void)apply_write(test_write_grant(1, 10));
+        (void)put("a", "1");
+        (void)apply_write(WRITE({.put = "a", .value = "2", .lease = 1}));
+        struct kv_key keys[4];
+        keyspace_head_key(&keys[0], 1, nk_bytes_of_string("a"));
+        keyspace_event_key(&keys[1], 1, (struct keyspace_position){2, 0});
+        keyspace_lease_key(&keys[2], 1, 1);
+        keyspace_attachment_key(&keys[3], 1, 1, nk_bytes_of_string("a"));
+        lsm_write(store.db, &(struct lsm_record){.key = kv_key_bytes(&keys[damaged]),
+                                                 .sequence = {store.term, 4},
+                                                 .tombstone = true});
+        store_clock(&store, 2000);
+        char problem[128];
+        cr_expect_eq(check_invariants(problem), NK_CORRUPT, "record %zu", damaged);
+        cr_expect_not_null(strstr(problem, "keyspace default: "));
+        store_stop(&store);
+        store_stop(&follower);
+    }
+}
+
+/* ---- Random histories ---- */
+
+#define MODEL_KEYS  6
+#define MODEL_STEPS 3000
+
+/* For each revision and key, the revision of the key's last put, or 0 if the key is missing. */
+static int64_t model[MODEL_STEPS + 2][MODEL_KEYS];
+
+static const char *const model_keys[MODEL_KEYS + 1] = {"a", "b", "c", "d", "e", "f", "g"};
+
+static int64_t write_randomly(struct nk_prng *prng, int64_t revision)
+{
+    size_t first = nk_prng_below(prng, MODEL_KEYS);
+    size_t end = nk_prng_between(prng, first + 1, MODEL_KEYS);
+    bool puts = nk_prng_below(prng, 3) != 0;
+    int64_t *next = memcpy(model[revision + 1], model[revision], sizeof model[0]);
+    for (size_t key = first; key < (puts ? first + 1 : end); key++) {
+        next[key] = puts ? revision + 1 : 0;
+    }
+    int64_t after =
+        puts ? put(model_keys[first], test_keyspace_printf("%" PRId64, revision + 1))
+             : apply_write(WRITE({.remove = model_keys[first], .end = model_keys[end]}))->revision;
+    cr_assert_eq(after, revision + (memcmp(next, model[revision], sizeof model[0]) != 0));
+    return after;
+}
+
+static void expect_model(int64_t at)
+{
+    const page_message *page = run_read(READ_ALL(at))->results[0]->page;
+    size_t count = 0;
+    for (size_t key = 0; key < MODEL_KEYS; key++) {
+        if (model[at][key] != 0) {
+            cr_assert_lt(count, page->n_kvs);
+            const Mvccpb__KeyValue *kv = page->kvs[count++];
+            const char *value = test_keyspace_printf("%" PRId64, model[at][key]);
+            cr_assert_eq(kv->mod_revision, model[at][key]);
+            cr_assert(nk_bytes_equal(nk_bytes_of_binary(kv->value), nk_bytes_of_string(value)));
+        }
+    }
+    cr_assert(page->n_kvs == count && page->count == (int64_t)count);
+}
+
+KEYSPACE_TEST(every_revision_remains_readable_until_it_is_compacted)
+{
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    int64_t revision = 1;
+    int64_t compacted = 1;
+    for (size_t step = 0; step < MODEL_STEPS; step++) {
+        revision = write_randomly(&prng, revision);
+        int64_t at = (int64_t)nk_prng_between(&prng, (uint64_t)compacted, (uint64_t)revision);
+        expect_model(at);
+        cr_assert_eq(run_read(test_read_events(at, 0))->events->next->revision, revision + 1);
+        uint64_t choice = nk_prng_below(&prng, 100);
+        if (choice < 5) {
+            (void)apply_write(COMMAND(COMPACT, compacted = at));
+        } else if (choice < 10) {
+            (void)maintain(KV_COLLECTION_DELAY_MS / 2, 0);
+            expect_invariants();
+        } else if (choice < 12) {
+            store_flush(&store);
+            flush_follower();
+        } else if (choice < 13) {
+            store_crash(&store, &prng);
+        }
+    }
+    cr_expect_gt(deferred_count, 0);
+}
