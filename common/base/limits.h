@@ -71,6 +71,7 @@
 #define NK_KEYSPACE_PACKED_BYTES_MAX ((size_t)(1792 * NK_KIB))
 #define NK_KEYSPACE_OPS_MAX          ((size_t)10000)
 #define NK_KEYSPACE_PAGE_BYTES_MAX   ((size_t)(1 * NK_MIB))
+#define NK_KEYSPACE_CHUNK_KEYS_MAX   ((size_t)512)
 #define NK_KEYSPACE_LEASES_MAX       ((size_t)100000)
 #define NK_KEYSPACE_LEASE_TTL_S_MAX  ((int64_t)9000000000)
 

@@ -309,6 +309,9 @@ static inline uint32_t nk_config_default_background_jobs(uint32_t cpu_count)
     return cpu_count > 4 ? cpu_count : 4;
 }
 
+/* Parses a size such as "1024", "64KiB" or "64 KiB". Returns false if it is malformed. */
+bool nk_config_size_parse(struct nk_bytes text, uint64_t *out_size);
+
 /* ---- Addresses ---- */
 
 struct nk_config_address {

@@ -107,14 +107,12 @@ static bool parse_scalar(const struct config_key *key, struct nk_bytes text,
     return parse_number(key, text, config);
 }
 
-static bool parse_size(struct nk_bytes text, uint64_t *out_size);
-
 static bool parse_number(const struct config_key *key, struct nk_bytes text,
                          struct nk_config *config)
 {
     uint64_t number;
-    bool parsed =
-        key->type == CONFIG_BYTES ? parse_size(text, &number) : nk_text_parse_u64(text, &number);
+    bool parsed = key->type == CONFIG_BYTES ? nk_config_size_parse(text, &number)
+                                            : nk_text_parse_u64(text, &number);
     if (!parsed || number < key->min || number > key->max) {
         return false;
     }
@@ -129,8 +127,7 @@ static bool parse_number(const struct config_key *key, struct nk_bytes text,
     return true;
 }
 
-/* Parses a size such as "1024", "64KiB" or "64 KiB". */
-static bool parse_size(struct nk_bytes text, uint64_t *out_size)
+bool nk_config_size_parse(struct nk_bytes text, uint64_t *out_size)
 {
     size_t digits = 0;
     while (digits < text.size && text.data[digits] >= '0' && text.data[digits] <= '9') {

@@ -21,3 +21,7 @@
 #define NK_USER_ANONYMOUS         "anonymous"
 #define NK_USER_ROOT              "root"
 #define NK_USER_SECRET            "secret"
+
+/* The error message for an invalid keyspace name. Such a name has the syntax of a node ID. */
+#define NK_KEYSPACE_NAME_TEXT                                                                      \
+    "a keyspace name must consist of 1 to 64 letters, digits, dots, underscores or hyphens"

@@ -13,6 +13,7 @@
 #include "common/base/alloc.h"
 #include "common/bus/bus.h"
 #include "common/base/hash.h"
+#include "common/registry/users.h"
 #include "common/service/version.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/jobs/queue.h"
@@ -326,6 +327,28 @@ static enum nk_err get_backup_status(struct request *request)
     return respond(request, &status.base);
 }
 
+static enum nk_err validate_keyspace_restore(struct request *request,
+                                             const Norikv__V1__RestoreRequest *parameters)
+{
+    if (!nk_cluster_node_id_valid(parameters->keyspace) ||
+        (parameters->new_keyspace[0] != '\0' &&
+         !nk_cluster_node_id_valid(parameters->new_keyspace))) {
+        return reject_request(request, NK_INVALID, NK_KEYSPACE_NAME_TEXT);
+    }
+    if (parameters->range != NULL || parameters->skip_corrupt || parameters->keep_existing) {
+        return reject_request(
+            request, NK_INVALID,
+            "keyspace cannot be combined with range, skip_corrupt or keep_existing");
+    }
+
+    /* An admin process of version 0.10.0 would resume the operation as a full restore. */
+    if (nk_cluster_version(nk_gossip_client_cluster(request->admin->gossip_client)) <
+        NK_VERSION_0_11) {
+        return reject_request(request, NK_CONFLICT, "keyspaces require cluster version 0.11.0");
+    }
+    return NK_OK;
+}
+
 static enum nk_err start_restore(struct request *request)
 {
     Norikv__V1__RestoreRequest *parameters = (void *)request->message;
@@ -336,10 +359,15 @@ static enum nk_err start_restore(struct request *request)
         return reject_request(request, NK_INVALID,
                               "this gateway cannot restore shards until it has been upgraded");
     }
-    if (parameters->keep_existing || parameters->replace) {
+    bool of_keyspace = parameters->keyspace[0] != '\0' || parameters->new_keyspace[0] != '\0';
+    if (!of_keyspace && (parameters->keep_existing || parameters->replace)) {
         return reject_request(request, NK_INVALID, "keep_existing and replace require shards");
     }
     enum nk_err err = validate_backup_id(request, parameters->backup_id);
+    if (err == NK_OK && of_keyspace) {
+        parameters->users_digest.len = 0;
+        err = validate_keyspace_restore(request, parameters);
+    }
     if (err == NK_OK && range != NULL &&
         nk_max_size(nk_max_size(range->prefix.len, range->new_prefix.len),
                     nk_max_size(range->start.len, range->end.len)) > NK_KEY_BYTES_MAX) {

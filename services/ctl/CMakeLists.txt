@@ -16,7 +16,7 @@ nk_program(norikvctl
     commands/decommission.c commands/placement.c commands/recover.c commands/accept.c
     commands/compare.c record_diff.c commands/release_data.c
     commands/idempotency.c commands/touch.c commands/version.c commands/watch.c
-    commands/cluster_version.c commands/top.c
+    commands/cluster_version.c commands/top.c commands/keyspace.c commands/import_keyspace.c
   DEPS checkpoint_reader ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_registry nk_service
     loadgen nk_proto nk_config nk_env nk_base
   SYSTEM grpc gpr curl)

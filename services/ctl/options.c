@@ -5,6 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
+#include "common/config/config.h"
 #include "common/env_posix/env_posix.h"
 
 #define MS_PER_MINUTE ((uint64_t)60 * NK_MS_PER_SEC)
@@ -133,6 +134,16 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
         }
         *(uint32_t *)option->value = (uint32_t)number;
         return true;
+    }
+    if (option->type == CTL_OPTION_SIZE) {
+        bool is_valid = nk_config_size_parse(nk_bytes_of_string(value), option->value);
+        if (!is_valid) {
+            nk_text_printf(reason,
+                           "%s %s: invalid size; expected a number of bytes, or a number with KiB, "
+                           "MiB, GiB or TiB",
+                           option->name, value);
+        }
+        return is_valid;
     }
     bool is_version = option->type == CTL_OPTION_VERSION;
     if (is_version ? parse_version(value, option->value) : parse_duration(value, option->value)) {

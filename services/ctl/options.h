@@ -29,6 +29,8 @@ enum ctl_option_type {
     /* Sets a uint64_t to a positive number of milliseconds, given as "500ms", "30s", "5m", "2h" or
      * "7d". */
     CTL_OPTION_DURATION,
+    /* Sets a uint64_t to a number of bytes, given as "1024", "64MiB" or "8GiB". */
+    CTL_OPTION_SIZE,
     /* Sets a struct ctl_version, given as TERM.INDEX, as an HTTP entity tag (the same in double
      * quotes), or as "none" for 0.0. */
     CTL_OPTION_VERSION,

@@ -19,6 +19,7 @@
 #include "services/gateway/api/scans.h"
 #include "services/gateway/auth/users.h"
 #include "services/gateway/etcd/calls.h"
+#include "services/gateway/etcd/keyspaces.h"
 #include "services/gateway/etcd/members.h"
 #include "services/gateway/etcd/watches.h"
 #include "services/gateway/health/monitor.h"
@@ -812,7 +813,6 @@ static void open_etcd_api(struct gateway *gateway)
     gateway->keyspace_client = (struct keyspace_client){
         .dispatcher = gateway->dispatcher,
         .clock = context->env->clock,
-        .keyspace = nk_bytes_of_string(ETCD_DEFAULT_KEYSPACE),
         .cluster_id = nk_bus_cluster_id(context->bus),
         .member_id = etcd_member_id(context->config->node_id),
     };
@@ -821,16 +821,21 @@ static void open_etcd_api(struct gateway *gateway)
         .client = &gateway->keyspace_client,
         .authorizer = gateway->authorizer,
         .gossip_client = gateway->gossip_client,
+        .total_shards = context->config->cluster.total_shards,
         .has_users = gateway_has_users(gateway),
         .response_bytes_max = (size_t)nk_gauge_get(budget_bytes) / 2,
         .completed = handle_request_completed,
         .ctx = gateway,
     };
+    etcd_calls_register_metrics(&gateway->etcd_calls, context->metrics);
     nk_prng_init(&gateway->etcd_calls.prng, context->env->random_seed);
     const struct etcd_watches_options options = {
         .client = &gateway->keyspace_client,
         .authorizer = gateway->authorizer,
         .metrics = context->metrics,
+
+        /* A buffer may be twice as large as its events, which are then copied twice. */
+        .revision_bytes_max = (size_t)nk_gauge_get(budget_bytes) / 8,
         .progress_interval_us = context->config->etcd.progress_interval_ms * NK_US_PER_MS,
         .random_seed = context->env->random_seed,
         .failed = handle_watch_failed,
@@ -1000,6 +1005,9 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_ETCD:
         etcd_calls_accept(&gateway->etcd_calls, request);
         break;
+    case GATEWAY_HANDLER_KEYSPACES:
+        etcd_keyspaces_accept(&gateway->etcd_calls, request);
+        break;
     case GATEWAY_HANDLER_AUTHORIZER:
         complete_with_authorization(gateway, request);
         break;
@@ -1033,6 +1041,9 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
         break;
     case GATEWAY_HANDLER_ETCD:
         etcd_calls_cancel(request);
+        break;
+    case GATEWAY_HANDLER_KEYSPACES:
+        etcd_keyspaces_cancel(request);
         break;
     case GATEWAY_HANDLER_AUTHORIZER:
         break;

@@ -78,6 +78,8 @@ static void update_size_metrics(struct host *host)
     uint64_t data_bytes = 0;
     uint64_t leader_keys = 0;
     uint64_t leader_data_bytes = 0;
+    uint64_t keyspace_count = 0;
+    uint64_t keyspace_bytes = 0;
     uint64_t idempotency_records = 0;
     uint64_t idempotency_bytes = 0;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
@@ -92,6 +94,8 @@ static void update_size_metrics(struct host *host)
                 keys += count;
                 if (nk_health_row(host->context->health, replica->shard_id)->is_leader) {
                     leader_keys += count;
+                    keyspace_count += replica->keyspaces.count;
+                    keyspace_bytes += replica->keyspaces.bytes;
                     leader_data_bytes += shape.table_bytes + shape.memtable_bytes;
                 }
             }
@@ -105,6 +109,8 @@ static void update_size_metrics(struct host *host)
     nk_gauge_set(&host->metrics.data_bytes, (int64_t)data_bytes);
     nk_gauge_set(&host->metrics.leader_keys, (int64_t)leader_keys);
     nk_gauge_set(&host->metrics.leader_data_bytes, (int64_t)leader_data_bytes);
+    nk_gauge_set(&host->metrics.keyspaces, (int64_t)keyspace_count);
+    nk_gauge_set(&host->metrics.keyspace_bytes, (int64_t)keyspace_bytes);
     nk_gauge_set(&host->metrics.idempotency_records, (int64_t)idempotency_records);
     nk_gauge_set(&host->metrics.idempotency_bytes, (int64_t)idempotency_bytes);
 }

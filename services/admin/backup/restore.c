@@ -13,7 +13,8 @@
  * A restore of selected shards applies these stages to those shards only, and omits the users and
  * schedules. If it replaces the shards, it ignores their keys, and deletes them at the beginning of
  * stage 3. A restore of a key range only checks for exposure, verifies, imports and fences its
- * imports. */
+ * imports. A restore of a keyspace verifies one shard of the backup, imports into a copy of the
+ * keyspace, and publishes that copy in stage 4. */
 
 #include "proto/binary.h"
 #include "services/admin/backup/job_types.h"
@@ -25,6 +26,7 @@
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
 #include "common/registry/users.h"
+#include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/admin/backup/exposure.h"
 #include "services/admin/backup/restore_space.h"
 #include "common/service/version.h"
@@ -34,26 +36,34 @@
 #include "services/admin/backup/manager.h"
 #include "services/shardhost/engine/checkpoint_reader/checkpoint_reader.h"
 
-#define STAGE_CHECK_EMPTY   1
-#define STAGE_CLOSE         2
-#define STAGE_IMPORT        3
-#define STAGE_OPEN          4
+#define STAGE_CHECK_EMPTY    1
+#define STAGE_CLOSE          2
+#define STAGE_IMPORT         3
+#define STAGE_OPEN           4
 
-#define SHARDS_PARALLEL     ((size_t)32)
-#define IMPORT_PARALLEL     ((size_t)4)
+#define SHARDS_PARALLEL      ((size_t)32)
+#define IMPORT_PARALLEL      ((size_t)4)
 
 /* The amount of data that one worker call reads from the backup. */
-#define BATCH_BYTES         ((size_t)NK_MIB)
-#define BATCH_RECORDS_MAX   ((size_t)8192)
-#define COMMAND_BYTES       ((size_t)(256 * NK_KIB))
-#define COMMAND_RECORDS_MAX ((size_t)512)
+#define BATCH_BYTES          ((size_t)NK_MIB)
+#define BATCH_RECORDS_MAX    ((size_t)8192)
+#define COMMAND_BYTES        ((size_t)(256 * NK_KIB))
+#define COMMAND_RECORDS_MAX  ((size_t)512)
 
 /* The number of commands that one task may have in flight. */
-#define COMMANDS_PARALLEL   ((size_t)32)
+#define COMMANDS_PARALLEL    ((size_t)32)
 
-#define STEP(name)          NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__##name
+#define STEP(name)           NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__##name
+
+#define COMMAND(name)        NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_##name
+#define KEYSPACE_ERROR(name) NORIKV__INTERNAL__V1__KEYSPACE_ERROR__KEYSPACE_ERROR_##name
+
+#define NEEDS_0_11_TEXT                                                                            \
+    "the backup contains keyspaces, which require cluster version 0.11.0; finish the upgrade, "    \
+    "and repeat the restore"
 
 typedef Norikv__Internal__V1__RestoreCommand restore_command;
+typedef Norikv__Internal__V1__KeyspaceWrite keyspace_write;
 
 struct restore {
     struct verifier verifier;
@@ -129,9 +139,28 @@ static const Norikv__V1__RestoreShardsRequest *selection_of(const struct job *jo
     return job->record->restore_shards;
 }
 
+/* Returns the name that the restored keyspace has in the backup, or NULL unless the job restores
+ * one keyspace. */
+static const char *source_keyspace(const struct job *job)
+{
+    const Norikv__V1__RestoreRequest *request = job->record->restore;
+    return request != NULL && request->keyspace[0] != '\0' ? request->keyspace : NULL;
+}
+
+static const char *target_keyspace(const struct job *job)
+{
+    const Norikv__V1__RestoreRequest *request = job->record->restore;
+    return request->new_keyspace[0] != '\0' ? request->new_keyspace : request->keyspace;
+}
+
+static bool closes_shards(const struct job *job)
+{
+    return range_of(job) == NULL && source_keyspace(job) == NULL;
+}
+
 static bool is_full_restore(const struct job *job)
 {
-    return range_of(job) == NULL && selection_of(job) == NULL;
+    return closes_shards(job) && selection_of(job) == NULL;
 }
 
 static bool replaces_shards(const struct job *job)
@@ -155,6 +184,12 @@ static bool assumes_anonymous_access(const struct job *job)
 {
     return selection_of(job) != NULL ? selection_of(job)->assume_anonymous_access
                                      : job->record->restore->assume_anonymous_access;
+}
+
+static bool cluster_has_0_11(const struct job *job)
+{
+    return nk_cluster_version(nk_gossip_client_cluster(job->admin->gossip_client)) >=
+           NK_VERSION_0_11;
 }
 
 static int compare_shard_ids(const void *a, const void *b)
@@ -192,8 +227,8 @@ static void receive_cluster_time(struct task *task)
         restore->cluster_wall_ms = point->wall_low_ms;
         restore->cluster_wall_at_us = nk_mono_us(&task->job->admin->env->clock);
 
-        /* In the later stages, the shards reject the commands of such a restore. */
-        if (task->job->record->stage == STAGE_CHECK_EMPTY &&
+        /* In the later stages, the shards reject the restore commands of such a job. */
+        if ((task->job->record->stage == STAGE_CHECK_EMPTY || source_keyspace(task->job) != NULL) &&
             task->job->record->recovery < point->recovery) {
             job_fail(task->job, "the restore was requested before a recovery, and may already have "
                                 "run or been canceled; repeat it if it is still needed");
@@ -242,14 +277,26 @@ static bool has_same_sharding(const struct job *job)
     return summary->total_shards == job->admin->identity.total_shards && summary->hash_tags;
 }
 
-/* Removes the shards that are not selected from the loaded manifest, so that they are neither
+/* Returns whether the job needs a shard of the backup. May be called on any thread. */
+static bool is_source(const struct job *job, uint32_t shard)
+{
+    const struct restore *restore = job->state;
+    if (source_keyspace(job) != NULL) {
+        return shard ==
+               nk_shard_of_key(nk_bytes_of_string(source_keyspace(job)),
+                               (uint32_t)nk_max_size(restore->manifest->summary->total_shards, 1));
+    }
+    return !has_same_sharding(job) || is_destination(job, shard);
+}
+
+/* Removes the shards that are not needed from the loaded manifest, so that they are neither
  * verified nor read. Every admin process computes the same list, so `shards_done` remains valid
  * after a failover. */
 static void drop_unselected_shards(const struct job *job, Norikv__Internal__V1__Manifest *manifest)
 {
     size_t count = 0;
     for (size_t i = 0; i < manifest->n_shards; i++) {
-        if (is_destination(job, manifest->shards[i]->summary->id)) {
+        if (is_source(job, manifest->shards[i]->summary->id)) {
             manifest->shards[count++] = manifest->shards[i];
         }
     }
@@ -269,10 +316,8 @@ static void load_run(struct task *task)
         task->err =
             archive_manifest_require_authentic(&restore->archive, restore->manifest, &task->reason);
     }
-    if (task->err == NK_OK && has_same_sharding(task->job)) {
-        drop_unselected_shards(task->job, restore->manifest);
-    }
     if (task->err == NK_OK) {
+        drop_unselected_shards(task->job, restore->manifest);
         restore->verifier.archive = &restore->archive;
         verifier_add_backup(&restore->verifier, restore->manifest);
     }
@@ -297,7 +342,7 @@ static void report_missing_shards(struct job *job)
     uint32_t *needed = nk_alloc_zero(summary->n_missing_shards + 1, sizeof *needed);
     size_t count = 0;
     for (size_t i = 0; i < summary->n_missing_shards; i++) {
-        if (!has_same_sharding(job) || is_destination(job, summary->missing_shards[i])) {
+        if (is_source(job, summary->missing_shards[i])) {
             needed[count++] = summary->missing_shards[i];
         }
     }
@@ -309,6 +354,8 @@ static void report_missing_shards(struct job *job)
     nk_free(needed);
     if (count > 0 && skips_corrupt_shards(job)) {
         message_set_text(&job->operation->warning, memory);
+    } else if (count > 0 && source_keyspace(job) != NULL) {
+        job_fail(job, "%s, which holds the keyspace; restore another backup", memory);
     } else if (count > 0) {
         job_fail(job,
                  "%s; restore a complete backup, select other shards with --shards, or use "
@@ -335,6 +382,12 @@ static void check_reviewed_users(struct job *job)
     }
 }
 
+static void report_missing_keyspace(struct job *job)
+{
+    job_fail(job, "%s does not contain the keyspace %s", job->operation->backup_id,
+             source_keyspace(job));
+}
+
 static void handle_manifest_loaded(struct task *task)
 {
     struct restore *restore = task->job->state;
@@ -342,17 +395,25 @@ static void handle_manifest_loaded(struct task *task)
         return;
     }
     const Norikv__V1__Backup *summary = restore->manifest->summary;
-    if (!backup_covers_destinations(task->job) && range_of(task->job) == NULL) {
+    if (!backup_covers_destinations(task->job) && closes_shards(task->job)) {
         job_fail(task->job, "%s contains only one shard; restore it as a range with --prefix \"\"",
                  summary->id);
     }
-    if (!summary->hash_tags && range_of(task->job) == NULL) {
+    if (!summary->hash_tags && closes_shards(task->job)) {
         message_set_text(&task->job->operation->warning,
                          "the backup was made without hash tags, so earlier writes to keys that "
                          "contain braces are no longer safe to retry with their idempotency keys");
     }
     report_missing_shards(task->job);
+    if (source_keyspace(task->job) != NULL && restore->manifest->n_shards == 0) {
+        report_missing_keyspace(task->job);
+    }
     check_reviewed_users(task->job);
+    for (size_t i = 0; i < restore->manifest->n_users && is_full_restore(task->job); i++) {
+        if (restore->manifest->users[i]->keyspace != NULL && !cluster_has_0_11(task->job)) {
+            job_fail(task->job, NEEDS_0_11_TEXT);
+        }
+    }
 
     /* This is only a lower bound. A shard whose term is already higher keeps its term and its log,
      * so its versions continue to increase. */
@@ -463,12 +524,8 @@ static bool exposes_keys(const struct job *job)
     return exposure_is_possible(&source, &target, &keys);
 }
 
-static void reject_exposure(struct task *task)
+static void report_exposure(struct job *job)
 {
-    struct job *job = task->job;
-    if (!exposes_keys(job)) {
-        return;
-    }
     const char *remedy = job->admin->context->secret != NULL
                              ? "restrict their access with norikvctl user remove anonymous"
                              : "set cluster.secret_file on all nodes";
@@ -486,6 +543,20 @@ static void reject_exposure(struct task *task)
     }
 }
 
+/* Anonymous clients can reach a keyspace only as administrators. Whether a backup has keyspaces is
+ * known only once it is read, so send_batch makes this check. */
+static bool exposes_keyspaces(const struct job *job)
+{
+    return users_effective_anonymous(job->admin).admin && !source_permissions(job).admin;
+}
+
+static void reject_exposure(struct task *task)
+{
+    if (source_keyspace(task->job) == NULL && exposes_keys(task->job)) {
+        report_exposure(task->job);
+    }
+}
+
 static void check_exposure(struct task *task)
 {
     task_load_users(task, reject_exposure);
@@ -498,7 +569,7 @@ static size_t count_shards(struct job *job)
     if (selection_of(job) != NULL) {
         return selection_of(job)->n_shards;
     }
-    return range_of(job) == NULL ? job->admin->identity.total_shards : 0;
+    return closes_shards(job) ? job->admin->identity.total_shards : 0;
 }
 
 /* Returns the shard that a task handles in a step that is counted by count_shards. */
@@ -686,12 +757,6 @@ static uint64_t fence_of(const struct job *job, uint32_t shard)
     return shard < job->record->n_fences ? job->record->fences[shard] : 0;
 }
 
-static bool cluster_has_0_11(const struct job *job)
-{
-    return nk_cluster_version(nk_gossip_client_cluster(job->admin->gossip_client)) >=
-           NK_VERSION_0_11;
-}
-
 static bool needs_fence(const struct job *job, uint32_t shard)
 {
     return range_of(job) != NULL && fence_of(job, shard) == 0 && cluster_has_0_11(job);
@@ -728,6 +793,85 @@ static void clear_fences(struct job *job)
     nk_free(job->record->fences);
     job->record->fences = NULL;
     job->record->n_fences = 0;
+}
+
+/* ---- The copy of a keyspace ----
+ *
+ * The commands are idempotent, and only those with the ID of the current copy have an effect. They
+ * therefore need no fence. */
+
+static size_t count_copies(struct job *job)
+{
+    return source_keyspace(job) != NULL;
+}
+
+static void check_copy_response(struct task *task, struct nk_bytes packed)
+{
+    Norikv__Internal__V1__KeyspaceResponse *response =
+        norikv__internal__v1__keyspace_response__unpack(NULL, packed.size, packed.data);
+    Norikv__Internal__V1__KeyspaceError error =
+        response != NULL ? response->error : KEYSPACE_ERROR(COPY_LOST);
+    message_free(response);
+    if (error != KEYSPACE_ERROR(NONE) && task->err == NK_OK) {
+        task->err = NK_CONFLICT;
+        nk_text_printf(&task->reason, "keyspace %s %s", target_keyspace(task->job),
+                       error == KEYSPACE_ERROR(EXISTS)
+                           ? "already exists; use --replace, or choose another name with --as"
+                           : "was not changed, because an import, a recovery or a pause of an hour "
+                             "has interrupted the restore; repeat the restore");
+    }
+}
+
+/* The command that publishes the copy has no timeout, because its outcome would be unknown. */
+static void send_to_copy(struct task *task, keyspace_write *write, task_function *next)
+{
+    const struct job *job = task->job;
+    struct nk_bytes name = nk_bytes_of_string(target_keyspace(job));
+    write->keyspace = nk_binary_of(name);
+
+    /* The ID of an operation is not sufficient, because a recovery can cause it to be reused. */
+    write->copy_id = nk_xxh64(name, job->operation->id << 44 ^ job->operation->created_ms) | 1;
+    struct nk_call call = {
+        .callee = NK_CALLEE_LEADER,
+        .shard = nk_shard_of_key(name, job->admin->identity.total_shards),
+        .op = SHARD_OP(KEYSPACE_WRITE),
+        .timeout_us =
+            write->command_case == COMMAND(FINISH_COPY) ? UINT64_MAX : JOB_CALL_TIMEOUT_US,
+    };
+    task->on_response = check_copy_response;
+    task_call(task, call, &write->base, next);
+}
+
+static void send_copy_step(struct task *task,
+                           Norikv__Internal__V1__KeyspaceWrite__CommandCase command)
+{
+    Norikv__Internal__V1__KeyspaceCopyOptions options =
+        NORIKV__INTERNAL__V1__KEYSPACE_COPY_OPTIONS__INIT;
+    options.replace = task->job->record->restore->replace;
+    options.key_count = task->job->operation->keys;
+    keyspace_write write = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+    write.command_case = command;
+    if (command == COMMAND(START_COPY)) {
+        write.start_copy = &options;
+    } else if (command == COMMAND(FINISH_COPY)) {
+        write.finish_copy = &options;
+    }
+    send_to_copy(task, &write, task_finish);
+}
+
+static void start_copy(struct task *task)
+{
+    send_copy_step(task, COMMAND(START_COPY));
+}
+
+static void publish_copy(struct task *task)
+{
+    send_copy_step(task, COMMAND(FINISH_COPY));
+}
+
+static void discard_copy(struct task *task)
+{
+    send_copy_step(task, COMMAND(DISCARD_COPY));
 }
 
 /* ---- Importing ---- */
@@ -819,7 +963,10 @@ static enum nk_err open_tree(struct task *task)
     enum nk_err err =
         archive_tree_open(&restore->archive, restore->manifest->shards[manifest_index(task)],
                           ARCHIVE_CACHE_FOR_ITERATING, &import->tree, &task->reason);
-    if (err == NK_OK) {
+    if (err == NK_OK && source_keyspace(task->job) != NULL) {
+        checkpoint_reader_select_keyspace(archive_tree_reader(import->tree),
+                                          nk_bytes_of_string(source_keyspace(task->job)));
+    } else if (err == NK_OK) {
         bool whole_shard =
             range_of(task->job) == NULL && !NK_BUG_INJECTED(idempotency_records_not_restored);
         checkpoint_reader_select(archive_tree_reader(import->tree), nk_buf_bytes(&restore->start),
@@ -887,6 +1034,18 @@ static void count_written(struct task *task, struct nk_bytes response)
 
 static void send_batch(struct task *task);
 
+static void send_chunk(struct task *task)
+{
+    struct import *import = task->state;
+    ProtobufCBinaryData packed = import->items[import->sent++].record->value;
+    keyspace_write *write =
+        norikv__internal__v1__keyspace_write__unpack(NULL, packed.len, packed.data);
+    NK_ASSERT(write != NULL);
+    keyspace_write renamed = *write;
+    send_to_copy(task, &renamed, send_batch);
+    message_free(write);
+}
+
 static void send_items(struct task *task)
 {
     struct import *import = task->state;
@@ -942,8 +1101,9 @@ static void send_batch(struct task *task)
     }
     task->on_response = NULL;
     if (import->has_keyspaces && !cluster_has_0_11(task->job)) {
-        job_fail(task->job, "the backup contains keyspaces, which require cluster version 0.11.0; "
-                            "finish the upgrade, and repeat the restore");
+        job_fail(task->job, NEEDS_0_11_TEXT);
+    } else if (import->has_keyspaces && exposes_keyspaces(task->job)) {
+        report_exposure(task->job);
     } else if (!system_record_is_complete(state, restore->fences_ticket)) {
         task_await_record(task, state, restore->fences_ticket, send_batch);
     } else if (import->sent < import->count && !can_send_items(task)) {
@@ -951,8 +1111,10 @@ static void send_batch(struct task *task)
     } else if (import->sent < import->count) {
         task->on_response = range_of(task->job) != NULL ? count_written : NULL;
         for (size_t i = 0; i < COMMANDS_PARALLEL && can_send_items(task); i++) {
-            send_items(task);
+            (source_keyspace(task->job) != NULL ? send_chunk : send_items)(task);
         }
+    } else if (import->at_end && source_keyspace(task->job) != NULL && !import->has_keyspaces) {
+        report_missing_keyspace(task->job);
     } else if (import->at_end) {
         finish_import(task);
     } else {
@@ -1141,6 +1303,9 @@ static void report_restore_result(struct job *job)
         job_set_message(job,
                         "the selected shards were restored from %s; shards: %zu, keys: %" PRIu64,
                         operation->backup_id, selection_of(job)->n_shards, operation->keys);
+    } else if (source_keyspace(job) != NULL) {
+        job_set_message(job, "keyspace %s was restored from %s; keys: %" PRIu64,
+                        target_keyspace(job), operation->backup_id, operation->keys);
     } else if (is_full_restore(job)) {
         job_set_message(job, "%s was restored; keys: %" PRIu64, operation->backup_id,
                         operation->keys);
@@ -1222,6 +1387,7 @@ static const struct step steps[] = {
     {"closing shards", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, close_shard, NULL},
     {"checking for existing keys", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, check_shard_is_empty,
      NULL},
+    {"creating a copy of the keyspace", STAGE_CLOSE, count_copies, 1, start_copy, NULL},
     {"verifying files", STAGE_CLOSE, verifier_count_tasks, VERIFIER_PARALLELISM,
      verifier_start_task, report_corruption},
     {"deleting existing keys", STAGE_IMPORT, count_shards_to_clear, SHARDS_PARALLEL, clear_shard,
@@ -1231,6 +1397,7 @@ static const struct step steps[] = {
      finish_wait},
     {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard,
      restore_schedules},
+    {"publishing the keyspace", STAGE_OPEN, count_copies, 1, publish_copy, NULL},
     {"fencing imports", STAGE_OPEN, count_fences, SHARDS_PARALLEL, fence_shard, clear_fences},
     {"waiting for gateways", STAGE_OPEN, count_waits_before_opening, 1, wait_for_gateways, NULL},
     {"opening shards", STAGE_OPEN, count_shards, SHARDS_PARALLEL, open_shard,
@@ -1239,6 +1406,7 @@ static const struct step steps[] = {
 };
 
 static const struct step cleanup[] = {
+    {"discarding the copy of the keyspace", 0, count_copies, 1, discard_copy, NULL},
     {"fencing imports", 0, count_fences, SHARDS_PARALLEL, fence_shard, clear_fences},
     {"opening shards", 0, count_shards_to_reopen, SHARDS_PARALLEL, abandon_shard, NULL},
     {0},

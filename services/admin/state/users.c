@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/secret/secret.h"
 #include "common/registry/users.h"
+#include "common/service/version.h"
 
 /* The list is limited because every gateway reads it twice a second. */
 #define USERS_MAX           ((size_t)1024)
@@ -132,6 +133,32 @@ static bool prefixes_are_valid(const ProtobufCBinaryData *prefixes, size_t count
     return valid;
 }
 
+static bool all_prefixes_are_valid(const user_message *user)
+{
+    const Norikv__V1__KeyspaceAccess *access = user->keyspace;
+    return prefixes_are_valid(user->read, user->n_read) &&
+           prefixes_are_valid(user->write, user->n_write) &&
+           (access == NULL || (prefixes_are_valid(access->read, access->n_read) &&
+                               prefixes_are_valid(access->write, access->n_write)));
+}
+
+static enum nk_err validate_keyspace(const struct admin *admin, const user_message *user,
+                                     struct nk_text *reason)
+{
+    if (!nk_cluster_node_id_valid(user->keyspace->name)) {
+        return reject_request(reason, NK_INVALID, NK_KEYSPACE_NAME_TEXT);
+    }
+    if (is_anonymous(user) || user->admin || user->operator_ || user->n_read + user->n_write > 0) {
+        return reject_request(reason, NK_INVALID,
+                              "a user with a keyspace cannot be anonymous, an administrator or an "
+                              "operator, and cannot access native keys");
+    }
+    if (nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) < NK_VERSION_0_11) {
+        return reject_request(reason, NK_CONFLICT, "keyspaces require cluster version 0.11.0");
+    }
+    return NK_OK;
+}
+
 static enum nk_err validate_user(const user_message *user, struct nk_text *reason)
 {
     if (!nk_cluster_node_id_valid(user->name) || strcmp(user->name, NK_USER_ROOT) == 0 ||
@@ -140,8 +167,7 @@ static enum nk_err validate_user(const user_message *user, struct nk_text *reaso
                               "a user name must consist of 1 to 64 letters, digits, dots, "
                               "underscores or hyphens, and must not be root or secret");
     }
-    if (!prefixes_are_valid(user->read, user->n_read) ||
-        !prefixes_are_valid(user->write, user->n_write)) {
+    if (!all_prefixes_are_valid(user)) {
         return reject_request(reason, NK_INVALID,
                               "a user can have at most 64 read prefixes and 64 write prefixes of "
                               "up to 1024 bytes each");
@@ -174,6 +200,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     user_list *list = users_stored(admin);
     user.base.n_unknown_fields = 0;
     enum nk_err err = validate_user(&user, reason);
+    err = err == NK_OK && user.keyspace != NULL ? validate_keyspace(admin, &user, reason) : err;
     size_t at = find_user_index(list, user.name);
     size_t bytes = protobuf_c_message_get_packed_size(&user.base);
     for (size_t i = 0; i < list->n_users && err == NK_OK; i++) {
@@ -257,6 +284,7 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     user.n_read = parameters->n_read;
     user.write = parameters->write;
     user.n_write = parameters->n_write;
+    user.keyspace = parameters->keyspace;
     return store_user(admin, user, response, reason);
 }
 

@@ -8,6 +8,7 @@
 #include "common/env_posix/env_posix.h"
 
 #include "services/ctl/client/batcher.h"
+#include "services/ctl/commands/import_keyspace.h"
 #include "services/ctl/import_input.h"
 #include "services/ctl/import_losses.h"
 #include "services/ctl/client/interrupt.h"
@@ -37,14 +38,27 @@ static const char help[] =
     "An import is not atomic. It retries transient failures, and stops at the first invalid line\n"
     "or failed write. It then reports which lines were not imported. An import can be repeated.\n"
     "\n"
+    "With --keyspace, the input must come from etcd, and is imported for the etcd API instead of\n"
+    "the native API. The keys keep their revisions, versions and lease IDs. Such an import is\n"
+    "atomic, and skips no keys. The revision of the keyspace then jumps ahead, so that its "
+    "clients\n"
+    "read their keys again.\n"
+    "\n"
+    "  --keyspace NAME   create this keyspace from the input\n"
+    "  --replace         with --keyspace, replace an existing keyspace; on a terminal, the\n"
+    "                    command asks for confirmation\n"
+    "  --yes             do not ask for confirmation\n"
     "  --dry-run         check the input and print the report, but write nothing\n"
-    "  --lease-ttl TIME  import the keys of leases and locks, with this TTL\n" CTL_BULK_HELP "\n"
-    "Exit status: 0 if every key was imported, except for those of leases and locks; 2 otherwise.\n"
+    "  --lease-ttl TIME  import the keys of leases and locks, with this TTL; with --keyspace,\n"
+    "                    the TTL of all leases, by default 1h\n" CTL_BULK_HELP "\n"
+    "Exit status: 0 if every key was imported, except for those of leases and locks; 1 if the\n"
+    "keyspace already exists; 2 otherwise.\n"
     "\n"
     "Examples:\n"
     "  norikvctl import --dry-run users.jsonl\n"
     "  norikvctl export users/ | norikvctl --addr other:7447 import\n"
     "  norikvctl import <(etcdctl get --prefix app/ -w json)\n"
+    "  norikvctl import --keyspace kube-a <(etcdctl get '' --prefix -w json)\n"
     "  norikvctl import <(consul kv export app/)\n";
 
 /* Ascending ranges of line numbers, such as "3, 7-12". For etcd and Consul, the entries are
@@ -248,11 +262,15 @@ static void import_lines(struct import *import)
     nk_arena_deinit(&arena);
 }
 
-static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run,
-                                 uint64_t lease_ttl_ms)
+static enum ctl_exit import_file(struct ctl_kv *command, int fd,
+                                 const struct ctl_import_options *options)
 {
+    if (options->keyspace != NULL) {
+        return ctl_import_keyspace(&command->common, options, fd);
+    }
+    bool dry_run = options->dry_run;
     struct import import = {
-        .name = command->name, .dry_run = dry_run, .losses.lease_ttl_ms = lease_ttl_ms};
+        .name = command->name, .dry_run = dry_run, .losses.lease_ttl_ms = options->lease_ttl_ms};
     ctl_import_input_init(&import.input, fd, CTL_IMPORT_LINE_BYTES_MAX);
     ctl_progress_init(&import.progress, dry_run ? "Checked" : "Imported", false);
     struct stat status;
@@ -298,11 +316,11 @@ static enum ctl_exit import_file(struct ctl_kv *command, int fd, bool dry_run,
     return complete ? CTL_OK : CTL_FAILURE;
 }
 
-static enum ctl_exit import_path(struct ctl_kv *command, const char *path, bool dry_run,
-                                 uint64_t lease_ttl_ms)
+static enum ctl_exit import_path(struct ctl_kv *command, const char *path,
+                                 const struct ctl_import_options *options)
 {
     if (strcmp(path, "-") == 0) {
-        return import_file(command, STDIN_FILENO, dry_run, lease_ttl_ms);
+        return import_file(command, STDIN_FILENO, options);
     }
     char memory[TEXT_BYTES_MAX];
     struct nk_text reason;
@@ -311,7 +329,7 @@ static enum ctl_exit import_path(struct ctl_kv *command, const char *path, bool 
     if (env_posix_open_input(path, &fd, &reason) != NK_OK) {
         return ctl_fail(command->name, memory);
     }
-    enum ctl_exit code = import_file(command, fd, dry_run, lease_ttl_ms);
+    enum ctl_exit code = import_file(command, fd, options);
     (void)close(fd);
     return code;
 }
@@ -319,18 +337,21 @@ static enum ctl_exit import_path(struct ctl_kv *command, const char *path, bool 
 enum ctl_exit ctl_import(int argc, char **argv)
 {
     struct ctl_kv command = {0};
-    bool dry_run = false;
-    uint64_t lease_ttl_ms = 0;
+    struct ctl_import_options given = {0};
     const struct ctl_option options[] = {
-        {"--dry-run", CTL_OPTION_FLAG, &dry_run},
-        {"--lease-ttl", CTL_OPTION_DURATION, &lease_ttl_ms},
+        {"--keyspace", CTL_OPTION_TEXT, &given.keyspace},
+        {"--replace", CTL_OPTION_FLAG, &given.replace},
+        {"--yes", CTL_OPTION_FLAG, &given.yes},
+        {"--dry-run", CTL_OPTION_FLAG, &given.dry_run},
+        {"--lease-ttl", CTL_OPTION_DURATION, &given.lease_ttl_ms},
         CTL_COMMON_OPTIONS(&command.common),
     };
     enum ctl_exit code;
     if (ctl_kv_parse(&command, "import", help, options, NK_COUNT_OF(options), argc, argv, 1,
                      &code)) {
-        code = import_path(&command, command.argument_count > 0 ? argv[0] : "-", dry_run,
-                           lease_ttl_ms);
+        code = given.replace && given.keyspace == NULL
+                   ? ctl_fail(command.name, "--replace requires --keyspace")
+                   : import_path(&command, command.argument_count > 0 ? argv[0] : "-", &given);
     }
     ctl_kv_end(&command);
     return code;

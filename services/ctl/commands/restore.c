@@ -25,6 +25,10 @@ static const char help[] =
     "the restore is complete. The other shards, the users and the backup schedules are not\n"
     "affected.\n"
     "\n"
+    "If --keyspace is given, only that etcd keyspace is restored. It appears at once when it is\n"
+    "complete, and all keyspaces keep serving in the meantime. Its revision jumps ahead, so that\n"
+    "its clients read their keys again.\n"
+    "\n"
     "A full restore includes the users if the backup is encrypted. Anyone who can write to the\n"
     "target can add users to an unencrypted backup, so its users are omitted by default, and\n"
     "anonymous clients lose their default permissions.\n"
@@ -38,8 +42,11 @@ static const char help[] =
     "  --to-prefix TEXT  replace the --prefix of each restored key with TEXT\n"
     "  --shards LIST     restore the listed shards, such as 3,17,40-45\n"
     "  --keep-existing   with --shards, accept shards that contain keys, and keep those keys\n"
+    "  --keyspace NAME   restore this keyspace\n"
+    "  --as NAME         with --keyspace, restore it under another name\n"
     "  --replace         with --shards, delete all keys in the shards once the backup has been\n"
-    "                    verified; on a terminal, the command asks for confirmation\n"
+    "                    verified; with --keyspace, replace an existing keyspace; on a terminal,\n"
+    "                    the command asks for confirmation\n"
     "  --restore-users   list the users of an unencrypted backup, and then restore them; on a\n"
     "                    terminal, the command asks for confirmation\n"
     "  --allow-unauthenticated\n"
@@ -56,11 +63,23 @@ static const char help[] =
     "  norikvctl restore 20261226-023000-1a2b3c4d-7\n"
     "  norikvctl restore --shards 3,17,40-45 20261226-023000-1a2b3c4d-7\n"
     "  norikvctl restore --shards 3 --replace 20261226-023000-1a2b3c4d-7\n"
+    "  norikvctl restore --keyspace kube-a --as kube-a-old 20261226-023000-1a2b3c4d-7\n"
     "  norikvctl restore --prefix app/ --to-prefix old/ 20261226-023000-1a2b3c4d-7\n";
 
 static ProtobufCBinaryData to_binary_data(const char *text)
 {
     return (ProtobufCBinaryData){text != NULL ? strlen(text) : 0, (uint8_t *)text};
+}
+
+/* Version 0.10.0 would ignore the shards or the keyspace, and attempt a full restore. It rejects
+ * this digest, which later versions ignore. */
+static void restore_selection(struct ctl_admin *command, Norikv__V1__RestoreRequest *request,
+                              bool yes, const char *consequence)
+{
+    if (!request->replace || ctl_admin_confirm(command, yes, consequence)) {
+        request->users_digest = to_binary_data("-");
+        ctl_admin_operate(command, "Restore", &request->base);
+    }
 }
 
 /* Adds the shards in `list` to the request, and sends it. */
@@ -69,14 +88,10 @@ static void restore_shards(struct ctl_admin *command, Norikv__V1__RestoreRequest
 {
     if (!nk_shard_list_parse(list, &command->arena, &request->shards, &request->n_shards)) {
         ctl_admin_usage_error(command, "--shards requires a list of shard IDs, such as 3,17,40-45");
-    } else if (!request->replace ||
-               ctl_admin_confirm(command, yes,
-                                 "All keys in the listed shards will be deleted, including those "
-                                 "that are newer than the backup.")) {
-        /* Version 0.10.0 would ignore the shards and attempt a full restore. It rejects this
-         * digest, which later versions ignore. */
-        request->users_digest = to_binary_data("-");
-        ctl_admin_operate(command, "Restore", &request->base);
+    } else {
+        restore_selection(command, request, yes,
+                          "All keys in the listed shards will be deleted, including those "
+                          "that are newer than the backup.");
     }
 }
 
@@ -104,6 +119,8 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     const char *end = NULL;
     const char *new_prefix = NULL;
     const char *shards = NULL;
+    const char *keyspace = NULL;
+    const char *new_keyspace = NULL;
     bool keep_existing = false;
     bool replace = false;
     bool yes = false;
@@ -119,6 +136,8 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         {"--end", CTL_OPTION_TEXT, &end},
         {"--to-prefix", CTL_OPTION_TEXT, &new_prefix},
         {"--shards", CTL_OPTION_TEXT, &shards},
+        {"--keyspace", CTL_OPTION_TEXT, &keyspace},
+        {"--as", CTL_OPTION_TEXT, &new_keyspace},
         {"--keep-existing", CTL_OPTION_FLAG, &keep_existing},
         {"--replace", CTL_OPTION_FLAG, &replace},
         {"--yes", CTL_OPTION_FLAG, &yes},
@@ -137,12 +156,20 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     } else if (shards != NULL && has_range) {
         ctl_admin_usage_error(&command,
                               "--shards cannot be combined with --prefix, --start or --end");
+    } else if (keyspace != NULL &&
+               (keyspace[0] == '\0' || shards != NULL || has_range || skip_corrupt)) {
+        ctl_admin_usage_error(&command,
+                              "--keyspace requires a name, and cannot be combined with --shards, "
+                              "--prefix, --start, --end or --skip-corrupt");
+    } else if (new_keyspace != NULL && (keyspace == NULL || new_keyspace[0] == '\0')) {
+        ctl_admin_usage_error(&command, "--as requires a name and --keyspace");
     } else if (shards == NULL && keep_existing) {
         ctl_admin_usage_error(&command, "--keep-existing requires --shards");
-    } else if (replace && (shards == NULL || keep_existing || skip_corrupt)) {
-        ctl_admin_usage_error(&command, "--replace requires --shards, and cannot be combined with "
-                                        "--keep-existing or --skip-corrupt");
-    } else if (restore_users && (shards != NULL || has_range)) {
+    } else if (replace && ((shards == NULL && keyspace == NULL) || keep_existing || skip_corrupt)) {
+        ctl_admin_usage_error(
+            &command, "--replace requires --shards or --keyspace, and cannot be combined with "
+                      "--keep-existing or --skip-corrupt");
+    } else if (restore_users && (shards != NULL || keyspace != NULL || has_range)) {
         ctl_admin_usage_error(&command, "--restore-users applies only to a full restore");
     } else {
         Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
@@ -161,6 +188,13 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         request.replace = replace;
         if (shards != NULL) {
             restore_shards(&command, &request, shards, yes);
+        } else if (keyspace != NULL) {
+            request.keyspace = (char *)keyspace;
+            request.new_keyspace =
+                new_keyspace != NULL ? (char *)new_keyspace : request.new_keyspace;
+            restore_selection(&command, &request, yes,
+                              "All keys in the keyspace will be replaced, including those "
+                              "that are newer than the backup.");
         } else if (!restore_users || review_users(&command, &request, yes)) {
             ctl_admin_operate(&command, "Restore", &request.base);
         }

@@ -15,15 +15,14 @@ static const char help[] =
     "Usage: norikvctl top [OPTION...]\n"
     "\n"
     "Show the busiest and the largest shards with their leaders. For an administrator, also show\n"
-    "the most frequently accessed keys. Rates are averages over the last 5 to 10 seconds, and "
-    "each\n"
-    "operation of a batch or a transaction counts as one read or write. The rates of keys are\n"
-    "estimated from a random sample. Binary data and control characters in keys are shown as "
-    "\\xNN.\n"
-    "With --json, a key that is not valid UTF-8 is printed in the field key_base64.\n"
+    "the most frequently accessed keys and etcd keyspaces. Rates are averages over the last 5 to\n"
+    "10 seconds, and each operation of a native batch or transaction counts as one read or write.\n"
+    "The rates of keys and keyspaces are estimated from a random sample. Binary data and control\n"
+    "characters in keys are shown as \\xNN. With --json, a key that is not valid UTF-8 is printed\n"
+    "in the field key_base64.\n"
     "\n"
     "  --limit N         number of rows in each list, with at most 20 keys; default 10\n"
-    "  --no-keys         omit the keys, for example because you share the output\n"
+    "  --no-keys         omit the keys and keyspaces, for example because you share the output\n"
     "  --watch           refresh every 2 seconds until interrupted\n" CTL_COMMON_HELP "\n"
     "Exit status: 0 on success; 1 if the result is incomplete, because a node did not respond or "
     "a\n"
@@ -53,6 +52,7 @@ struct summary {
     struct ranking busiest;
     struct ranking largest;
     size_t key_count;
+    size_t keyspace_count;
 
     /* The sums over all shards. */
     Norikv__V1__ShardLoad total;
@@ -101,6 +101,7 @@ static struct summary summarize_load(struct top *top, const Norikv__V1__Load *lo
         .busiest = rank_shards(load, top->limit, rate_of, &top->command.arena),
         .largest = rank_shards(load, top->limit, size_of, &top->command.arena),
         .key_count = nk_min_size(load->n_hot_keys, top->limit),
+        .keyspace_count = nk_min_size(load->n_hot_keyspaces, top->limit),
     };
     for (size_t i = 0; i < load->n_shards; i++) {
         const Norikv__V1__ShardLoad *shard = load->shards[i];
@@ -143,6 +144,7 @@ static void print_json(const struct top *top, const struct summary *summary)
     write_messages(&json, "largest_shards", summary->largest.shards, summary->largest.count);
     if (includes_keys(top)) {
         write_messages(&json, "hot_keys", load->hot_keys, summary->key_count);
+        write_messages(&json, "hot_keyspaces", load->hot_keyspaces, summary->keyspace_count);
     }
     ctl_json_end(&json);
 }
@@ -205,23 +207,17 @@ static void print_shards(const struct summary *summary, const char *title, struc
     ctl_table_end(&table);
 }
 
-static void print_keys(const struct top *top, const struct summary *summary)
+/* `kind` is the header of the last column. */
+static void print_key_table(const struct summary *summary, const char *kind,
+                            Norikv__V1__HotKey *const *keys, size_t count)
 {
-    static const char *const headers[] = {"SHARD", "LEADER", "SHARE", "READS/S", "WRITES/S", "KEY"};
-    if (!top->keys_permitted) {
-        (void)printf("\nThe hottest keys are not shown, because you are not an administrator.\n");
-        return;
-    }
-    (void)printf("\nHottest keys (estimated):%s\n", summary->key_count == 0 ? " none" : "");
-    if (summary->key_count == 0) {
-        return;
-    }
+    const char *const headers[] = {"SHARD", "LEADER", "SHARE", "READS/S", "WRITES/S", kind};
     const Norikv__V1__Load *load = summary->load;
     double total_rate = summary->total.reads_per_s + summary->total.writes_per_s;
     struct ctl_table table;
     ctl_table_init(&table, headers, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < summary->key_count; i++) {
-        const Norikv__V1__HotKey *hot = load->hot_keys[i];
+    for (size_t i = 0; i < count; i++) {
+        const Norikv__V1__HotKey *hot = keys[i];
         const char *leader = hot->shard < load->n_shards ? load->shards[hot->shard]->leader : "";
         char cell[CTL_CELL_SIZE];
         ctl_table_add_number(&table, hot->shard);
@@ -236,6 +232,22 @@ static void print_keys(const struct top *top, const struct summary *summary)
         nk_buf_deinit(&key);
     }
     ctl_table_end(&table);
+}
+
+static void print_keys(const struct top *top, const struct summary *summary)
+{
+    if (!top->keys_permitted) {
+        (void)printf("\nThe hottest keys are not shown, because you are not an administrator.\n");
+        return;
+    }
+    if (summary->keyspace_count > 0) {
+        (void)printf("\nBusiest keyspaces (estimated):\n");
+        print_key_table(summary, "KEYSPACE", summary->load->hot_keyspaces, summary->keyspace_count);
+    }
+    (void)printf("\nHottest keys (estimated):%s\n", summary->key_count == 0 ? " none" : "");
+    if (summary->key_count > 0) {
+        print_key_table(summary, "KEY", summary->load->hot_keys, summary->key_count);
+    }
 }
 
 /* ---- Requests ---- */

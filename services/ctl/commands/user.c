@@ -30,6 +30,10 @@ static const char help[] =
     "                    matches all keys; may be repeated\n"
     "  --write PREFIX    allow the user to write and delete keys that start with PREFIX; may\n"
     "                    be repeated\n"
+    "  --keyspace NAME   give the user the etcd API in this keyspace instead of the native API;\n"
+    "                    the user may access all of its keys unless --read or --write is given\n"
+    "  --quota SIZE      with --keyspace, reject puts while the keyspace and its history exceed\n"
+    "                    SIZE, such as 8GiB; the smallest quota of its users applies\n"
     "  --operator        allow the user to manage nodes and create backups; this grants no\n"
     "                    access to keys, restores, recoveries or users\n"
     "  --admin           grant all permissions\n"
@@ -49,6 +53,7 @@ static const char help[] =
     "Examples:\n"
     "  norikvctl user add alice --admin --secret-file cluster.secret\n"
     "  norikvctl user add app --read app/ --write app/ --token-file alice.token\n"
+    "  norikvctl user add kube-a --keyspace kube-a --certificate --token-file alice.token\n"
     "  norikvctl user rotate app --lifetime 90d --overlap 1h --token-file alice.token\n";
 
 static const struct verb {
@@ -105,10 +110,14 @@ static const char *format_token_hash(const Norikv__V1__User *user,
 
 void ctl_print_users(Norikv__V1__User *const *users, size_t count, FILE *stream)
 {
-    static const char *const headers[] = {"NAME",   "CREDENTIAL", "ROLE",        "READS",
-                                          "WRITES", "EXPIRES",    "OVERLAP ENDS"};
+    static const char *const headers[] = {"NAME",    "CREDENTIAL",   "ROLE",     "READS", "WRITES",
+                                          "EXPIRES", "OVERLAP ENDS", "KEYSPACE", "QUOTA"};
+    bool has_keyspaces = false;
+    for (size_t i = 0; i < count; i++) {
+        has_keyspaces |= users[i]->keyspace != NULL;
+    }
     struct ctl_table table;
-    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers) - (has_keyspaces ? 0 : 2));
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__User *user = users[i];
         char hash[2 * NK_TOKEN_HASH_BYTES + 1];
@@ -118,11 +127,23 @@ void ctl_print_users(Norikv__V1__User *const *users, size_t count, FILE *stream)
                               : user->token_sha256.len > 0 ? format_token_hash(user, hash)
                                                            : "token");
         ctl_table_add(&table, user->admin ? "admin" : user->operator_ ? "operator" : "-");
-        add_prefix_cell(&table, user->admin, user->read, user->n_read);
-        add_prefix_cell(&table, user->admin, user->write, user->n_write);
+        const Norikv__V1__KeyspaceAccess *access = user->keyspace;
+        if (access != NULL) {
+            add_prefix_cell(&table, false, access->read, access->n_read);
+            add_prefix_cell(&table, false, access->write, access->n_write);
+        } else {
+            add_prefix_cell(&table, user->admin, user->read, user->n_read);
+            add_prefix_cell(&table, user->admin, user->write, user->n_write);
+        }
         char cell[CTL_CELL_SIZE];
         ctl_table_add(&table, ctl_time(user->token_expires_ms, cell));
         ctl_table_add(&table, ctl_time(overlap_end_ms(user), cell));
+        if (has_keyspaces) {
+            ctl_table_add(&table, access != NULL ? access->name : "-");
+            ctl_table_add(&table, access != NULL && access->quota_bytes != 0
+                                      ? ctl_bytes(access->quota_bytes, cell)
+                                      : "-");
+        }
     }
     ctl_table_end_on(&table, stream);
 }
@@ -169,6 +190,15 @@ static void json_user(struct nk_json *json, const Norikv__V1__User *user)
     nk_json_bool(json, user->certificate);
     nk_json_name(json, "operator");
     nk_json_bool(json, user->operator_);
+    if (user->keyspace != NULL) {
+        nk_json_name(json, "keyspace");
+        nk_json_open(json, '{');
+        ctl_json_text(json, "name", user->keyspace->name);
+        json_prefixes(json, "read", user->keyspace->read, user->keyspace->n_read);
+        json_prefixes(json, "write", user->keyspace->write, user->keyspace->n_write);
+        ctl_json_number(json, "quota_bytes", user->keyspace->quota_bytes);
+        nk_json_close(json, '}');
+    }
     if (user->token_expires_ms != 0) {
         ctl_json_number(json, "token_lifetime_ms", user->token_lifetime_ms);
         ctl_json_number(json, "token_expires_ms", user->token_expires_ms);
@@ -228,6 +258,12 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
     if (user == NULL) {
         return;
     }
+    if (request.keyspace != NULL && user->keyspace == NULL) {
+        command->exit = ctl_fail(
+            command->name, "keyspaces require cluster version 0.11.0, so the user has no "
+                           "permissions; finish the upgrade, remove the user, and add it again");
+        return;
+    }
     if (command->common.json) {
         struct nk_json json;
         struct nk_buf memory;
@@ -260,12 +296,28 @@ static void set_prefixes(const struct ctl_texts *texts, ProtobufCBinaryData *out
     }
 }
 
+/* Applies the prefixes of a user to a keyspace instead of the native keys. */
+static void bind_to_keyspace(Norikv__V1__User *user, Norikv__V1__KeyspaceAccess *access)
+{
+    static ProtobufCBinaryData all_keys;
+    bool has_prefixes = user->n_read + user->n_write > 0;
+    access->read = has_prefixes ? user->read : &all_keys;
+    access->n_read = has_prefixes ? user->n_read : 1;
+    access->write = has_prefixes ? user->write : &all_keys;
+    access->n_write = has_prefixes ? user->n_write : 1;
+    user->n_read = 0;
+    user->n_write = 0;
+    user->keyspace = access;
+}
+
 enum ctl_exit ctl_user(int argc, char **argv)
 {
     struct ctl_admin command = {.name = "user"};
     const char *backup_id = NULL;
     struct ctl_texts read = {0};
     struct ctl_texts write = {0};
+    const char *keyspace = NULL;
+    uint64_t quota_bytes = 0;
     bool admin = false;
     bool is_operator = false;
     bool certificate = false;
@@ -276,6 +328,8 @@ enum ctl_exit ctl_user(int argc, char **argv)
         CTL_COMMON_OPTIONS(&command.common),
         {"--read", CTL_OPTION_TEXTS, &read},
         {"--write", CTL_OPTION_TEXTS, &write},
+        {"--keyspace", CTL_OPTION_TEXT, &keyspace},
+        {"--quota", CTL_OPTION_SIZE, &quota_bytes},
         {"--admin", CTL_OPTION_FLAG, &admin},
         {"--operator", CTL_OPTION_FLAG, &is_operator},
         {"--certificate", CTL_OPTION_FLAG, &certificate},
@@ -299,10 +353,13 @@ enum ctl_exit ctl_user(int argc, char **argv)
     } else if (verb == NULL && (command.argument_count > 1 || strcmp(word, "list") != 0)) {
         ctl_admin_usage_error(&command,
                               "expected list, add NAME, set NAME, rotate NAME or remove NAME");
-    } else if ((admin || is_operator || read.count + write.count > 0) &&
+    } else if ((admin || is_operator || keyspace != NULL || read.count + write.count > 0) &&
                (verb == NULL || !verb->has_permissions)) {
-        ctl_admin_usage_error(&command,
-                              "--read, --write, --operator and --admin apply only to add and set");
+        ctl_admin_usage_error(
+            &command,
+            "--read, --write, --keyspace, --operator and --admin apply only to add and set");
+    } else if (quota_bytes != 0 && keyspace == NULL) {
+        ctl_admin_usage_error(&command, "--quota requires --keyspace");
     } else if (credential_options > 0 && (verb == NULL || !verb->has_credentials)) {
         ctl_admin_usage_error(
             &command, "--certificate, --lifetime and --no-expiry apply only to add and rotate");
@@ -331,6 +388,12 @@ enum ctl_exit ctl_user(int argc, char **argv)
         request.n_read = read.count;
         request.write = writes;
         request.n_write = write.count;
+        Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
+        access.name = (char *)keyspace;
+        access.quota_bytes = quota_bytes;
+        if (keyspace != NULL) {
+            bind_to_keyspace(&request, &access);
+        }
         change_user(&command, verb, request);
     }
     return ctl_admin_end(&command);

@@ -41,20 +41,24 @@ static bool unpack_entry(enum ctl_import_format format, json_t *object, json_err
                          const char **out_key, const char **out_value,
                          struct ctl_import_entry *entry)
 {
-    double number = 0;
     if (format == CTL_IMPORT_ETCD) {
         /* etcd omits fields that are empty or zero. */
-        double ignored;
+        json_int_t numbers[4] = {0};
         bool is_valid =
-            json_unpack_ex(object, error, JSON_STRICT, "{s:s, s?s, s?F, s?F, s?F, s?F}", "key",
-                           out_key, "value", out_value, "lease", &number, "create_revision",
-                           &ignored, "mod_revision", &ignored, "version", &ignored) == 0;
-        entry->is_leased = !is_equal(number, 0);
+            json_unpack_ex(object, error, JSON_STRICT, "{s:s, s?s, s?I, s?I, s?I, s?I}", "key",
+                           out_key, "value", out_value, "lease", &numbers[0], "create_revision",
+                           &numbers[1], "mod_revision", &numbers[2], "version", &numbers[3]) == 0;
+        entry->lease = numbers[0];
+        entry->create_revision = numbers[1];
+        entry->mod_revision = numbers[2];
+        entry->version = numbers[3];
+        entry->is_leased = entry->lease != 0;
         return is_valid;
     }
 
     /* The flags are required, because they show that the array comes from Consul and that its
      * values are in base64. */
+    double number = 0;
     bool is_valid = json_unpack_ex(object, error, JSON_STRICT, "{s:s, s:s, s:F}", "key", out_key,
                                    "value", out_value, "flags", &number) == 0;
     entry->is_leased =
@@ -67,10 +71,11 @@ bool ctl_import_entry_parse(enum ctl_import_format format, struct nk_bytes text,
                             struct nk_arena *arena, struct ctl_import_entry *out_entry,
                             struct nk_text *reason)
 {
-    /* Flags are unsigned 64-bit numbers, which Jansson cannot represent as integers. */
+    /* Consul's flags are unsigned 64-bit numbers, which Jansson cannot represent as integers. */
+    size_t flags =
+        JSON_REJECT_DUPLICATES | (format == CTL_IMPORT_ETCD ? 0 : JSON_DECODE_INT_AS_REAL);
     json_error_t error;
-    json_t *object = json_loadb((const char *)text.data, text.size,
-                                JSON_DECODE_INT_AS_REAL | JSON_REJECT_DUPLICATES, &error);
+    json_t *object = json_loadb((const char *)text.data, text.size, flags, &error);
     struct ctl_import_entry entry = {0};
     const char *key = "";
     const char *value = "";

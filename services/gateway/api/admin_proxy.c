@@ -92,7 +92,7 @@ static void handle_admin_response(struct nk_call *rpc, enum nk_err err, const ch
 /* If the request restores selected shards, appends it to `out` as a request of the internal method
  * RestoreShards. A separate method is needed, because an admin process of version 0.10.0 would
  * ignore RestoreRequest.shards and attempt a full restore. Returns false if the request selects
- * both shards and a range. */
+ * both shards and a range or a keyspace. */
 static bool convert_shard_restore(const struct gateway_request *request, struct nk_buf *out)
 {
     Norikv__V1__RestoreRequest *restore =
@@ -102,7 +102,9 @@ static bool convert_shard_restore(const struct gateway_request *request, struct 
     if (restore == NULL) {
         return true;
     }
-    bool is_valid = restore->n_shards == 0 || restore->range == NULL;
+    bool is_valid =
+        restore->n_shards == 0 || (restore->range == NULL && restore->keyspace[0] == '\0' &&
+                                   restore->new_keyspace[0] == '\0');
     if (is_valid && restore->n_shards > 0) {
         Norikv__V1__RestoreShardsRequest selection = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
         selection.idempotency_key = restore->idempotency_key;
@@ -139,7 +141,8 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
     }
     struct nk_buf converted = {0};
     if (!convert_shard_restore(request, &converted)) {
-        complete_request(proxy, request, NK_INVALID, "shards cannot be combined with range");
+        complete_request(proxy, request, NK_INVALID,
+                         "shards cannot be combined with range or keyspace");
         return;
     }
     bool is_converted = converted.size > 0;

@@ -17,6 +17,7 @@
 #define SHARD_BYTES  ((size_t)256)
 
 typedef Norikv__Internal__V1__LoadReport load_report;
+typedef Norikv__Internal__V1__KeyCounts key_counts;
 
 /* The request to one shardhost. */
 struct part {
@@ -102,14 +103,14 @@ static void add_missing_node(struct call *call, const char *node_id, const char 
     call->response.missing_nodes[call->response.n_missing_nodes++] = node;
 }
 
-/* Returns the entry for a key in the response, which is added if necessary. Several nodes report
- * the same key if followers serve its reads, or if its leader has changed. */
-static Norikv__V1__HotKey *find_or_add_key(struct call *call, struct nk_bytes key)
+/* Returns the entry for a key or keyspace in a list of the response, and adds it if necessary.
+ * Several nodes report the same key if followers serve its reads, or if its leader has changed. */
+static Norikv__V1__HotKey *find_or_add_key(struct call *call, Norikv__V1__HotKey **list,
+                                           size_t *count, struct nk_bytes key)
 {
-    Norikv__V1__Load *response = &call->response;
-    for (size_t i = 0; i < response->n_hot_keys; i++) {
-        if (nk_bytes_equal(nk_bytes_of_binary(response->hot_keys[i]->key), key)) {
-            return response->hot_keys[i];
+    for (size_t i = 0; i < *count; i++) {
+        if (nk_bytes_equal(nk_bytes_of_binary(list[i]->key), key)) {
+            return list[i];
         }
     }
     Norikv__V1__HotKey *hot = allocate_zeroed(call, 1, sizeof *hot);
@@ -117,8 +118,26 @@ static Norikv__V1__HotKey *find_or_add_key(struct call *call, struct nk_bytes ke
     hot->key = (ProtobufCBinaryData){.len = key.size, .data = copy_bytes(call, key)};
     hot->shard =
         gateway_router_shard_of_key(gateway_dispatcher_router(call->load->options.dispatcher), key);
-    response->hot_keys[response->n_hot_keys++] = hot;
+    list[(*count)++] = hot;
     return hot;
+}
+
+static void add_key_counts(struct call *call, Norikv__V1__HotKey **list, size_t *count,
+                           const key_counts *counts, double seconds)
+{
+    Norikv__V1__HotKey *hot = find_or_add_key(call, list, count, nk_bytes_of_binary(counts->key));
+    hot->reads_per_s += (double)counts->reads / seconds;
+    hot->writes_per_s += (double)counts->writes / seconds;
+}
+
+static bool are_valid_keys(const struct call *call, key_counts *const *keys, size_t count)
+{
+    for (size_t i = 0; i < count; i++) {
+        if (keys[i]->key.len == 0 || keys[i]->key.len > NK_KEY_BYTES_MAX) {
+            return false;
+        }
+    }
+    return count <= call->keys_max;
 }
 
 static bool is_valid_report(const struct call *call, const load_report *report)
@@ -128,12 +147,8 @@ static bool is_valid_report(const struct call *call, const load_report *report)
             return false;
         }
     }
-    for (size_t i = 0; i < report->n_keys; i++) {
-        if (report->keys[i]->key.len == 0 || report->keys[i]->key.len > NK_KEY_BYTES_MAX) {
-            return false;
-        }
-    }
-    return report->n_keys <= call->keys_max;
+    return are_valid_keys(call, report->keys, report->n_keys) &&
+           are_valid_keys(call, report->keyspaces, report->n_keyspaces);
 }
 
 static void add_report(const struct part *part, const load_report *report)
@@ -152,11 +167,13 @@ static void add_report(const struct part *part, const load_report *report)
             shard->bytes = counts->bytes;
         }
     }
+    Norikv__V1__Load *response = &call->response;
     for (size_t i = 0; i < report->n_keys; i++) {
-        const Norikv__Internal__V1__KeyCounts *counts = report->keys[i];
-        Norikv__V1__HotKey *hot = find_or_add_key(call, nk_bytes_of_binary(counts->key));
-        hot->reads_per_s += (double)counts->reads / seconds;
-        hot->writes_per_s += (double)counts->writes / seconds;
+        add_key_counts(call, response->hot_keys, &response->n_hot_keys, report->keys[i], seconds);
+    }
+    for (size_t i = 0; i < report->n_keyspaces; i++) {
+        add_key_counts(call, response->hot_keyspaces, &response->n_hot_keyspaces,
+                       report->keyspaces[i], seconds);
     }
 }
 
@@ -183,6 +200,9 @@ static void release_pending(struct call *call)
     Norikv__V1__Load *response = &call->response;
     qsort(response->hot_keys, response->n_hot_keys, sizeof(void *), compare_by_descending_rate);
     response->n_hot_keys = nk_min_size(response->n_hot_keys, call->keys_max);
+    qsort(response->hot_keyspaces, response->n_hot_keyspaces, sizeof(void *),
+          compare_by_descending_rate);
+    response->n_hot_keyspaces = nk_min_size(response->n_hot_keyspaces, call->keys_max);
     nk_buf_clear(&load->packed);
     nk_pack(&response->base, &load->packed);
     free_call(call);
@@ -236,6 +256,7 @@ static struct call *new_call(struct gateway_load *load, struct gateway_request *
     response->hot_keys_permitted =
         gateway_authorizer_permits(load->options.authorizer, request, GATEWAY_OP_GET_HOT_KEYS);
     response->hot_keys = allocate_zeroed(call, node_count * call->keys_max, sizeof(void *));
+    response->hot_keyspaces = allocate_zeroed(call, node_count * call->keys_max, sizeof(void *));
     response->missing_nodes =
         allocate_zeroed(call, node_count + load->options.registry->store_count, sizeof(void *));
     response->n_shards = load->options.total_shards;

@@ -32,6 +32,14 @@ static void append_number(struct nk_buf *out, const char *label, uint64_t value)
     }
 }
 
+static void append_prefixes(struct nk_buf *out, const char *label,
+                            const ProtobufCBinaryData *prefixes, size_t count)
+{
+    for (size_t i = 0; i < count; i++) {
+        append_bytes(out, label, nk_bytes_of_binary(prefixes[i]));
+    }
+}
+
 /* Appends a list of shards, abbreviated if it is long, unless it is empty. */
 static void append_shards(struct nk_buf *out, const uint32_t *shards, size_t count)
 {
@@ -80,11 +88,14 @@ static bool append_user(struct nk_bytes message, struct nk_buf *out)
     append_number(out, " certificate=", user->certificate != 0);
     append_number(out, " token_lifetime_ms=", user->token_lifetime_ms);
     append_number(out, " overlap_ms=", user->overlap_ms);
-    for (size_t i = 0; i < user->n_read; i++) {
-        append_bytes(out, " read=", nk_bytes_of(user->read[i].data, user->read[i].len));
-    }
-    for (size_t i = 0; i < user->n_write; i++) {
-        append_bytes(out, " write=", nk_bytes_of(user->write[i].data, user->write[i].len));
+    append_prefixes(out, " read=", user->read, user->n_read);
+    append_prefixes(out, " write=", user->write, user->n_write);
+    const Norikv__V1__KeyspaceAccess *access = user->keyspace;
+    if (access != NULL) {
+        append_bytes(out, " keyspace=", nk_bytes_of_string(access->name));
+        append_number(out, " quota_bytes=", access->quota_bytes);
+        append_prefixes(out, " read=", access->read, access->n_read);
+        append_prefixes(out, " write=", access->write, access->n_write);
     }
     norikv__v1__user__free_unpacked(user, NULL);
     return true;
@@ -131,12 +142,18 @@ static bool append_restore(struct nk_bytes message, struct nk_buf *out)
         return false;
     }
     append_number(out, " allow_unauthenticated=", request->allow_unauthenticated != 0);
-    append_number(out, " restore_users=", request->n_shards == 0 && request->users_digest.len > 0);
+    append_number(out, " restore_users=",
+                  request->n_shards == 0 && request->keyspace[0] == '\0' &&
+                      request->users_digest.len > 0);
     append_number(out, " assume_anonymous_access=", request->assume_anonymous_access != 0);
     if (request->range != NULL) {
         append_range(out, request->range);
     }
     append_shards(out, request->shards, request->n_shards);
+    if (request->keyspace[0] != '\0') {
+        append_bytes(out, " keyspace=", nk_bytes_of_string(request->keyspace));
+        append_bytes(out, " as=", nk_bytes_of_string(request->new_keyspace));
+    }
     append_number(out, " replace=", request->replace != 0);
     norikv__v1__restore_request__free_unpacked(request, NULL);
     return true;
@@ -155,6 +172,21 @@ static bool append_compaction(struct nk_bytes message, struct nk_buf *out)
     return true;
 }
 
+static bool append_import(struct nk_bytes message, struct nk_buf *out)
+{
+    Norikv__V1__ImportKeyspaceRequest *request =
+        norikv__v1__import_keyspace_request__unpack(NULL, message.size, message.data);
+    if (request == NULL) {
+        return false;
+    }
+    const ProtobufCEnumValue *step = protobuf_c_enum_descriptor_get_value(
+        &norikv__v1__import_keyspace_request__step__descriptor, request->step);
+    nk_buf_printf(out, " step=%s", step != NULL ? step->name : "unknown");
+    append_number(out, " replace=", request->replace != 0);
+    norikv__v1__import_keyspace_request__free_unpacked(request, NULL);
+    return true;
+}
+
 bool audit_action_format(enum gateway_op op, struct nk_bytes message, struct nk_buf *out)
 {
     const struct gateway_operation *operation = gateway_operation_of(op);
@@ -168,6 +200,8 @@ bool audit_action_format(enum gateway_op op, struct nk_bytes message, struct nk_
         well_formed = append_restore(message, out);
     } else if (well_formed && op == GATEWAY_OP_COMPACT_SHARDS) {
         well_formed = append_compaction(message, out);
+    } else if (well_formed && op == GATEWAY_OP_IMPORT_KEYSPACE) {
+        well_formed = append_import(message, out);
     }
     nk_buf_append_u8(out, '\0');
     return well_formed;

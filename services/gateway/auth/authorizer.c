@@ -12,6 +12,7 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/auth/audit_action.h"
 #include "services/gateway/auth/users.h"
+#include "common/service/copy_string.h"
 #include "proto/wire.h"
 
 /* The fields of a Restore request that determine the required permission. */
@@ -28,6 +29,9 @@ static const char *const actions[] = {
     [GATEWAY_PERMISSION_WRITE] = "write this key",
     [GATEWAY_PERMISSION_READ_WRITE] = "both read and write this key",
     [GATEWAY_PERMISSION_KEYSPACE] = "use the etcd API",
+    [GATEWAY_PERMISSION_KEYSPACE_READ] = "read these keys of the keyspace",
+    [GATEWAY_PERMISSION_KEYSPACE_WRITE] = "write these keys of the keyspace",
+    [GATEWAY_PERMISSION_LEASE] = "change leases",
     [GATEWAY_PERMISSION_OPERATE] = "operate the cluster",
     [GATEWAY_PERMISSION_ADMIN] = "administer the cluster",
     [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",
@@ -74,8 +78,11 @@ struct access_check {
     enum gateway_permission permission;
     struct nk_bytes key;
 
-    /* If set, the caller must be allowed to read this range, and `key` is ignored. */
+    /* If set, the caller needs the permission for this whole range, and `key` is ignored. */
     const struct nk_key_range *range;
+
+    /* If set, this must be the caller's keyspace. */
+    const char *keyspace;
 
     /* The action to record in the audit log. */
     const char *action;
@@ -298,13 +305,21 @@ static enum nk_err deny_access(const struct gateway_authorizer *authorizer,
     return err;
 }
 
+static const char *keyspace_of(const struct gateway_user *user)
+{
+    return user->admin ? GATEWAY_DEFAULT_KEYSPACE : user->keyspace;
+}
+
 static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                                   struct access_check *check, const struct gateway_user *user,
                                   struct nk_text *text)
 {
     memcpy(check->user, user->name, sizeof check->user);
-    if (check->range != NULL ? gateway_user_may_read_range(user, *check->range)
-                             : gateway_user_has_permission(user, check->permission, check->key)) {
+    bool is_permitted = check->range != NULL
+                            ? gateway_user_may_access_range(user, check->permission, *check->range)
+                            : gateway_user_has_permission(user, check->permission, check->key);
+    if (is_permitted &&
+        (check->keyspace == NULL || strcmp(check->keyspace, keyspace_of(user)) == 0)) {
         return NK_OK;
     }
     if (check->permission == GATEWAY_PERMISSION_MANAGE_USERS &&
@@ -536,6 +551,61 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
                                  .action = is_single_key(range) ? actions[GATEWAY_PERMISSION_READ]
                                                                 : "read this entire range"};
     check.denied_action = check.action;
+    return authenticate_and_authorize(authorizer, &check, text);
+}
+
+/* ---- Keyspaces ---- */
+
+uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer, const char *keyspace)
+{
+    if (gateway_authorizer_is_loading(authorizer)) {
+        return 0;
+    }
+    struct nk_shared_bytes_block *block;
+    uint64_t bytes =
+        gateway_users_quota_bytes(nk_shared_bytes_ref(&authorizer->table, &block), keyspace);
+    nk_shared_bytes_release(block);
+    return bytes;
+}
+
+enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *authorizer,
+                                               const struct gateway_caller *caller,
+                                               enum gateway_permission permission,
+                                               struct gateway_tenant *out_tenant,
+                                               struct nk_text *text)
+{
+    struct access_check check = {
+        .caller = caller, .permission = permission, .action = actions[permission]};
+    struct gateway_identity identity = {0};
+    enum nk_err err = authenticate(authorizer, &check, &identity, text);
+    err = err == NK_OK ? authorize_user(authorizer, &check, identity.user, text) : err;
+    if (err == NK_OK) {
+        const struct gateway_user *user = identity.user;
+        nk_copy_string(out_tenant->keyspace, sizeof out_tenant->keyspace, keyspace_of(user));
+        out_tenant->quota_bytes =
+            user->admin ? gateway_authorizer_quota_bytes(authorizer, GATEWAY_DEFAULT_KEYSPACE)
+                        : user->quota_bytes;
+
+        /* Only the empty prefix matches the empty key. */
+        out_tenant->is_restricted =
+            !gateway_user_has_permission(user, GATEWAY_PERMISSION_KEYSPACE_READ, check.key) ||
+            !gateway_user_has_permission(user, GATEWAY_PERMISSION_KEYSPACE_WRITE, check.key);
+    }
+    gateway_identity_release(&identity);
+    return err;
+}
+
+enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authorizer,
+                                              const struct gateway_caller *caller,
+                                              const char *keyspace,
+                                              enum gateway_permission permission,
+                                              struct nk_key_range range, struct nk_text *text)
+{
+    struct access_check check = {.caller = caller,
+                                 .permission = permission,
+                                 .range = &range,
+                                 .keyspace = keyspace,
+                                 .action = actions[permission]};
     return authenticate_and_authorize(authorizer, &check, text);
 }
 

@@ -26,6 +26,17 @@ struct gateway_identity {
     struct nk_shared_bytes_block *table;
 };
 
+/* The access of a caller to the etcd API. */
+struct gateway_tenant {
+    char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+
+    /* 0 if the keyspace has no quota. */
+    uint64_t quota_bytes;
+
+    /* Set unless the caller may read and write all keys of the keyspace. */
+    bool is_restricted;
+};
+
 /* Creates an authorizer, which borrows `context` and `calls`. */
 void gateway_authorizer_open(const struct nk_service_context *context, struct nk_calls *calls,
                              struct gateway_authorizer **out_authorizer);
@@ -74,6 +85,27 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_check_range(struct gateway_authoriz
                                                          const struct gateway_caller *caller,
                                                          struct nk_key_range range,
                                                          struct nk_text *text);
+
+/* Checks a caller's permission for a method of the etcd API, and selects the caller's keyspace.
+ * Returns the errors of gateway_authorizer_check. */
+NK_MUST_CHECK enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *authorizer,
+                                                             const struct gateway_caller *caller,
+                                                             enum gateway_permission permission,
+                                                             struct gateway_tenant *out_tenant,
+                                                             struct nk_text *text);
+
+/* Checks that `keyspace` is still the caller's keyspace, and that the caller may read or write all
+ * of `range` in it. Returns the errors of gateway_authorizer_check. */
+NK_MUST_CHECK enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authorizer,
+                                                            const struct gateway_caller *caller,
+                                                            const char *keyspace,
+                                                            enum gateway_permission permission,
+                                                            struct nk_key_range range,
+                                                            struct nk_text *text);
+
+/* Returns the quota of a keyspace, or 0 if it has none or the user list has not been loaded. */
+uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer,
+                                        const char *keyspace);
 
 /* Authorizes an Admin call, records it in the audit log and sets request->user. Returns the errors
  * of gateway_authorizer_check, or NK_INVALID if the message is malformed. */

@@ -15,6 +15,7 @@
 /* The header of the table. The grants are stored after the users. */
 struct table {
     size_t count;
+    uint64_t default_quota_bytes;
 
     /* The anonymous user comes first, and the others are sorted by credential. */
     struct gateway_user users[];
@@ -54,7 +55,27 @@ static void set_permissions(struct gateway_user *user, const Norikv__V1__User *m
     user->grants_offset = (uint32_t)grants->size;
     add_grants(GATEWAY_PERMISSION_READ, message->read, message->n_read, grants);
     add_grants(GATEWAY_PERMISSION_WRITE, message->write, message->n_write, grants);
+    const Norikv__V1__KeyspaceAccess *access = message->keyspace;
+    if (access != NULL && strlen(access->name) < sizeof user->keyspace) {
+        memcpy(user->keyspace, access->name, strlen(access->name));
+        add_grants(GATEWAY_PERMISSION_KEYSPACE_READ, access->read, access->n_read, grants);
+        add_grants(GATEWAY_PERMISSION_KEYSPACE_WRITE, access->write, access->n_write, grants);
+    }
     user->grants_bytes = (uint32_t)grants->size - user->grants_offset;
+}
+
+/* Returns the smallest quota that any user has for a keyspace, or 0 if no user has one. */
+static uint64_t find_quota_bytes(Norikv__V1__User *const *users, size_t count, const char *keyspace)
+{
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < count && keyspace[0] != '\0'; i++) {
+        const Norikv__V1__KeyspaceAccess *access = users[i]->keyspace;
+        if (access != NULL && access->quota_bytes != 0 &&
+            (bytes == 0 || access->quota_bytes < bytes) && strcmp(access->name, keyspace) == 0) {
+            bytes = access->quota_bytes;
+        }
+    }
+    return bytes;
 }
 
 static void set_token(struct gateway_user *user, const Norikv__V1__User *message)
@@ -94,6 +115,7 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
     size_t size = sizeof(struct table) + capacity * sizeof(struct gateway_user);
     struct table *table = memset(nk_buf_extend(out, size), 0, size);
     struct nk_buf grants = {0};
+    table->default_quota_bytes = find_quota_bytes(users, count, GATEWAY_DEFAULT_KEYSPACE);
     table->users[table->count++] =
         (struct gateway_user){.name = NK_USER_ANONYMOUS, .admin = !required, .anonymous = true};
 
@@ -116,6 +138,7 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
                 set_token(user, message);
             }
             set_permissions(user, message, &grants);
+            user->quota_bytes = find_quota_bytes(users, count, user->keyspace);
             add_previous_tokens(table, user, message);
         }
     }
@@ -177,14 +200,29 @@ struct gateway_token_counts gateway_users_count_tokens(struct nk_bytes bytes, ui
     return counts;
 }
 
-/* Finds a grant that includes `key`. The returned prefix points into the table. */
+uint64_t gateway_users_quota_bytes(struct nk_bytes bytes, const char *keyspace)
+{
+    const struct table *table = (const void *)bytes.data;
+    if (strcmp(keyspace, GATEWAY_DEFAULT_KEYSPACE) == 0) {
+        return table->default_quota_bytes;
+    }
+    for (size_t i = 0; i < table->count; i++) {
+        if (strcmp(table->users[i].keyspace, keyspace) == 0) {
+            return table->users[i].quota_bytes;
+        }
+    }
+    return 0;
+}
+
+/* Finds a grant that includes `key`, or any grant if `key` is NULL. The returned prefix points into
+ * the table. */
 static bool find_grant(const struct gateway_user *user, enum gateway_permission permission,
-                       struct nk_bytes key, struct nk_bytes *out_prefix)
+                       const struct nk_bytes *key, struct nk_bytes *out_prefix)
 {
     const uint8_t *grants = (const uint8_t *)user + user->grants_offset;
     for (size_t at = 0; at < user->grants_bytes;) {
         struct nk_bytes prefix = nk_bytes_of(grants + at + 3, nk_get_u16(grants + at + 1));
-        if (grants[at] == permission && nk_bytes_starts_with(key, prefix)) {
+        if (grants[at] == permission && (key == NULL || nk_bytes_starts_with(*key, prefix))) {
             *out_prefix = prefix;
             return true;
         }
@@ -202,14 +240,19 @@ bool gateway_user_has_permission(const struct gateway_user *user,
         return !user->anonymous || user->admin || user->is_operator || user->grants_bytes > 0;
     case GATEWAY_PERMISSION_READ:
     case GATEWAY_PERMISSION_WRITE:
-        return user->admin || find_grant(user, permission, key, &prefix);
+    case GATEWAY_PERMISSION_KEYSPACE_READ:
+    case GATEWAY_PERMISSION_KEYSPACE_WRITE:
+        return user->admin || find_grant(user, permission, &key, &prefix);
     case GATEWAY_PERMISSION_READ_WRITE:
-        return user->admin || (find_grant(user, GATEWAY_PERMISSION_READ, key, &prefix) &&
-                               find_grant(user, GATEWAY_PERMISSION_WRITE, key, &prefix));
+        return user->admin || (find_grant(user, GATEWAY_PERMISSION_READ, &key, &prefix) &&
+                               find_grant(user, GATEWAY_PERMISSION_WRITE, &key, &prefix));
     case GATEWAY_PERMISSION_OPERATE:
         return user->admin || user->is_operator;
-    case GATEWAY_PERMISSION_ADMIN:
     case GATEWAY_PERMISSION_KEYSPACE:
+        return user->admin || user->keyspace[0] != '\0';
+    case GATEWAY_PERMISSION_LEASE:
+        return user->admin || find_grant(user, GATEWAY_PERMISSION_KEYSPACE_WRITE, NULL, &prefix);
+    case GATEWAY_PERMISSION_ADMIN:
         return user->admin;
     case GATEWAY_PERMISSION_MANAGE_USERS:
         return user->admin && !user->anonymous;
@@ -219,14 +262,15 @@ bool gateway_user_has_permission(const struct gateway_user *user,
 
 /* Each iteration removes the keys of one grant from the start of the range. The start only
  * increases, so no grant is used twice. */
-bool gateway_user_may_read_range(const struct gateway_user *user, struct nk_key_range range)
+bool gateway_user_may_access_range(const struct gateway_user *user,
+                                   enum gateway_permission permission, struct nk_key_range range)
 {
     if (user->admin || nk_key_range_is_empty(range)) {
         return gateway_user_has_permission(user, GATEWAY_PERMISSION_VIEW, range.start);
     }
     struct nk_key_bound storage;
     struct nk_bytes prefix;
-    while (find_grant(user, GATEWAY_PERMISSION_READ, range.start, &prefix)) {
+    while (find_grant(user, permission, &range.start, &prefix)) {
         range.start = nk_key_range_of_prefix(prefix, &storage).end;
         if (range.start.size == 0 || nk_key_range_is_empty(range)) {
             return true;

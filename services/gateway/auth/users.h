@@ -7,6 +7,9 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/request/request.h"
 
+/* The keyspace of administrators, and thus of all clients in a cluster without users. */
+#define GATEWAY_DEFAULT_KEYSPACE "default"
+
 /* One credential of a user. During the overlap of a rotation, a user has several entries. */
 struct gateway_user {
     /* The hash of the token or certificate name. The table is sorted by this field. */
@@ -15,6 +18,11 @@ struct gateway_user {
     bool admin;
     bool is_operator;
     bool anonymous;
+
+    /* The keyspace to which the user is bound or an empty string, and the quota of that
+     * keyspace. */
+    char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+    uint64_t quota_bytes;
 
     /* All credentials of a user have the same value. */
     nk_user_id id;
@@ -65,6 +73,11 @@ struct gateway_token_counts gateway_users_count_tokens(struct nk_bytes table, ui
 bool gateway_user_has_permission(const struct gateway_user *user,
                                  enum gateway_permission permission, struct nk_bytes key);
 
-/* Returns whether the user may read every possible key in `range`. Several adjacent grants may
- * cover the range together. An empty range requires only the permission to view the cluster. */
-bool gateway_user_may_read_range(const struct gateway_user *user, struct nk_key_range range);
+/* Returns the quota of a keyspace, or 0 if it has none. */
+uint64_t gateway_users_quota_bytes(struct nk_bytes table, const char *keyspace);
+
+/* Returns whether the user has a permission to read or write for every possible key in `range`.
+ * Several adjacent grants may cover the range together. An empty range requires only the permission
+ * to view the cluster. */
+bool gateway_user_may_access_range(const struct gateway_user *user,
+                                   enum gateway_permission permission, struct nk_key_range range);

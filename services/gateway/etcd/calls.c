@@ -7,16 +7,20 @@
 #include "services/gateway/request/status.h"
 
 /* Clients such as kube-apiserver select features by this version. */
-#define API_VERSION       "3.5.16"
+#define API_VERSION        "3.5.16"
 
-#define ARENA_CHUNK_BYTES ((size_t)(2 * NK_KIB))
+#define ARENA_CHUNK_BYTES  ((size_t)(2 * NK_KIB))
 
 /* Limits the memory for one decoded request. */
-#define DECODED_BYTES_MAX NK_FRAME_BYTES_MAX
+#define DECODED_BYTES_MAX  NK_FRAME_BYTES_MAX
+
+/* The percentage of its quota above which a keyspace is reported as nearly full. */
+#define NEAR_QUOTA_PERCENT 80
 
 struct call {
     struct etcd_calls *calls;
     struct gateway_request *request;
+    struct gateway_tenant tenant;
     struct keyspace_call shard;
 
     /* The decoded request and its memory, and the memory of everything else. */
@@ -31,6 +35,9 @@ struct call {
     const keyspace_response *first;
     size_t received_bytes;
     struct etcd_txn txn;
+
+    /* Set once a revocation has deleted a part of its keys. */
+    bool is_revoking;
 
     /* The packed response. */
     struct nk_buf response;
@@ -73,8 +80,8 @@ static void respond(struct call *call, const ProtobufCMessage *response)
 
 static void fail_call(struct call *call, struct etcd_error error)
 {
-    /* Any other error would imply that the transaction has had no effect. */
-    if (call->txn.has_writes && call->first != NULL) {
+    /* Any other error would imply that the request has had no effect. */
+    if ((call->txn.has_writes && call->first != NULL) || call->is_revoking) {
         error = ETCD_ERROR(NK_TIMEOUT, "the write was applied, but its response is unavailable");
     }
     gateway_request_set_error(call->request, error.err, error.text);
@@ -122,12 +129,82 @@ static bool reserve_response(struct call *call, size_t remaining_bytes)
 {
     size_t bytes_max = call->calls->response_bytes_max;
     if (remaining_bytes > bytes_max || call->received_bytes > bytes_max - remaining_bytes) {
-        fail_call(call, ETCD_ERROR(NK_RESPONSE_FULL,
-                                   "the response exceeds half of the gateway's budget; set a limit "
-                                   "in the request, or raise memory.limit_bytes"));
+        fail_call(call,
+                  ETCD_ERROR(NK_RESPONSE_FULL,
+                             "the response exceeds half of the gateway's budget; read the range in "
+                             "pages without sorting it, or raise memory.limit_bytes"));
         return false;
     }
     return reserve_memory(call, call->received_bytes + 2 * remaining_bytes);
+}
+
+/* ---- Permissions ----
+ *
+ * These functions return false after failing the call. */
+
+static bool authorize_range(struct call *call, enum gateway_permission permission,
+                            ProtobufCBinaryData key, ProtobufCBinaryData range_end)
+{
+    if (!call->tenant.is_restricted) {
+        return true;
+    }
+    uint8_t *bounds =
+        nk_alloc(etcd_range_bytes(nk_bytes_of_binary(key), nk_bytes_of_binary(range_end)));
+    struct nk_key_range range =
+        etcd_range_copy(nk_bytes_of_binary(key), nk_bytes_of_binary(range_end), bounds);
+    char reason[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, reason, sizeof reason);
+    enum nk_err err =
+        gateway_authorizer_check_keyspace(call->calls->authorizer, &call->request->caller,
+                                          call->tenant.keyspace, permission, range, &text);
+    nk_free(bounds);
+    if (err != NK_OK) {
+        fail_call(call, ETCD_ERROR(err, reason));
+    }
+    return err == NK_OK;
+}
+
+static bool authorize_write(struct call *call, ProtobufCBinaryData key,
+                            ProtobufCBinaryData range_end, bool returns_keys)
+{
+    return authorize_range(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, key, range_end) &&
+           (!returns_keys ||
+            authorize_range(call, GATEWAY_PERMISSION_KEYSPACE_READ, key, range_end));
+}
+
+static bool authorize_op(struct call *call, const keyspace_op *op)
+{
+    switch (op->op_case) {
+    case KEYSPACE_PB(OP__OP_RANGE):
+        return authorize_range(call, GATEWAY_PERMISSION_KEYSPACE_READ, op->range->key,
+                               op->range->range_end);
+    case KEYSPACE_PB(OP__OP_PUT):
+        return authorize_write(call, op->put->key, (ProtobufCBinaryData){0}, op->put->prev_kv);
+    case KEYSPACE_PB(OP__OP_DELETE_RANGE):
+        return authorize_write(call, op->delete_range->key, op->delete_range->range_end,
+                               op->delete_range->prev_kv);
+    default:
+        for (size_t i = 0; i < op->condition->n_compare; i++) {
+            const Etcdserverpb__Compare *compare = op->condition->compare[i];
+            if (!authorize_range(call, GATEWAY_PERMISSION_KEYSPACE_READ, compare->key,
+                                 compare->range_end)) {
+                return false;
+            }
+        }
+        return true;
+    }
+}
+
+static bool authorize_lease_keys(struct call *call, enum gateway_permission permission,
+                                 const Norikv__Internal__V1__KeyspaceLease *lease)
+{
+    for (size_t i = 0; i < lease->n_keys; i++) {
+        if (!authorize_range(call, permission, lease->keys[i], (ProtobufCBinaryData){0})) {
+            return false;
+        }
+    }
+    return true;
 }
 
 /* ---- Requests to the shardhost ---- */
@@ -136,7 +213,8 @@ static bool reserve_response(struct call *call, size_t remaining_bytes)
  * their own writes. */
 static void send_read(struct call *call, keyspace_read *read, bool may_be_stale)
 {
-    read->any_replica = may_be_stale && !keyspace_client_has_leader(call->calls->client);
+    read->any_replica =
+        may_be_stale && !keyspace_client_has_leader(call->calls->client, call->tenant.keyspace);
     keyspace_client_read(call->calls->client, &call->shard, read);
 }
 
@@ -157,6 +235,7 @@ static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase
 
 static void send_write(struct call *call, keyspace_write *write)
 {
+    write->quota_bytes = call->tenant.quota_bytes;
     keyspace_client_write(call->calls->client, &call->shard, write);
 }
 
@@ -181,7 +260,14 @@ static void start_txn(struct call *call)
     if (!reserve_memory(call, 0)) {
         return;
     }
+
+    /* Both branches are authorized, because the gateway cannot know which one is executed. */
     keyspace_txn txn = etcd_txn_message(&call->txn);
+    for (size_t i = 0; i < txn.n_ops; i++) {
+        if (!authorize_op(call, txn.ops[i])) {
+            return;
+        }
+    }
     if (call->txn.has_writes) {
         keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_TXN));
         write.txn = &txn;
@@ -214,7 +300,12 @@ static void start_compact(struct call *call)
     const Etcdserverpb__CompactionRequest *request = call->message;
     keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_COMPACT));
     write.compact = request->revision;
-    send_write(call, &write);
+
+    /* A compaction removes the history of all keys. */
+    ProtobufCBinaryData all = nk_binary_of(nk_bytes_of("", 1));
+    if (authorize_write(call, all, all, false)) {
+        send_write(call, &write);
+    }
 }
 
 /* Serves every method whose response has no field other than its header. */
@@ -274,12 +365,54 @@ static void finish_grant(struct call *call, const keyspace_response *unused)
     respond(call, &response.base);
 }
 
-static void start_revoke(struct call *call)
+static void read_lease(struct call *call, int64_t id, bool with_keys, ProtobufCBinaryData start_key)
+{
+    Norikv__Internal__V1__KeyspaceLeaseQuery query = KEYSPACE_PB(LEASE_QUERY__INIT);
+    query.id = id;
+    query.keys = with_keys;
+    query.start_key = start_key;
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.query_case = KEYSPACE_PB(READ__QUERY_LEASE);
+    read.lease = &query;
+    send_read(call, &read, false);
+}
+
+static void send_revocation(struct call *call)
 {
     const Etcdserverpb__LeaseRevokeRequest *request = call->message;
     keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_REVOKE_LEASE));
     write.revoke_lease = request->id;
+    call->first = NULL;
     send_write(call, &write);
+}
+
+/* A revocation deletes the attached keys, so a restricted user must be allowed to write them. */
+static void start_revoke(struct call *call)
+{
+    const Etcdserverpb__LeaseRevokeRequest *request = call->message;
+    if (call->tenant.is_restricted) {
+        read_lease(call, request->id, true, (ProtobufCBinaryData){0});
+    } else {
+        send_revocation(call);
+    }
+}
+
+/* Only the responses to the reads describe the lease. */
+static void continue_revoke(struct call *call, const keyspace_response *result)
+{
+    const Etcdserverpb__LeaseRevokeRequest *request = call->message;
+    if (result->lease_has_keys) {
+        call->is_revoking = true;
+        send_revocation(call);
+    } else if (result->lease == NULL) {
+        respond_with_header(call, result);
+    } else if (!authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, result->lease)) {
+        return;
+    } else if (result->lease->next_key.len == 0) {
+        send_revocation(call);
+    } else if (reserve_response(call, 0)) {
+        read_lease(call, request->id, true, result->lease->next_key);
+    }
 }
 
 static void start_keep_alive(struct call *call)
@@ -301,22 +434,10 @@ static void finish_keep_alive(struct call *call, const keyspace_response *result
     respond(call, &response.base);
 }
 
-static void read_lease(struct call *call, ProtobufCBinaryData start_key)
-{
-    const Etcdserverpb__LeaseTimeToLiveRequest *request = call->message;
-    Norikv__Internal__V1__KeyspaceLeaseQuery query = KEYSPACE_PB(LEASE_QUERY__INIT);
-    query.id = request->id;
-    query.keys = request->keys;
-    query.start_key = start_key;
-    keyspace_read read = KEYSPACE_PB(READ__INIT);
-    read.query_case = KEYSPACE_PB(READ__QUERY_LEASE);
-    read.lease = &query;
-    send_read(call, &read, false);
-}
-
 static void start_time_to_live(struct call *call)
 {
-    read_lease(call, (ProtobufCBinaryData){0});
+    const Etcdserverpb__LeaseTimeToLiveRequest *request = call->message;
+    read_lease(call, request->id, request->keys, (ProtobufCBinaryData){0});
 }
 
 /* Each page is packed at once, because protobuf merges concatenated messages. */
@@ -327,9 +448,11 @@ static void continue_time_to_live(struct call *call, const keyspace_response *re
     Etcdserverpb__LeaseTimeToLiveResponse response = ETCD_PB(LEASE_TIME_TO_LIVE_RESPONSE__INIT);
     if (lease == NULL) {
         nk_buf_clear(&call->response);
-    } else {
+    } else if (authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_READ, lease)) {
         response.keys = lease->keys;
         response.n_keys = lease->n_keys;
+    } else {
+        return;
     }
     if (lease == NULL || lease->next_key.len == 0) {
         etcd_header header = header_of(call);
@@ -340,7 +463,7 @@ static void continue_time_to_live(struct call *call, const keyspace_response *re
         respond(call, &response.base);
     } else if (reserve_response(call, 0)) {
         nk_pack(&response.base, &call->response);
-        read_lease(call, lease->next_key);
+        read_lease(call, request->id, true, lease->next_key);
     }
 }
 
@@ -369,7 +492,8 @@ static void finish_leases(struct call *call, const keyspace_response *result)
 static etcd_header local_header(const struct call *call)
 {
     const struct keyspace_client *client = call->calls->client;
-    return keyspace_client_header(client, 0, keyspace_client_route(client)->term);
+    return keyspace_client_header(client, 0,
+                                  keyspace_client_route(client, call->tenant.keyspace)->term);
 }
 
 static void list_members(struct call *call)
@@ -396,13 +520,14 @@ static void finish_status(struct call *call, const keyspace_response *result)
     Etcdserverpb__StatusResponse response = ETCD_PB(STATUS_RESPONSE__INIT);
     response.header = &header;
     response.version = etcd_string(API_VERSION);
-    response.dbsize = response.dbsizeinuse = (int64_t)result->status->bytes;
+    response.dbsize = response.dbsizeinuse = (int64_t)result->bytes;
     response.raftindex = response.raftappliedindex = result->status->applied_index;
     response.raftterm = result->raft_term;
     response.errors = (char *[]){etcd_string(ETCD_NO_LEADER.text)};
-    if (keyspace_client_has_leader(client)) {
-        const struct gateway_node *leader = gateway_router_node(
-            gateway_dispatcher_router(client->dispatcher), keyspace_client_route(client)->leader);
+    if (keyspace_client_has_leader(client, call->tenant.keyspace)) {
+        const struct gateway_node *leader =
+            gateway_router_node(gateway_dispatcher_router(client->dispatcher),
+                                keyspace_client_route(client, call->tenant.keyspace)->leader);
         response.leader = etcd_member_id(leader->node_id);
     } else {
         response.n_errors = 1;
@@ -427,9 +552,9 @@ static enum nk_err authorize_caller(struct call *call, const struct gateway_call
 {
     struct nk_text text;
     nk_text_init(&text, out_reason, GATEWAY_TEXT_BYTES_MAX);
-    return gateway_authorizer_check(call->calls->authorizer, caller,
-                                    gateway_operation_of(call->request->op)->permission,
-                                    (struct nk_bytes){0}, &text);
+    return gateway_authorizer_select_keyspace(call->calls->authorizer, caller,
+                                              gateway_operation_of(call->request->op)->permission,
+                                              &call->tenant, &text);
 }
 
 /* The password is the user's token, and the client sends it again with its later calls. The name is
@@ -486,7 +611,7 @@ static const struct method methods[GATEWAY_OP_END] = {
     METHOD(COMPACT, compaction, start_compact, respond_with_header),
     METHOD(WATCH, watch, start_watch_request, finish_watch_request),
     METHOD(LEASE_GRANT, lease_grant, start_grant, finish_grant),
-    METHOD(LEASE_REVOKE, lease_revoke, start_revoke, respond_with_header),
+    METHOD(LEASE_REVOKE, lease_revoke, start_revoke, continue_revoke),
     METHOD(LEASE_KEEP_ALIVE, lease_keep_alive, start_keep_alive, finish_keep_alive, true),
     METHOD(LEASE_TIME_TO_LIVE, lease_time_to_live, start_time_to_live, continue_time_to_live, true),
     METHOD(LEASE_LEASES, lease_leases, start_leases, finish_leases),
@@ -497,6 +622,19 @@ static const struct method methods[GATEWAY_OP_END] = {
     METHOD(AUTHENTICATE, authenticate, authenticate),
 };
 
+static void count_quota_usage(struct call *call, const keyspace_response *response)
+{
+    uint64_t quota_bytes = call->tenant.quota_bytes;
+    if (quota_bytes == 0 || call->shard.internal.request.op != GATEWAY_OP_KEYSPACE_WRITE) {
+        return;
+    }
+    if (response->bytes > quota_bytes) {
+        nk_counter_add(&call->calls->above_quota_count, 1);
+    } else if (response->bytes > quota_bytes / 100 * NEAR_QUOTA_PERCENT) {
+        nk_counter_add(&call->calls->near_quota_count, 1);
+    }
+}
+
 static void handle_shard_response(struct keyspace_call *shard, const keyspace_response *response)
 {
     struct call *call = NK_CONTAINER_OF(shard, struct call, shard);
@@ -504,9 +642,13 @@ static void handle_shard_response(struct keyspace_call *shard, const keyspace_re
         fail_with_shard_error(call);
         return;
     }
+    count_quota_usage(call, response);
     const struct method *method = &methods[call->request->op];
     struct etcd_error error = etcd_error_of_response(response);
-    if (error.err != NK_OK && !(error.err == NK_NOT_FOUND && method->accepts_missing_lease)) {
+
+    /* The leader may complete a revocation before the gateway does. */
+    bool accepts_missing_lease = method->accepts_missing_lease || call->is_revoking;
+    if (error.err != NK_OK && !(error.err == NK_NOT_FOUND && accepts_missing_lease)) {
         fail_call(call, error);
         return;
     }
@@ -521,9 +663,16 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
     call->calls = calls;
     call->request = request;
     call->shard.done = handle_shard_response;
+    call->shard.keyspace = call->tenant.keyspace;
     call->shard.arena = &call->arena;
     call->shard.parent = request;
-    nk_arena_init(&call->request_arena, ARENA_CHUNK_BYTES, DECODED_BYTES_MAX);
+
+    /* The message of a stream has no charge that could grow, so it must fit into its fixed cost. */
+    bool is_streamed =
+        request->op == GATEWAY_OP_ETCD_WATCH || request->op == GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE;
+    nk_arena_init(&call->request_arena, ARENA_CHUNK_BYTES,
+                  is_streamed ? 2 * request->message.size + GATEWAY_SMALL_RESPONSE_BYTES * 2
+                              : DECODED_BYTES_MAX);
     nk_arena_init(&call->arena, ARENA_CHUNK_BYTES, 0);
     request->entry = call;
 
@@ -537,7 +686,7 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
         return;
     }
     if (request->message.size > NK_ETCD_REQUEST_BYTES_MAX) {
-        fail_call(call, ETCD_ERROR(NK_TOO_LARGE, "etcdserver: request is too large"));
+        fail_call(call, ETCD_TOO_LARGE);
         return;
     }
     call->message = nk_unpack(method->request_type, request->message, &call->request_arena);
@@ -553,4 +702,17 @@ void etcd_calls_cancel(struct gateway_request *request)
     if (request->entry != NULL) {
         free_call(request->entry);
     }
+}
+
+void etcd_calls_register_metrics(struct etcd_calls *calls, struct nk_registry *registry)
+{
+    struct nk_metric metric = {
+        .name = "gateway_etcd_quota_writes_total",
+        .help = "Total number of writes to keyspaces that use more than 80% of their quota (near), "
+                "or more than all of it (exceeded).",
+        .labels = {{"state", "near"}},
+    };
+    (void)nk_registry_add_counter(registry, &metric, &calls->near_quota_count);
+    metric.labels[0].value = "exceeded";
+    (void)nk_registry_add_counter(registry, &metric, &calls->above_quota_count);
 }

@@ -7,14 +7,12 @@
 #include "common/view/gossip_client.h"
 #include "services/gateway/etcd/keyspace_client.h"
 
-/* The keyspace of administrators, and of all clients in a cluster without users. */
-#define ETCD_DEFAULT_KEYSPACE "default"
-
-/* The owner sets all fields. The pointers are borrowed. */
+/* The owner sets all fields except for the metrics. The pointers are borrowed. */
 struct etcd_calls {
     struct keyspace_client *client;
     struct gateway_authorizer *authorizer;
     struct nk_gossip_client *gossip_client;
+    uint32_t total_shards;
     bool has_users;
 
     /* The size of the largest response. */
@@ -26,7 +24,13 @@ struct etcd_calls {
     /* Called exactly once for each accepted request that is not canceled. */
     void (*completed)(void *ctx, struct gateway_request *request);
     void *ctx;
+
+    struct nk_counter near_quota_count;
+    struct nk_counter above_quota_count;
 };
+
+/* Adds the metrics to a registry, which must not be rendered after `calls` has been freed. */
+void etcd_calls_register_metrics(struct etcd_calls *calls, struct nk_registry *registry);
 
 /* Accepts a request, which is borrowed until it completes or is canceled. `completed` may be called
  * before this function returns. */

@@ -24,10 +24,22 @@ struct etcd_error etcd_error_of_response(const keyspace_response *response)
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_DUPLICATE_KEY):
         return ETCD_ERROR(NK_INVALID, ETCD_DUPLICATE_KEY_TEXT);
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_KEYS):
-        return ETCD_ERROR(NK_TOO_LARGE, "a write may delete or compare at most 10,000 keys and "
-                                        "8 MiB; divide the range");
+        return ETCD_ERROR(
+            NK_TOO_LARGE,
+            "a request may compare or delete at most 10,000 keys, 8 MiB and 256 ranges, "
+            "which may contain up to 1,000,000 keys that have been deleted but not compacted; "
+            "divide the request");
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_LEASES):
         return ETCD_ERROR(NK_RESPONSE_FULL, "a keyspace may have at most 100,000 leases");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_NOT_FOUND):
+        return ETCD_ERROR(NK_NOT_FOUND, "no such keyspace");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_EXISTS):
+        return ETCD_ERROR(NK_EXISTS, "the keyspace already exists; use another name, or --replace");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COPY_LOST):
+        return ETCD_ERROR(NK_CONFLICT,
+                          "the import is incomplete, because a key occurs twice, or because it was "
+                          "idle for an hour or was interrupted by another import, a restore or a "
+                          "recovery; nothing was changed");
     default:
         return ETCD_ERROR(NK_UNSUPPORTED, "the shardhost returned an error of a newer version");
     }

@@ -21,6 +21,7 @@ struct etcd_error {
 #define ETCD_MALFORMED          ETCD_ERROR(NK_INVALID, "grpc: error unmarshalling request")
 #define ETCD_NO_LEADER          ETCD_ERROR(NK_UNAVAILABLE, "etcdserver: no leader")
 #define ETCD_KEY_NOT_FOUND      ETCD_ERROR(NK_INVALID, "etcdserver: key not found")
+#define ETCD_TOO_LARGE          ETCD_ERROR(NK_TOO_LARGE, "etcdserver: request is too large")
 #define ETCD_OVERLOADED         ETCD_ERROR(NK_BUSY, "etcdserver: too many requests")
 
 #define ETCD_DUPLICATE_KEY_TEXT "etcdserver: duplicate key given in txn request"

@@ -5,6 +5,10 @@
 /* The field number of WatchResponse.events. */
 #define FIELD_EVENTS      11
 
+/* Every event may match every watch. This limit on their product in one response keeps the event
+ * loop from stalling for more than about 30 ms. */
+#define MATCHES_MAX       ((size_t)1 << 21)
+
 #define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
 
 /* ---- Responses ---- */
@@ -58,16 +62,20 @@ static void send_events(struct etcd_watch *watch, etcd_header header)
 static void clear_events(struct etcd_watch *watch)
 {
     nk_list_remove(&watch->matched_link);
+    if (watch->feed != NULL && watch->feed->oversized == watch) {
+        watch->feed->oversized = NULL;
+    }
     watch->stream->collected_bytes -= watch->events.size;
     if (watch->events.capacity > 0) {
         nk_charge_remove(watch->stream->charge, watch->events.capacity);
     }
     nk_buf_deinit(&watch->events);
+    watch->collected_revision = 0;
 }
 
 /* ---- Matching ---- */
 
-/* Returns whether a watch may begin to collect a revision. A stream's own feed has reserved memory
+/* Returns whether a watch may collect more events. A stream's own feed has reserved memory
  * for its read, and the live feed leaves the waiting for memory to that feed. */
 static bool has_room(const struct etcd_watch *watch)
 {
@@ -79,9 +87,49 @@ static bool has_room(const struct etcd_watch *watch)
             nk_charge_may_add_output(stream->charge, (size_t)unsent_bytes, false));
 }
 
-static void collect_event(struct etcd_watch *watch, struct nk_bytes packed)
+/* Drops the events of the revision that the watch is collecting, which it then has to read
+ * again. */
+static void fall_behind(struct etcd_watch *watch)
+{
+    watch->stream->collected_bytes -= watch->events.size - watch->complete_bytes;
+    watch->events.size = watch->complete_bytes;
+    watch->next_revision = watch->collected_revision;
+    watch->collected_revision = watch->complete_revision;
+    watch->is_falling_behind = true;
+}
+
+/* Returns whether a watch that is inside a revision may exceed the window. One watch at a time may
+ * do that, because a revision is sent as a whole. Even its fragments cannot be sent earlier,
+ * because clients expect no other response between them. */
+static bool may_exceed_window(struct etcd_watch *watch)
+{
+    struct etcd_feed *feed = watch->feed;
+    if (feed != &watch->stream->catch_up || (feed->oversized != NULL && feed->oversized != watch)) {
+        return false;
+    }
+    feed->oversized = watch;
+    watch->exceeds_limit =
+        watch->events.size - watch->complete_bytes > watch->stream->revision_bytes_max;
+    return !watch->exceeds_limit;
+}
+
+/* A watch receives all events of a revision or none. */
+static void collect_event(struct etcd_watch *watch, int64_t revision, struct nk_bytes packed)
 {
     struct etcd_stream *stream = watch->stream;
+    if (!nk_list_linked(&watch->matched_link)) {
+        nk_list_append(&watch->feed->matched, &watch->matched_link);
+    }
+    bool starts_revision = revision != watch->collected_revision;
+    if (starts_revision) {
+        watch->complete_bytes = watch->events.size;
+        watch->complete_revision = watch->collected_revision;
+        watch->collected_revision = revision;
+    }
+    if (!has_room(watch) && (starts_revision || !may_exceed_window(watch))) {
+        fall_behind(watch);
+        return;
+    }
     size_t capacity = watch->events.capacity;
     nk_buf_append(&watch->events, packed);
     stream->collected_bytes += packed.size;
@@ -91,26 +139,13 @@ static void collect_event(struct etcd_watch *watch, struct nk_bytes packed)
     }
 }
 
-/* Returns whether the watch takes an event in its range. It takes all events of a revision or
- * none. */
-static bool accepts_event(struct etcd_watch *watch, const etcd_event *event)
+/* Returns whether the watch wants an event in its range. */
+static bool accepts_event(const struct etcd_watch *watch, const etcd_event *event)
 {
-    int64_t revision = event->kv->mod_revision;
     bool is_put = event->type == MVCCPB__EVENT__EVENT_TYPE__PUT;
-    if (revision < watch->next_revision || (is_put ? watch->omits_puts : watch->omits_deletions) ||
-        watch->is_falling_behind || watch->stream->is_reclaimed) {
-        return false;
-    }
-    if (!nk_list_linked(&watch->matched_link)) {
-        nk_list_append(&watch->feed->matched, &watch->matched_link);
-    }
-    if (revision != watch->collected_revision && !has_room(watch)) {
-        watch->is_falling_behind = true;
-        watch->next_revision = revision;
-        return false;
-    }
-    watch->collected_revision = revision;
-    return true;
+    return event->kv->mod_revision >= watch->next_revision &&
+           !(is_put ? watch->omits_puts : watch->omits_deletions) && !watch->is_falling_behind &&
+           !watch->stream->is_reclaimed;
 }
 
 static void pack_event(const etcd_event *event, bool has_prev_kv, struct nk_buf *out)
@@ -134,7 +169,7 @@ static void match_event(struct etcd_feed *feed, const etcd_event *event)
             if (packed[has_prev_kv].size == 0) {
                 pack_event(event, has_prev_kv, &packed[has_prev_kv]);
             }
-            collect_event(watch, nk_buf_bytes(&packed[has_prev_kv]));
+            collect_event(watch, event->kv->mod_revision, nk_buf_bytes(&packed[has_prev_kv]));
         }
     }
     nk_buf_deinit(&packed[0]);
@@ -169,11 +204,11 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
 
 /* ---- Feeds ---- */
 
-void etcd_feed_init(struct etcd_feed *feed, uint64_t random_seed,
+void etcd_feed_init(struct etcd_feed *feed, const char *keyspace, uint64_t random_seed,
                     void (*done)(struct keyspace_call *call, const keyspace_response *response))
 {
     *feed = (struct etcd_feed){
-        .call = {.done = done, .arena = &feed->arena, .is_persistent = true},
+        .call = {.done = done, .keyspace = keyspace, .arena = &feed->arena, .is_persistent = true},
         .cursor = KEYSPACE_PB(POSITION__INIT),
     };
     nk_arena_init(&feed->arena, ARENA_CHUNK_BYTES, 0);
@@ -195,6 +230,7 @@ void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed)
             watch->next_revision = watch->feed->cursor.revision;
         }
         range_index_remove(&watch->feed->index, &watch->node);
+        watch->feed->watch_count--;
     }
     clear_events(watch);
     watch->is_falling_behind = false;
@@ -203,6 +239,7 @@ void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed)
     nk_list_append(feed != NULL ? &feed->watches : &watch->stream->waiting, &watch->link);
     if (feed != NULL) {
         range_index_insert(&feed->index, &watch->node);
+        feed->watch_count++;
     }
 }
 
@@ -211,6 +248,11 @@ void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
 {
     Norikv__Internal__V1__KeyspaceEventsQuery query = KEYSPACE_PB(EVENTS_QUERY__INIT);
     query.start = &feed->cursor;
+    query.count_max = (uint32_t)(MATCHES_MAX / nk_max_size(feed->watch_count, 1)) + 1;
+
+    /* Truncating a bound to this size does not change its order relative to any stored key. */
+    range.start.size = nk_min_size(range.start.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);
+    range.end.size = nk_min_size(range.end.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);
     query.key = nk_binary_of(range.start);
 
     /* A zero byte in place of the end selects all keys from the start on. */

@@ -21,24 +21,53 @@ struct etcd_feed {
     keyspace_position cursor;
     bool reads_prev_kv;
     struct nk_list watches;
+    size_t watch_count;
     struct range_index index;
 
     /* The watches that have matched an event since the cursor was last between two revisions. */
     struct nk_list matched;
+
+    /* In a stream's own feed, the one watch of `matched` that may exceed the window in order to
+     * complete its revision, or NULL. */
+    struct etcd_watch *oversized;
+};
+
+/* A keyspace that has Watch streams at this gateway. */
+struct etcd_keyspace {
+    struct etcd_watches *owner;
+    char name[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+    struct nk_list streams;
+
+    /* Follows the current revision, for all keys, while it has watches. */
+    struct etcd_feed live;
+
+    /* The link in the list of keyspaces whose live feed may have to start or stop reading. */
+    struct nk_list changed_link;
+
+    /* The term of the latest response. */
+    uint64_t raft_term;
+    uint64_t progress_due_us;
+
+    /* The last time at which the shard had a leader. */
+    uint64_t leader_seen_us;
 };
 
 struct etcd_stream {
     struct etcd_watches *owner;
+    struct etcd_keyspace *keyspace;
     struct gateway_watch *base;
 
     /* The charge of the stream, or NULL if it is not charged. */
     struct nk_charge *charge;
 
+    /* The size of the largest revision that a watch can receive. */
+    size_t revision_bytes_max;
+
     /* Set once the budget has reclaimed the stream. Events may be missing from then on, so nothing
      * more is sent. */
     bool is_reclaimed;
 
-    /* The links in the list of all streams, and in the list of those that have watches outside the
+    /* The links in the keyspace's streams, and in the list of those that have watches outside the
      * live feed or an unanswered progress request. */
     struct nk_list link;
     struct nk_list pending_link;
@@ -87,15 +116,23 @@ struct etcd_watch {
     struct nk_buf events;
     int64_t collected_revision;
 
+    /* The same size and revision without the events of `collected_revision`. */
+    size_t complete_bytes;
+    int64_t complete_revision;
+
     /* Set if the stream could not take `next_revision`, so that the watch must leave its feed. */
     bool is_falling_behind;
+
+    /* Set in addition if the events of that revision can never be sent. */
+    bool exceeds_limit;
 
     /* The memory that is charged for the watch, apart from its events. */
     size_t charged_bytes;
     uint8_t bounds[];
 };
 
-void etcd_feed_init(struct etcd_feed *feed, uint64_t random_seed,
+/* `keyspace` is borrowed. */
+void etcd_feed_init(struct etcd_feed *feed, const char *keyspace, uint64_t random_seed,
                     void (*done)(struct keyspace_call *call, const keyspace_response *response));
 
 /* Releases a feed that has no watches. */

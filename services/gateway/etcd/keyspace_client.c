@@ -59,8 +59,8 @@ static void start_call(struct keyspace_client *client, struct keyspace_call *cal
     nk_pack(message, &call->message);
     call->internal.request.op = op;
     call->internal.parent = call->parent;
-    call->internal.destination = GATEWAY_TO_KEY;
-    call->internal.key = client->keyspace;
+    call->internal.key = nk_bytes_of_string(call->keyspace);
+    call->internal.destination = call->internal.key.size > 0 ? GATEWAY_TO_KEY : GATEWAY_TO_SHARD;
     submit_attempt(call);
 }
 
@@ -68,7 +68,7 @@ void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *
                           keyspace_read *read)
 {
     bool is_poll = read->query_case == KEYSPACE_PB(READ__QUERY_EVENTS);
-    read->keyspace = nk_binary_of(client->keyspace);
+    read->keyspace = nk_binary_of(nk_bytes_of_string(call->keyspace));
     call->wait_us = is_poll ? read->events->wait_ms * NK_US_PER_MS : 0;
     call->internal.any_replica = read->any_replica;
     start_call(client, call, is_poll ? GATEWAY_OP_KEYSPACE_POLL : GATEWAY_OP_KEYSPACE_READ,
@@ -78,11 +78,11 @@ void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *
 void keyspace_client_write(struct keyspace_client *client, struct keyspace_call *call,
                            keyspace_write *write)
 {
-    write->keyspace = nk_binary_of(client->keyspace);
+    write->keyspace = nk_binary_of(nk_bytes_of_string(call->keyspace));
 
-    /* A renewal is the only write that may be applied twice. */
+    /* Only a renewal and the commands of a copy may be applied twice. */
     call->internal.has_idempotency_key =
-        write->command_case == KEYSPACE_PB(WRITE__COMMAND_RENEW_LEASE);
+        write->command_case == KEYSPACE_PB(WRITE__COMMAND_RENEW_LEASE) || write->copy_id != 0;
     start_call(client, call, GATEWAY_OP_KEYSPACE_WRITE, &write->base);
 }
 
@@ -131,16 +131,19 @@ uint64_t keyspace_client_next_us(const struct keyspace_client *client)
     return first == NULL ? UINT64_MAX : client->is_stopping ? 0 : first->order;
 }
 
-const struct gateway_route *keyspace_client_route(const struct keyspace_client *client)
+const struct gateway_route *keyspace_client_route(const struct keyspace_client *client,
+                                                  const char *keyspace)
 {
     const struct gateway_router *router = gateway_dispatcher_router(client->dispatcher);
-    return gateway_router_route(router, gateway_router_shard_of_key(router, client->keyspace));
+    return gateway_router_route(router,
+                                gateway_router_shard_of_key(router, nk_bytes_of_string(keyspace)));
 }
 
-bool keyspace_client_has_leader(const struct keyspace_client *client)
+bool keyspace_client_has_leader(const struct keyspace_client *client, const char *keyspace)
 {
     const struct gateway_router *router = gateway_dispatcher_router(client->dispatcher);
-    return gateway_router_has_leader(router, gateway_router_shard_of_key(router, client->keyspace));
+    return gateway_router_has_leader(
+        router, gateway_router_shard_of_key(router, nk_bytes_of_string(keyspace)));
 }
 
 etcd_header keyspace_client_header(const struct keyspace_client *client, int64_t revision,

@@ -13,7 +13,6 @@ struct keyspace_client {
     /* The owner sets these fields and zeroes the others. The pointers are borrowed. */
     struct gateway_dispatcher *dispatcher;
     struct nk_clock clock;
-    struct nk_bytes keyspace;
     const uint8_t *cluster_id;
     uint64_t member_id;
 
@@ -30,6 +29,10 @@ struct keyspace_call {
     /* Receives the response, or NULL if the call has failed with `internal.request.err`. The
      * callback may reuse or free the call. */
     void (*done)(struct keyspace_call *call, const keyspace_response *response);
+
+    /* The name of the keyspace, which is borrowed. If it is empty, the call is sent to the shard
+     * `internal.shard`. */
+    const char *keyspace;
 
     /* Holds the decoded response. It must not have a limit. */
     struct nk_arena *arena;
@@ -80,9 +83,11 @@ void keyspace_client_tick(struct keyspace_client *client);
 /* Returns the time of the next tick, or UINT64_MAX. */
 uint64_t keyspace_client_next_us(const struct keyspace_client *client);
 
-/* Returns the route of the keyspace's shard, and whether its leader is known and reachable. */
-const struct gateway_route *keyspace_client_route(const struct keyspace_client *client);
-bool keyspace_client_has_leader(const struct keyspace_client *client);
+/* These functions return the route of a keyspace's shard, and whether its leader is known and
+ * reachable. */
+const struct gateway_route *keyspace_client_route(const struct keyspace_client *client,
+                                                  const char *keyspace);
+bool keyspace_client_has_leader(const struct keyspace_client *client, const char *keyspace);
 
 /* Returns the header of a response from this gateway. */
 etcd_header keyspace_client_header(const struct keyspace_client *client, int64_t revision,

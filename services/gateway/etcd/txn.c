@@ -172,6 +172,12 @@ static struct etcd_error add_op(struct etcd_txn *txn, const etcd_request_op *op,
     case ETCD_PB(REQUEST_OP__REQUEST_REQUEST_DELETE_RANGE):
         return add_deletion(txn, op->request_delete_range, guard);
     case ETCD_PB(REQUEST_OP__REQUEST_REQUEST_TXN): {
+        /* Each level of nesting copies the bytes of the levels within it. */
+        const struct nk_arena *arena = txn->request_arena;
+        if (arena->limit_bytes != 0 &&
+            arena->used_bytes + 2 * op->request_txn.len > arena->limit_bytes) {
+            return ETCD_TOO_LARGE;
+        }
         const etcd_txn_request *nested =
             (const void *)nk_unpack(&etcdserverpb__txn_request__descriptor,
                                     nk_bytes_of_binary(op->request_txn), txn->request_arena);

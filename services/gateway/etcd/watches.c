@@ -7,18 +7,22 @@
 #include "services/gateway/etcd/feed.h"
 
 /* The ID in a response that concerns no single watch. */
-#define NO_WATCH_ID          (-1)
+#define NO_WATCH_ID               (-1)
 
 /* The memory of a watch's entry in etcd_stream.by_id. */
-#define MAP_ENTRY_BYTES      ((size_t)128)
+#define MAP_ENTRY_BYTES           ((size_t)128)
 
 /* The time without a leader after which the streams that require one fail. It allows for several
  * elections, because a client lists its keys again after this error. */
-#define NO_LEADER_TIMEOUT_US (5 * NK_US_PER_SEC)
+#define NO_LEADER_TIMEOUT_US      (5 * NK_US_PER_SEC)
+#define LEADER_CHECKS_PER_TIMEOUT 50
 
 struct etcd_watches {
     struct etcd_watches_options options;
-    struct nk_list streams;
+
+    /* The keyspaces by name, and those that have changed since the last tick. */
+    struct nk_map keyspaces;
+    struct nk_list changed;
 
     /* The streams that have watches outside the live feed, or an unanswered progress request. */
     struct nk_list pending;
@@ -26,18 +30,17 @@ struct etcd_watches {
     /* Set if a pending stream may be able to continue. Any thread may set it. */
     _Atomic bool has_changed;
 
-    /* Follows the current revision, for all keys, while it has watches. */
-    struct etcd_feed live;
-
-    /* The term of the latest response. */
-    uint64_t raft_term;
-    uint64_t progress_due_us;
-
-    /* The last time at which the shard had a leader or there were no streams. */
-    uint64_t leader_seen_us;
+    uint64_t next_leader_check_us;
     struct nk_gauge watch_count;
     struct nk_counter pause_count;
 };
+
+static void mark_changed(struct etcd_keyspace *keyspace)
+{
+    if (!nk_list_linked(&keyspace->changed_link)) {
+        nk_list_append(&keyspace->owner->changed, &keyspace->changed_link);
+    }
+}
 
 static void mark_pending(struct etcd_stream *stream)
 {
@@ -47,16 +50,16 @@ static void mark_pending(struct etcd_stream *stream)
     atomic_store(&stream->owner->has_changed, true);
 }
 
-static etcd_header header_at(const struct etcd_watches *watches, int64_t revision)
+static etcd_header header_at(const struct etcd_keyspace *keyspace, int64_t revision)
 {
-    return keyspace_client_header(watches->options.client, revision, watches->raft_term);
+    return keyspace_client_header(keyspace->owner->options.client, revision, keyspace->raft_term);
 }
 
 /* Sends a response without events. The caller has set its other fields. */
 static void send_response(struct etcd_stream *stream, etcd_watch_response response, int64_t id,
                           int64_t revision)
 {
-    etcd_header header = header_at(stream->owner, revision);
+    etcd_header header = header_at(stream->keyspace, revision);
     response.header = &header;
     response.watch_id = id;
     etcd_stream_send(stream, &response, (struct nk_bytes){0});
@@ -72,6 +75,24 @@ static void fail_stream(struct etcd_stream *stream, enum nk_err err, const char 
     const struct etcd_watches_options *options = &stream->owner->options;
     nk_copy_string(stream->base->text, sizeof stream->base->text, text);
     options->failed(options->ctx, stream->base, err);
+}
+
+static void fail_streams(struct etcd_keyspace *keyspace, enum nk_err err, const char *text)
+{
+    NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &keyspace->streams, link) {
+        fail_stream(stream, err, text);
+    }
+}
+
+/* Checks that the caller of a stream may read a range of the stream's keyspace. */
+static enum nk_err authorize_range(const struct etcd_stream *stream, struct nk_key_range range,
+                                   char out_reason[static GATEWAY_TEXT_BYTES_MAX])
+{
+    struct nk_text text;
+    nk_text_init(&text, out_reason, GATEWAY_TEXT_BYTES_MAX);
+    return gateway_authorizer_check_keyspace(stream->owner->options.authorizer,
+                                             &stream->base->caller, stream->keyspace->name,
+                                             GATEWAY_PERMISSION_KEYSPACE_READ, range, &text);
 }
 
 /* ---- Watches ---- */
@@ -97,6 +118,7 @@ static void free_watch(struct etcd_watch *watch)
     nk_list_remove(&watch->link);
     nk_charge_remove(stream->charge, watch->charged_bytes);
     nk_gauge_add(&stream->owner->watch_count, -1);
+    mark_changed(stream->keyspace);
     nk_free(watch);
 }
 
@@ -113,9 +135,13 @@ static void end_compacted_watch(struct etcd_watch *watch, int64_t compacted_revi
  * `revision` is a recent revision of the keyspace, after which an idle feed starts. */
 static void try_to_go_live(struct etcd_watch *watch, int64_t revision)
 {
-    struct etcd_watches *watches = watch->stream->owner;
-    struct etcd_feed *live = &watches->live;
+    struct etcd_keyspace *keyspace = watch->stream->keyspace;
+    struct etcd_feed *live = &keyspace->live;
+    mark_changed(keyspace);
     if (nk_list_empty(&live->watches)) {
+        const struct etcd_watches_options *options = &keyspace->owner->options;
+        keyspace->progress_due_us =
+            nk_mono_us(&options->client->clock) + options->progress_interval_us;
         keyspace_call_cancel(&live->call);
         live->cursor.revision = revision + 1;
         live->cursor.event = 0;
@@ -136,8 +162,18 @@ static void try_to_go_live(struct etcd_watch *watch, int64_t revision)
 
 static void handle_fell_behind(struct etcd_watch *watch)
 {
-    nk_counter_add(&watch->stream->owner->pause_count, 1);
     mark_pending(watch->stream);
+    if (!watch->exceeds_limit) {
+        nk_counter_add(&watch->stream->owner->pause_count, 1);
+        return;
+    }
+    etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
+    response.canceled = true;
+    response.cancel_reason =
+        etcd_string("the events of one revision exceed an eighth of the gateway's budget; "
+                    "read the keys again, or raise memory.limit_bytes");
+    send_response(watch->stream, response, watch->id, watch->next_revision);
+    free_watch(watch);
 }
 
 static bool has_valid_events(const keyspace_response *response)
@@ -164,32 +200,32 @@ static void end_compacted_watches(struct etcd_feed *feed, int64_t compacted_revi
 
 /* Processes the result of a feed's read, and frees the response. Returns false if the read has
  * failed with the error in feed->call. */
-static bool process_read(struct etcd_watches *watches, struct etcd_feed *feed,
+static bool process_read(struct etcd_keyspace *keyspace, struct etcd_feed *feed,
                          const keyspace_response *response)
 {
     if (response == NULL) {
         return false;
     }
     bool is_valid = true;
-    watches->raft_term = response->raft_term;
+    keyspace->raft_term = response->raft_term;
     if (response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COMPACTED)) {
         end_compacted_watches(feed, response->compacted_revision);
     } else if (has_valid_events(response)) {
-        etcd_feed_deliver(feed, response->events, header_at(watches, 0), handle_fell_behind);
+        etcd_feed_deliver(feed, response->events, header_at(keyspace, 0), handle_fell_behind);
     } else {
         keyspace_call_reject_response(&feed->call);
         is_valid = false;
     }
     nk_arena_deinit(&feed->arena);
-    atomic_store(&watches->has_changed, true);
+    atomic_store(&keyspace->owner->has_changed, true);
     return is_valid;
 }
 
 /* Reports the cursor of the live feed to the watches that have had no events for an interval. */
-static void notify_idle_watches(struct etcd_watches *watches)
+static void notify_idle_watches(struct etcd_keyspace *keyspace)
 {
-    int64_t next_revision = watches->live.cursor.revision;
-    NK_LIST_FOR_EACH (struct etcd_watch, watch, &watches->live.watches, link) {
+    int64_t next_revision = keyspace->live.cursor.revision;
+    NK_LIST_FOR_EACH (struct etcd_watch, watch, &keyspace->live.watches, link) {
         /* A client would resume a watch of a future revision too early. */
         if (watch->wants_progress && !watch->is_active && watch->next_revision <= next_revision) {
             send_progress(watch->stream, watch->id, next_revision - 1);
@@ -200,26 +236,28 @@ static void notify_idle_watches(struct etcd_watches *watches)
 
 static void handle_live_read(struct keyspace_call *call, const keyspace_response *response)
 {
-    struct etcd_watches *watches = NK_CONTAINER_OF(call, struct etcd_watches, live.call);
-    uint64_t now_us = nk_mono_us(&watches->options.client->clock);
-    if (!process_read(watches, &watches->live, response)) {
-        etcd_watches_fail_all(watches, call->internal.request.err, call->internal.request.text);
-    } else if (now_us >= watches->progress_due_us) {
-        watches->progress_due_us = now_us + watches->options.progress_interval_us;
-        notify_idle_watches(watches);
+    struct etcd_keyspace *keyspace = NK_CONTAINER_OF(call, struct etcd_keyspace, live.call);
+    const struct etcd_watches_options *options = &keyspace->owner->options;
+    uint64_t now_us = nk_mono_us(&options->client->clock);
+    mark_changed(keyspace);
+    if (!process_read(keyspace, &keyspace->live, response)) {
+        fail_streams(keyspace, call->internal.request.err, call->internal.request.text);
+    } else if (now_us >= keyspace->progress_due_us) {
+        keyspace->progress_due_us = now_us + options->progress_interval_us;
+        notify_idle_watches(keyspace);
     }
 }
 
 /* The leader holds the read until the next notifications are due, so they need no timer. */
-static void continue_live_feed(struct etcd_watches *watches, uint64_t now_us)
+static void continue_live_feed(struct etcd_keyspace *keyspace, uint64_t now_us)
 {
-    struct etcd_feed *live = &watches->live;
+    struct etcd_feed *live = &keyspace->live;
     if (nk_list_empty(&live->watches)) {
         keyspace_call_cancel(&live->call);
-        watches->progress_due_us = now_us + watches->options.progress_interval_us;
     } else if (!live->call.is_running) {
-        uint64_t wait_us = watches->progress_due_us - nk_min_u64(now_us, watches->progress_due_us);
-        etcd_feed_read(live, watches->options.client, (struct nk_key_range){0},
+        uint64_t wait_us =
+            keyspace->progress_due_us - nk_min_u64(now_us, keyspace->progress_due_us);
+        etcd_feed_read(live, keyspace->owner->options.client, (struct nk_key_range){0},
                        (uint32_t)(wait_us / NK_US_PER_MS + 1));
     }
 }
@@ -229,7 +267,7 @@ static void handle_catch_up_read(struct keyspace_call *call, const keyspace_resp
     struct etcd_stream *stream = NK_CONTAINER_OF(call, struct etcd_stream, catch_up.call);
     struct etcd_feed *feed = &stream->catch_up;
     int64_t revision = response != NULL ? response->revision : 0;
-    if (!process_read(stream->owner, feed, response)) {
+    if (!process_read(stream->keyspace, feed, response)) {
         fail_stream(stream, call->internal.request.err, call->internal.request.text);
     } else if (feed->cursor.event == 0) {
         NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->watches, link) {
@@ -278,7 +316,7 @@ static void answer_progress(struct etcd_stream *stream)
 {
     int64_t revision = NK_BUG_INJECTED(progress_precedes_events)
                            ? stream->progress_revision
-                           : stream->owner->live.cursor.revision - 1;
+                           : stream->keyspace->live.cursor.revision - 1;
     if (stream->by_id.count == 0) {
         /* etcd does not answer either. */
         stream->progress_revision = 0;
@@ -301,13 +339,53 @@ static void continue_stream(struct etcd_stream *stream)
     }
 }
 
-static void check_leader(struct etcd_watches *watches, uint64_t now_us)
+/* ---- Keyspaces ---- */
+
+static struct etcd_keyspace *find_or_add_keyspace(struct etcd_watches *watches, const char *name)
 {
-    if (nk_list_empty(&watches->streams) || keyspace_client_has_leader(watches->options.client)) {
-        watches->leader_seen_us = now_us;
-    } else if (now_us - watches->leader_seen_us >= NO_LEADER_TIMEOUT_US) {
-        watches->leader_seen_us = now_us;
-        NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->streams, link) {
+    struct etcd_keyspace *keyspace = nk_map_get(&watches->keyspaces, nk_bytes_of_string(name));
+    if (keyspace == NULL) {
+        keyspace = nk_alloc_zero(1, sizeof *keyspace);
+        keyspace->owner = watches;
+        nk_copy_string(keyspace->name, sizeof keyspace->name, name);
+        nk_list_init(&keyspace->streams);
+        nk_list_init(&keyspace->changed_link);
+        etcd_feed_init(&keyspace->live, keyspace->name, watches->options.random_seed,
+                       handle_live_read);
+        keyspace->leader_seen_us = nk_mono_us(&watches->options.client->clock);
+        (void)nk_map_put(&watches->keyspaces, nk_bytes_of_string(name), keyspace);
+    }
+    return keyspace;
+}
+
+/* Iterates like nk_map_next. */
+static struct etcd_keyspace *next_keyspace(const struct etcd_watches *watches, size_t *position)
+{
+    const struct nk_map_entry *entry = nk_map_next(&watches->keyspaces, position);
+    return entry != NULL ? entry->value : NULL;
+}
+
+/* A keyspace is freed only here, because its last stream may end inside one of its callbacks. */
+static void update_keyspaces(struct etcd_watches *watches, uint64_t now_us)
+{
+    NK_LIST_FOR_EACH_SAFE (struct etcd_keyspace, keyspace, &watches->changed, changed_link) {
+        nk_list_remove(&keyspace->changed_link);
+        continue_live_feed(keyspace, now_us);
+        if (nk_list_empty(&keyspace->streams)) {
+            (void)nk_map_remove(&watches->keyspaces, nk_bytes_of_string(keyspace->name));
+            etcd_feed_deinit(&keyspace->live);
+            nk_free(keyspace);
+        }
+    }
+}
+
+static void check_leader(struct etcd_keyspace *keyspace, uint64_t now_us)
+{
+    if (keyspace_client_has_leader(keyspace->owner->options.client, keyspace->name)) {
+        keyspace->leader_seen_us = now_us;
+    } else if (now_us >= keyspace->leader_seen_us + NO_LEADER_TIMEOUT_US) {
+        keyspace->leader_seen_us = now_us;
+        NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &keyspace->streams, link) {
             if (stream->base->requires_leader) {
                 fail_stream(stream, NK_NOT_LEADER, "the shard of the keyspace has no leader");
             }
@@ -317,13 +395,19 @@ static void check_leader(struct etcd_watches *watches, uint64_t now_us)
 
 void etcd_watches_tick(struct etcd_watches *watches, uint64_t now_us)
 {
-    check_leader(watches, now_us);
+    if (now_us >= watches->next_leader_check_us) {
+        watches->next_leader_check_us = now_us + NO_LEADER_TIMEOUT_US / LEADER_CHECKS_PER_TIMEOUT;
+        size_t position = 0;
+        for (struct etcd_keyspace *each; (each = next_keyspace(watches, &position)) != NULL;) {
+            check_leader(each, now_us);
+        }
+    }
     if (atomic_load(&watches->has_changed) && atomic_exchange(&watches->has_changed, false)) {
         NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->pending, pending_link) {
             continue_stream(stream);
         }
     }
-    continue_live_feed(watches, now_us);
+    update_keyspaces(watches, now_us);
 }
 
 bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream, size_t size)
@@ -371,6 +455,9 @@ static struct etcd_watch *new_watch(struct etcd_stream *stream,
 static const char *admit_watch(struct etcd_watch *watch)
 {
     struct etcd_stream *stream = watch->stream;
+    if (authorize_range(stream, watch->node.range, (char[GATEWAY_TEXT_BYTES_MAX]){0}) != NK_OK) {
+        return "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+    }
     if (nk_key_range_is_empty(watch->node.range)) {
         return "mvcc: watcher range is empty";
     }
@@ -430,7 +517,7 @@ void etcd_watches_execute(struct gateway_watch *base, const etcd_watch_request *
     if (stream == NULL) {
         return;
     }
-    stream->owner->raft_term = status->raft_term;
+    stream->keyspace->raft_term = status->raft_term;
     switch (request->request_union_case) {
     case ETCD_PB(WATCH_REQUEST__REQUEST_UNION_CREATE_REQUEST):
         create_watch(stream, request->create_request, status);
@@ -450,30 +537,29 @@ void etcd_watches_execute(struct gateway_watch *base, const etcd_watch_request *
 
 /* ---- Streams ---- */
 
-static enum nk_err authorize_stream(struct etcd_watches *watches, struct gateway_watch *stream)
-{
-    struct nk_text text;
-    nk_text_init(&text, stream->text, sizeof stream->text);
-    return gateway_authorizer_check(watches->options.authorizer, &stream->caller,
-                                    GATEWAY_PERMISSION_KEYSPACE, (struct nk_bytes){0}, &text);
-}
-
 enum nk_err etcd_watches_add(struct etcd_watches *watches, struct gateway_watch *base)
 {
-    enum nk_err err = authorize_stream(watches, base);
+    struct nk_text text;
+    nk_text_init(&text, base->text, sizeof base->text);
+    struct gateway_tenant tenant;
+    enum nk_err err = gateway_authorizer_select_keyspace(
+        watches->options.authorizer, &base->caller, GATEWAY_PERMISSION_KEYSPACE, &tenant, &text);
     if (err != NK_OK) {
         return err;
     }
     struct etcd_stream *stream = nk_alloc_zero(1, sizeof *stream);
     stream->owner = watches;
+    stream->keyspace = find_or_add_keyspace(watches, tenant.keyspace);
     stream->base = base;
     stream->charge = base->caller.account != NULL ? &base->charge : NULL;
+    stream->revision_bytes_max = watches->options.revision_bytes_max;
     nk_list_init(&stream->pending_link);
     nk_list_init(&stream->waiting);
     nk_map_init(&stream->by_id);
-    etcd_feed_init(&stream->catch_up, watches->options.random_seed, handle_catch_up_read);
+    etcd_feed_init(&stream->catch_up, stream->keyspace->name, watches->options.random_seed,
+                   handle_catch_up_read);
     stream->catch_up.call.charge = stream->charge;
-    nk_list_append(&watches->streams, &stream->link);
+    nk_list_append(&stream->keyspace->streams, &stream->link);
     base->entry = stream;
     return NK_OK;
 }
@@ -495,24 +581,42 @@ void etcd_watches_remove(struct gateway_watch *base)
     nk_map_deinit(&stream->by_id);
     nk_list_remove(&stream->link);
     nk_list_remove(&stream->pending_link);
+    mark_changed(stream->keyspace);
     nk_free(stream);
     base->entry = NULL;
 }
 
+/* The first check has an empty range, and so concerns only the keyspace. */
+static void reauthorize_stream(struct etcd_stream *stream)
+{
+    char reason[GATEWAY_TEXT_BYTES_MAX];
+    const struct nk_bytes any_key = nk_bytes_of("", 1);
+    enum nk_err err = authorize_range(stream, (struct nk_key_range){any_key, any_key}, reason);
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while (err == NK_OK && (entry = nk_map_next(&stream->by_id, &position)) != NULL) {
+        err = authorize_range(stream, ((struct etcd_watch *)entry->value)->node.range, reason);
+    }
+    if (err != NK_OK) {
+        fail_stream(stream, err, reason);
+    }
+}
+
 void etcd_watches_reauthorize(struct etcd_watches *watches)
 {
-    NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->streams, link) {
-        enum nk_err err = authorize_stream(watches, stream->base);
-        if (err != NK_OK) {
-            watches->options.failed(watches->options.ctx, stream->base, err);
+    size_t position = 0;
+    for (struct etcd_keyspace *each; (each = next_keyspace(watches, &position)) != NULL;) {
+        NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &each->streams, link) {
+            reauthorize_stream(stream);
         }
     }
 }
 
 void etcd_watches_fail_all(struct etcd_watches *watches, enum nk_err err, const char *text)
 {
-    NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->streams, link) {
-        fail_stream(stream, err, text);
+    size_t position = 0;
+    for (struct etcd_keyspace *each; (each = next_keyspace(watches, &position)) != NULL;) {
+        fail_streams(each, err, text);
     }
 }
 
@@ -521,9 +625,9 @@ void etcd_watches_open(const struct etcd_watches_options *options,
 {
     struct etcd_watches *watches = nk_alloc_zero(1, sizeof *watches);
     watches->options = *options;
-    nk_list_init(&watches->streams);
+    nk_map_init(&watches->keyspaces);
+    nk_list_init(&watches->changed);
     nk_list_init(&watches->pending);
-    etcd_feed_init(&watches->live, options->random_seed, handle_live_read);
     nk_registry_gauge(options->metrics, "gateway_etcd_watches",
                       "Number of open watches of the etcd API.", &watches->watch_count);
     nk_registry_counter(options->metrics, "gateway_etcd_watches_paused_total",
@@ -535,8 +639,9 @@ void etcd_watches_open(const struct etcd_watches_options *options,
 
 void etcd_watches_close(struct etcd_watches **watches)
 {
-    NK_ASSERT(nk_list_empty(&(*watches)->streams));
-    etcd_feed_deinit(&(*watches)->live);
+    update_keyspaces(*watches, 0);
+    NK_ASSERT((*watches)->keyspaces.count == 0);
+    nk_map_deinit(&(*watches)->keyspaces);
     nk_free(*watches);
     *watches = NULL;
 }

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Serves the Watch streams of one keyspace. README.md describes the design. All functions must be
+/* Serves the Watch streams. README.md describes the design. All functions must be
  * called on the event loop thread unless noted otherwise. */
 
 #include "services/gateway/etcd/keyspace_client.h"
@@ -12,6 +12,9 @@ struct etcd_watches_options {
     struct nk_registry *metrics;
     uint64_t progress_interval_us;
     uint64_t random_seed;
+
+    /* The size of the largest revision that a watch can receive. */
+    size_t revision_bytes_max;
 
     /* Ends a stream whose `text` has been set. It must call etcd_watches_remove. */
     void (*failed)(void *ctx, struct gateway_watch *stream, enum nk_err err);
@@ -47,7 +50,7 @@ NK_MUST_CHECK bool etcd_watches_consumed(struct etcd_watches *watches, struct ga
  * keyspace_client_tick, and at least once a second. */
 void etcd_watches_tick(struct etcd_watches *watches, uint64_t now_us);
 
-/* Ends the streams whose callers have lost their permission. */
+/* Ends the streams whose callers have lost a permission, or have another keyspace. */
 void etcd_watches_reauthorize(struct etcd_watches *watches);
 
 /* Ends all streams with an error. */

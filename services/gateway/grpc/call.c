@@ -158,7 +158,8 @@ static void reject_unknown_method(struct frontend_call *call, struct nk_bytes me
 static bool reject_unauthenticated_call(struct frontend_call *call)
 {
     struct gateway *gateway = call->worker->frontend->gateway;
-    if (call->method->handler->is_public || call->caller.user != NK_USER_ID_UNKNOWN ||
+    if (call->method->handler->is_public || call->method->op == GATEWAY_OP_ETCD_AUTHENTICATE ||
+        call->caller.user != NK_USER_ID_UNKNOWN ||
         nk_account_user(call->caller.account) == NK_USER_ID_UNKNOWN ||
         gateway_must_wait(gateway, &call->caller)) {
         return false;
@@ -297,7 +298,10 @@ void frontend_call_translate(const struct frontend_call *call, enum nk_err *err,
 {
     if (call->method->is_etcd) {
         struct etcd_error error = etcd_error_for_client(ETCD_ERROR(*err, *text), &call->caller);
-        *err = error.err;
+
+        /* etcd's clients resume a watch only if it was unavailable. */
+        bool is_watch = call->method->handler == &frontend_etcd_watch_handler;
+        *err = is_watch && error.err == NK_BUSY ? NK_UNAVAILABLE : error.err;
         *text = error.text;
     }
 }

@@ -19,8 +19,13 @@ enum gateway_permission {
     /* Requires both read and write permission for the key. */
     GATEWAY_PERMISSION_READ_WRITE,
 
-    /* Allows using the etcd API, which requires an administrator. */
+    /* Allows using the etcd API, which requires an administrator or a user with a keyspace. */
     GATEWAY_PERMISSION_KEYSPACE,
+
+    /* These apply to the keys of the user's keyspace. Leases require write access to any key. */
+    GATEWAY_PERMISSION_KEYSPACE_READ,
+    GATEWAY_PERMISSION_KEYSPACE_WRITE,
+    GATEWAY_PERMISSION_LEASE,
 
     /* Requires an operator or an administrator. An operation with this permission must not reveal
      * or change keys or users, delete backups, or select a backup target. */
@@ -68,6 +73,9 @@ enum gateway_handler {
 
     /* etcd/calls.h converts the request into requests for a keyspace. */
     GATEWAY_HANDLER_ETCD,
+
+    /* etcd/keyspaces.h lists, deletes or imports keyspaces. */
+    GATEWAY_HANDLER_KEYSPACES,
 
     /* auth/authorizer.h checks the permission, and the response is empty. */
     GATEWAY_HANDLER_AUTHORIZER,
@@ -215,10 +223,10 @@ struct gateway_operation {
         .metric_label = "etcd_txn") \
     ROW(ETCD_COMPACT, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(KV, Compact)) \
     ROW(ETCD_WATCH, KEYSPACE, NEEDS_KEY, ETCD, .routing = GATEWAY_ROUTE_NONE) \
-    ROW(ETCD_LEASE_GRANT, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(Lease, LeaseGrant), \
+    ROW(ETCD_LEASE_GRANT, LEASE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(Lease, LeaseGrant), \
         .metric_label = "etcd_lease_grant") \
-    ROW(ETCD_LEASE_REVOKE, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(Lease, LeaseRevoke)) \
-    ROW(ETCD_LEASE_KEEP_ALIVE, KEYSPACE, IDEMPOTENT, ETCD, .metric_label = "etcd_keep_alive") \
+    ROW(ETCD_LEASE_REVOKE, LEASE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(Lease, LeaseRevoke)) \
+    ROW(ETCD_LEASE_KEEP_ALIVE, LEASE, IDEMPOTENT, ETCD, .metric_label = "etcd_keep_alive") \
     ROW(ETCD_LEASE_TIME_TO_LIVE, KEYSPACE, IDEMPOTENT, ETCD, \
         GATEWAY_ETCD_METHOD(Lease, LeaseTimeToLive)) \
     ROW(ETCD_LEASE_LEASES, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Lease, LeaseLeases)) \
@@ -227,6 +235,12 @@ struct gateway_operation {
     ROW(ETCD_ALARM, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Alarm)) \
     ROW(ETCD_DEFRAGMENT, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Defragment)) \
     ROW(ETCD_AUTHENTICATE, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Auth, Authenticate)) \
+    \
+    ROW(LIST_KEYSPACES, OPERATE, IDEMPOTENT, KEYSPACES, GATEWAY_METHOD(Admin, ListKeyspaces)) \
+    ROW(DELETE_KEYSPACE, ADMIN, NEEDS_KEY, KEYSPACES, \
+        GATEWAY_METHOD(Admin, DeleteKeyspace), .audit_field = 1) \
+    ROW(IMPORT_KEYSPACE, ADMIN, IDEMPOTENT, KEYSPACES, \
+        GATEWAY_METHOD(Admin, ImportKeyspace), .audit_field = 1) \
     \
     /* The etcd API submits these as internal requests (etcd/keyspace_client.h). */ \
     ROW(KEYSPACE_WRITE, KEYSPACE, NEEDS_KEY, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_WRITE), \

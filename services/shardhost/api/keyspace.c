@@ -2,7 +2,7 @@
  * the event loop. Otherwise, it runs on a read worker, one slice at a time.
  *
  * A poll that finds no events is held in replica->requests.awaiting_events, and is
- * served again when any keyspace of the shard changes, or when it has waited long enough. */
+ * served again when its keyspace may have changed, or when it has waited long enough. */
 
 #include "services/shardhost/api/keyspace.h"
 
@@ -71,9 +71,11 @@ static void serve_without_puts(const struct request *write, enum nk_err err, con
     nk_arena_reset(arena);
     write_message *request = (write_message *)nk_unpack(
         &norikv__internal__v1__keyspace_write__descriptor, write->bytes, arena);
-    if (request == NULL || !remove_values(request)) {
+    bool is_chunk = request != NULL &&
+                    request->command_case == NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_CHUNK;
+    if (request == NULL || !(is_chunk || remove_values(request))) {
         write_serve(write);
-    } else if (err != NK_NO_SPACE) {
+    } else if (is_chunk || err != NK_NO_SPACE) {
         read_reject(write, err, message);
     } else {
         struct nk_buf packed = {0};
@@ -122,17 +124,27 @@ static bool hold_poll(const struct request *poll, struct kv_query *query, raft_i
         kv_keyspace_change_index(replica->kv) > index || !replica->is_leader || host->stopping) {
         return false;
     }
-    replica_await_events(poll, index, resume_us);
+    replica_await_events(
+        poll, kv_keyspace_bit(nk_bytes_of_binary(kv_query_request(query)->keyspace)), resume_us);
     host->keyspace_api->resume_us = nk_min_u64(host->keyspace_api->resume_us, resume_us);
     return true;
 }
 
+/* A poll that is held again joins the end of the list, so the polls are marked first. */
 void keyspace_api_observe(struct replica *replica)
 {
-    struct pending *poll;
-    while ((poll = pending_first(&replica->requests.awaiting_events)) != NULL &&
-           poll->index < kv_keyspace_change_index(replica->kv)) {
-        replica_resume_read(replica, poll);
+    uint64_t changed = kv_take_changed_keyspaces(replica->kv);
+    if (changed == 0) {
+        return;
+    }
+    struct nk_list *polls = &replica->requests.awaiting_events;
+    NK_LIST_FOR_EACH (struct pending, poll, polls, link) {
+        poll->keyspace_bit &= ~changed;
+    }
+    NK_LIST_FOR_EACH_SAFE (struct pending, poll, polls, link) {
+        if (poll->keyspace_bit == 0) {
+            replica_resume_read(replica, poll);
+        }
     }
 }
 
@@ -228,7 +240,10 @@ void keyspace_api_serve_read(const struct request *read)
     }
     const read_message *request = kv_query_request(query);
     enum nk_consistency mode = request->any_replica ? NK_CONSISTENCY_STALE : NK_CONSISTENCY_LEASE;
-    if (admit_request(read) && ownership_require_key(read, nk_bytes_of_binary(request->keyspace)) &&
+    bool is_listing =
+        request->query_case == NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_LIST_KEYSPACES;
+    if (admit_request(read) &&
+        (is_listing || ownership_require_key(read, nk_bytes_of_binary(request->keyspace))) &&
         read_ensure_consistent(read, mode) && read_ensure_open(read)) {
         run_query(read, &query);
     }

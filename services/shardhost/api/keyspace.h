@@ -14,8 +14,8 @@ void keyspace_api_serve_write(const struct request *write);
 /* Serves SHARD_OP_KEYSPACE_READ and SHARD_OP_KEYSPACE_POLL. */
 void keyspace_api_serve_read(const struct request *read);
 
-/* Resumes the polls that the replica holds if any of its keyspaces has changed. Must be called
- * whenever the replica has applied entries. */
+/* Resumes the polls whose keyspaces may have changed. Must be called whenever the replica has
+ * applied entries. */
 void keyspace_api_observe(struct replica *replica);
 
 /* Resumes the polls that have waited long enough, and all polls during a shutdown. */

@@ -10,7 +10,8 @@
 
 #define OP(name)        NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
-/* Field numbers in kv.proto. The key is the same field in the request of every operation. */
+/* Field numbers in kv.proto. The key is the same field in the request of every operation, and so
+ * is the name of a keyspace. */
 #define KEY_FIELD       1
 #define TXN_OPS_FIELD   1
 #define OP_GET_FIELD    1
@@ -32,6 +33,9 @@ struct shard_counts {
 struct sampled_key {
     struct nk_buf key;
     bool is_write;
+
+    /* Set if `key` is the name of a keyspace. */
+    bool is_keyspace;
 };
 
 struct window {
@@ -132,6 +136,8 @@ static void count_operation(const struct request *request, struct nk_bytes messa
         nk_buf_clear(&sampled->key);
         nk_buf_append(&sampled->key, load_find_key(message));
         sampled->is_write = is_write;
+        sampled->is_keyspace =
+            request->op == OP(KEYSPACE_WRITE) || request->op == OP(KEYSPACE_READ);
     }
 }
 
@@ -154,11 +160,9 @@ void load_count_request(const struct request *request)
 {
     if (request->op == OP(TXN) || request->op == OP(TXN_READ)) {
         count_txn(request);
-    } else if (request->op == OP(KEYSPACE_WRITE) || request->op == OP(KEYSPACE_READ)) {
-        /* The keys of a keyspace are not reported. */
-        count_operation(request, (struct nk_bytes){0}, request->op == OP(KEYSPACE_WRITE));
     } else if (request->op != OP(SCAN)) {
-        count_operation(request, request->bytes, request->op != OP(GET));
+        count_operation(request, request->bytes,
+                        request->op != OP(GET) && request->op != OP(KEYSPACE_READ));
     }
 }
 
@@ -219,16 +223,20 @@ static int compare_by_descending_count(const void *a, const void *b)
     return nk_bytes_compare(nk_bytes_of_binary(left->key), nk_bytes_of_binary(right->key));
 }
 
-/* Writes the keys of both samples to `out_keys` in ascending order, and returns their count. */
-static size_t sort_samples(const struct load *load, struct weighted_key *out_keys)
+/* Writes the keys or the keyspaces of both samples to `out_keys` in ascending order, and returns
+ * their count. */
+static size_t sort_samples(const struct load *load, bool of_keyspaces,
+                           struct weighted_key *out_keys)
 {
     size_t count = 0;
     for (size_t i = 0; i < NK_COUNT_OF(load->windows); i++) {
         const struct window *window = &load->windows[i];
         size_t size = (size_t)nk_min_u64(window->operation_count, LOAD_SAMPLE_KEYS);
         for (size_t k = 0; k < size; k++) {
-            out_keys[count++] = (struct weighted_key){
-                &window->sample[k], (double)window->operation_count / (double)size};
+            if (window->sample[k].is_keyspace == of_keyspaces) {
+                out_keys[count++] = (struct weighted_key){
+                    &window->sample[k], (double)window->operation_count / (double)size};
+            }
         }
     }
     qsort(out_keys, count, sizeof *out_keys, compare_by_key);
@@ -253,25 +261,27 @@ static key_message *estimate_key(const struct weighted_key *occurrences, size_t 
     return counts;
 }
 
-/* Fills report->keys, which is allocated in `arena`. */
-static void report_keys(const struct load *load, size_t keys_max,
-                        Norikv__Internal__V1__LoadReport *report, struct nk_arena *arena)
+/* Returns the most frequent keys or keyspaces, allocated in `arena`. */
+static key_message **rank_keys(const struct load *load, bool of_keyspaces, size_t keys_max,
+                               struct nk_arena *arena, size_t *out_count)
 {
     size_t capacity = NK_COUNT_OF(load->windows) * LOAD_SAMPLE_KEYS;
     struct weighted_key *keys = nk_arena_alloc(arena, capacity * sizeof *keys);
-    size_t count = sort_samples(load, keys);
-    report->keys = nk_arena_alloc(arena, capacity * sizeof(void *));
+    size_t count = sort_samples(load, of_keyspaces, keys);
+    key_message **ranking = nk_arena_alloc(arena, capacity * sizeof(void *));
+    size_t ranked_count = 0;
     size_t end = 0;
     for (size_t first = 0; first < count; first = end) {
         while (end < count && nk_bytes_equal(key_of(&keys[end]), key_of(&keys[first]))) {
             end++;
         }
         if (end - first >= OCCURRENCES_MIN && key_of(&keys[first]).size > 0) {
-            report->keys[report->n_keys++] = estimate_key(&keys[first], end - first, arena);
+            ranking[ranked_count++] = estimate_key(&keys[first], end - first, arena);
         }
     }
-    qsort(report->keys, report->n_keys, sizeof(void *), compare_by_descending_count);
-    report->n_keys = nk_min_size(report->n_keys, keys_max);
+    qsort(ranking, ranked_count, sizeof(void *), compare_by_descending_count);
+    *out_count = nk_min_size(ranked_count, keys_max);
+    return ranking;
 }
 
 void load_serve_report(struct host *host, struct caller caller,
@@ -297,7 +307,8 @@ void load_serve_report(struct host *host, struct caller caller,
     report.window_ms = (uint32_t)((now_us - since_us) / NK_US_PER_MS);
     report_shards(host, &report, &arena);
     if (query->keys_max > 0) {
-        report_keys(load, query->keys_max, &report, &arena);
+        report.keys = rank_keys(load, false, query->keys_max, &arena, &report.n_keys);
+        report.keyspaces = rank_keys(load, true, query->keys_max, &arena, &report.n_keyspaces);
     }
     replies_add(host->replies, caller, NK_OK, NULL, &report.base);
     nk_arena_deinit(&arena);

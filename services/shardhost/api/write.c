@@ -15,6 +15,7 @@
 #include "proto/wire.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/retry_window.h"
+#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
 #include "common/base/alloc.h"
@@ -247,6 +248,9 @@ static enum nk_err check_write_admission(const struct request *write, const char
     if (err == NK_OK && commit_is_overdue(write->replica)) {
         *out_message = "OVERLOADED: earlier writes to the shard are taking too long to commit";
         err = NK_BUSY;
+    }
+    if (err != NK_OK && op_of(write) == KV_OP_KEYSPACE) {
+        keyspace_review_postpone_revocations(write->replica);
     }
     return err;
 }

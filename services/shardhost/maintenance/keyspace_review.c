@@ -93,6 +93,20 @@ void keyspace_review_schedule(struct replica *replica)
         nk_min_u64(host->keyspace_review->due_us, review_time_us(replica, now_us));
 }
 
+void keyspace_review_postpone_revocations(struct replica *replica)
+{
+    replica->keyspaces.lease_not_before_us = host_now_us(replica->host) + LEASE_GRACE_US;
+}
+
+/* Returns whether clients have been able to renew their leases. A revocation that is proposed
+ * during an outage would be applied before their next renewals. */
+static bool may_revoke_leases(const struct replica *replica)
+{
+    uint64_t now_us = host_now_us(replica->host);
+    return now_us >= replica->keyspaces.lease_not_before_us &&
+           (replica->log.proposed_at_us == 0 || now_us < replica->log.proposed_at_us + INTERVAL_US);
+}
+
 static void review_keyspaces_run(struct nk_job *job)
 {
     struct keyspace_review *current = NK_CONTAINER_OF(job, struct keyspace_review, job);
@@ -104,17 +118,20 @@ static void review_keyspaces_run(struct nk_job *job)
 static bool follow_review(struct replica *replica, const struct kv_keyspace_review *review)
 {
     struct replica_keyspaces *state = &replica->keyspaces;
+    size_t first = may_revoke_leases(replica) ? 0 : review->lease_command_count;
+    state->count = review->keyspace_count;
+    state->bytes = review->keyspace_bytes;
     state->history_due_ms = nk_min_u64(state->history_due_ms, review->history_due_ms);
     if (review->checks_leases) {
         state->lease_due_ms = nk_min_u64(state->lease_due_ms, review->lease_due_ms);
 
         /* Reading all leases is expensive, so it is paced unless the revocations fall behind. */
-        bool is_behind = review->lease_due_ms < review->now_ms &&
+        bool is_behind = first == 0 && review->lease_due_ms < review->now_ms &&
                          review->now_ms - review->lease_due_ms > 2 * EXPIRATION_INTERVAL_MS;
         uint64_t next_us = host_now_us(replica->host) + (is_behind ? 0 : INTERVAL_US);
         state->lease_not_before_us = nk_max_u64(state->lease_not_before_us, next_us);
     }
-    for (size_t i = 0; i < review->command_count; i++) {
+    for (size_t i = first; i < review->command_count; i++) {
         if (!expiration_may_propose(replica) ||
             replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&review->commands[i]),
                                      &state->proposed_index) != NK_OK) {

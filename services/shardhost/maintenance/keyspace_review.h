@@ -15,6 +15,10 @@ void keyspace_review_close(struct host *host);
  * has applied entries. */
 void keyspace_review_schedule(struct replica *replica);
 
+/* Restarts the time during which the replica revokes no lease. Must be called when it rejects a
+ * write to a keyspace because the shard or the disk is unavailable. */
+void keyspace_review_postpone_revocations(struct replica *replica);
+
 /* Starts a review if one is due. Returns the monotonic time in microseconds at which the function
  * must be called again, or UINT64_MAX if no timer is needed. */
 uint64_t keyspace_review_tick(struct host *host);

@@ -305,6 +305,14 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_gauge(registry, "kv_leader_keys_estimated",
                       "Estimated number of keys in the shards that this process leads.",
                       &metrics->leader_keys);
+    nk_registry_gauge(registry, "kv_leader_keyspaces",
+                      "Number of etcd keyspaces in the shards that this process leads. The value "
+                      "lags by up to a minute.",
+                      &metrics->keyspaces);
+    nk_registry_gauge(registry, "kv_leader_keyspace_bytes",
+                      "Size of the etcd keyspaces in the shards that this process leads, including "
+                      "their history. The value lags by up to a minute.",
+                      &metrics->keyspace_bytes);
     nk_registry_gauge(
         registry, "kv_leader_data_bytes",
         "Total size in bytes of the tables and memtables in the shards that this process leads.",

@@ -50,6 +50,10 @@ struct metrics {
     struct nk_gauge keys;
     struct nk_gauge data_bytes;
 
+    /* The number and the size of the keyspaces in the shards that this host leads. */
+    struct nk_gauge keyspaces;
+    struct nk_gauge keyspace_bytes;
+
     /* The part of `keys` and `data_bytes` that belongs to the data shards that this host leads. */
     struct nk_gauge idempotency_window;
     struct nk_gauge idempotency_records;

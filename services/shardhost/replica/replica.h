@@ -158,6 +158,10 @@ struct replica_keyspaces {
 
     /* The last command that a review has proposed. */
     raft_index proposed_index;
+
+    /* The number and the total size of the keyspaces at the last review. */
+    uint64_t count;
+    uint64_t bytes;
 };
 
 /* The state of peer_messages.c. */
@@ -711,9 +715,9 @@ struct pending *replica_await_tables(const struct request *request);
  * resumable (work_queues.h). */
 void replica_await_applied(const struct request *get, raft_index index);
 
-/* Queues a copy of a poll that has seen the entries up to `index`, and adds the replica to
+/* Queues a copy of a poll for the keyspace that has `keyspace_bit`, and adds the replica to
  * WORK_POLLS. The poll is to be resumed at the monotonic time `resume_us` at the latest. */
-void replica_await_events(const struct request *poll, raft_index index, uint64_t resume_us);
+void replica_await_events(const struct request *poll, uint64_t keyspace_bit, uint64_t resume_us);
 
 /* Resumes a read whose read index has been applied. */
 void replica_resume_read(struct replica *replica, struct pending *get);

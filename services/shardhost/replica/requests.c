@@ -46,11 +46,11 @@ struct pending *replica_await_tables(const struct request *request)
     return pending;
 }
 
-void replica_await_events(const struct request *poll, raft_index index, uint64_t resume_us)
+void replica_await_events(const struct request *poll, uint64_t keyspace_bit, uint64_t resume_us)
 {
     struct pending_table *table = &poll->replica->host->pending;
     struct pending *pending = pending_new(table, poll);
-    pending->index = index;
+    pending->keyspace_bit = keyspace_bit;
     pending->resume_us = resume_us;
     pending_wait(table, &poll->replica->requests.awaiting_events, pending);
     work_queue_add(poll->replica, WORK_POLLS);

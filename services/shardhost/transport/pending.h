@@ -68,9 +68,10 @@ struct pending {
     /* For a write, the term of that entry. */
     raft_term term;
 
-    /* For a held poll, the monotonic time at which it is resumed. Its `index` is the last entry
-     * that it has seen. */
+    /* For a held poll, the monotonic time at which it is resumed, and kv_keyspace_bit of its
+     * keyspace. The bit is cleared when the keyspace changes. */
     uint64_t resume_us;
+    uint64_t keyspace_bit;
 
     /* For a get, the read index that Raft is confirming. */
     struct raft_read read;

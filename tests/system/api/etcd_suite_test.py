@@ -18,7 +18,7 @@ import subprocess
 import threading
 import unittest
 
-from support import etcd, golang, harness
+from support import etcd, harness
 from support.keys import settings
 
 PACKAGES = (".", "clientv3", "clientv3/lease", "clientv3/naming", "clientv3/experimental/recipes")
@@ -74,19 +74,16 @@ class NodeHandler(socketserver.StreamRequestHandler):
 
 def build_tests():
     """Compiles the packages once, and returns (program, source directory) for each."""
-    root = etcd.fetch("3.5", "golang-1.24-go", "golang-etcd-server-dev")
-    source = root / "usr/share/gocode/src/go.etcd.io/etcd/tests/integration"
+    source = etcd.go_root() / "usr/share/gocode/src/go.etcd.io/etcd/tests/integration"
     fixture = re.sub(r"(?m)^func \(c \*cluster\) (Launch|WaitLeader)\(",
                      r"func (c *cluster) original\1(", (source / "cluster.go").read_text("utf-8"))
     directory = harness.make_directory("go")
     (directory / "cluster.go").write_text(fixture + FIXTURE, "utf-8")
     overlay = {"Replace": {str(source / "cluster.go"): str(directory / "cluster.go")}}
     (directory / "overlay.json").write_text(json.dumps(overlay), "utf-8")
-    golang.run(root / "usr/lib/go-1.24/bin/go", "test", "-c", "-vet=off", "-gcflags=all=-N -l",
-               "-ldflags=-w", "-overlay", directory / "overlay.json", "-o", f"{directory}/",
-               *(f"./{package}" for package in PACKAGES), cwd=source, GO111MODULE="off",
-               CGO_ENABLED="0", GOPATH=str(root / "usr/share/gocode"),
-               GOROOT=str(root / "usr/lib/go-1.24"))
+    etcd.run_go("test", "-c", "-vet=off", "-gcflags=all=-N -l", "-ldflags=-w", "-overlay",
+                directory / "overlay.json", "-o", f"{directory}/",
+                *(f"./{package}" for package in PACKAGES), cwd=source)
     return [(directory / f"{(source / package).name}.test", source / package)
             for package in PACKAGES]
 

@@ -5,14 +5,11 @@ import grpc
 
 from support import clients, etcd, harness
 from support.cluster import Cluster
+from support.etcd import prefix
 from support.keys import settings
 from support.users import UsersTest
 
 MIB = 1 << 20
-
-
-def prefix(key):
-    return {"key": key + b"/", "range_end": key + b"0"}
 
 
 class OneNode(harness.NodeTest, clients.Assertions):
@@ -53,6 +50,11 @@ class OneNode(harness.NodeTest, clients.Assertions):
                            method="Range", key=b"k", sort_target=9)
         self.expect_status("INTERNAL", "error unmarshalling", self.client.call, method="Txn",
                            success=[{"request_put": {"key": b"k"}}, {"request_txn": b"\xff"}])
+        nested = {"request_put": {"key": b"k", "value": bytes(1_400_000)}}
+        for _ in range(20):
+            nested = {"request_txn": etcd.rpc.TxnRequest(success=[nested]).SerializeToString()}
+        self.expect_status("INVALID_ARGUMENT", "etcdserver: request is too large", self.client.call,
+                           method="Txn", success=[nested])
         self.expect_status("FAILED_PRECONDITION", "etcdserver: authentication is not enabled",
                            self.client.call, method="Authenticate")
         self.assertEqual(self.client.call("Status").header.revision, revision)
@@ -76,6 +78,26 @@ class OneNode(harness.NodeTest, clients.Assertions):
         revision = self.client.call("Put", key=b"other").header.revision
         harness.wait_for(lambda: stream.receive().header.revision == revision, "a notification")
 
+    def test_a_watch_in_the_past_may_have_a_long_key(self):
+        revision = self.client.call("Put", key=b"past").header.revision
+        stream = self.watch(key=b"pas" + bytes(1_400_000), range_end=b"pat",
+                            start_revision=revision)
+        self.assertEqual(stream.receive_events(1)[0].kv.key, b"past")
+
+    def test_a_revocation_returns_when_all_keys_are_deleted(self):
+        lease = self.client.call("LeaseGrant", TTL=600).ID
+        for batch in range(80):
+            self.client.call("Txn", success=[
+                {"request_put": {"key": b"leased/%d/%d" % (batch, number), "lease": lease}}
+                for number in range(128)])
+        self.client.call("LeaseRevoke", ID=lease)
+        self.assertEqual(self.client.call("Range", **prefix(b"leased"), count_only=True).count, 0)
+
+    def test_a_message_of_a_stream_cannot_expand_beyond_its_charge(self):
+        renew = self.client.channel.unary_stream("/etcdserverpb.Lease/LeaseKeepAlive")
+        self.expect_status("INTERNAL", "error unmarshalling",
+                           lambda: next(renew(b"\x78\x00" * 20_000, harness.TIMEOUT_S)))
+
     def test_keep_alives_are_answered_in_order(self):
         lease = self.client.call("LeaseGrant", TTL=600).ID
         expected = [(lease, 600) if number % 2 else (number, 0) for number in range(3000)]
@@ -87,7 +109,7 @@ class OneNode(harness.NodeTest, clients.Assertions):
 
 
 class Credentials(UsersTest, clients.Assertions):
-    def test_only_administrators_may_use_the_api(self):
+    def test_tokens_are_passwords(self):
         node = self.start(*self.keys.secret, *settings(auth__required="true"))
         admin = self.keys.user(node, "add", "admin", "--admin")
         writer = self.keys.user(node, "add", "writer", "--write", "")
@@ -108,6 +130,10 @@ class Credentials(UsersTest, clients.Assertions):
         watch.send(create_request={"key": b"k"})
         renewals.send(ID=1)
         self.assertEqual((watch.receive().created, renewals.receive().ID), (True, 1))
+
+        # The Go client omits its token when it authenticates again on the same connection.
+        client.metadata = ()
+        self.assertEqual(client.call("Authenticate", password=admin).token, token)
         self.keys.user(node, "remove", "admin")
         for stream in (watch, renewals):
             self.expect_status("UNAUTHENTICATED", "etcdserver: invalid auth token", stream.receive)

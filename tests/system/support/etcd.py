@@ -8,13 +8,21 @@ import threading
 
 import grpc
 
-from support import clients, harness
+from support import clients, golang, harness
 
 rpc = clients.stub_module("etcd.v3.rpc_pb2")
 
 # The Debian releases that contain etcd 3.4.23 and 3.5.16.
 RELEASES = {"3.4": "bookworm", "3.5": "trixie"}
 STREAMS = ("Watch", "LeaseKeepAlive")
+
+# The fields of a request that select all keys.
+ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
+
+
+def prefix(key):
+    """Returns the fields of a request that select the keys that start with `key` and a slash."""
+    return {"key": key + b"/", "range_end": key + b"0"}
 
 
 def fetch(version, *packages):
@@ -37,33 +45,58 @@ def program(version, name):
     return fetch(version, "etcd-client", "etcd-server") / "usr/bin" / name
 
 
-def start_server(case, name):
-    """Starts etcd 3.5 until the end of the test `case`, and returns its address."""
+def go_root():
+    """Returns the directory with Go and with the sources of etcd 3.5 and its dependencies."""
+    return fetch("3.5", "golang-1.24-go", "golang-etcd-server-dev")
+
+
+def run_go(*arguments, cwd):
+    """Runs the go command with access to those sources."""
+    root = go_root()
+    golang.run(root / "usr/lib/go-1.24/bin/go", *arguments, cwd=cwd, GO111MODULE="off",
+               CGO_ENABLED="0", GOPATH=str(root / "usr/share/gocode"),
+               GOROOT=str(root / "usr/lib/go-1.24"))
+
+
+def start_cluster(case, name, *flags, size=3):
+    """Starts members of etcd 3.5 until the end of the test `case`. Returns their addresses and
+    their process IDs."""
     directory = harness.make_directory(name)
-    address = f"127.0.0.1:{harness.free_port()}"
-    # The election timeout makes the minimum TTL one second, as it is in NoriKV.
-    command = (program("3.5", "etcd"), "--data-dir", directory / "data", "--unsafe-no-fsync",
-               "--election-timeout=500", "--heartbeat-interval=50",
-               f"--listen-client-urls=http://{address}",
-               f"--advertise-client-urls=http://{address}",
-               f"--listen-peer-urls=http://127.0.0.1:{harness.free_port()}")
-    with open(directory / "etcd.txt", "wb") as log:
-        process = subprocess.Popen(harness.with_parent_death_signal(*command), stdout=log,
-                                   stderr=log)
-    case.addCleanup(process.wait)
-    case.addCleanup(process.kill)
-    client = Client(case, address)
+    addresses, peers = ([f"127.0.0.1:{harness.free_port()}" for _ in range(size)] for _ in range(2))
+    members = ",".join(f"e{number}=http://{peer}" for number, peer in enumerate(peers))
+    pids = []
+    for number, (address, peer) in enumerate(zip(addresses, peers)):
+        command = (program("3.5", "etcd"), f"--name=e{number}", *flags,
+                   f"--data-dir={directory}/e{number}", f"--initial-cluster={members}",
+                   f"--listen-client-urls=http://{address}", f"--listen-peer-urls=http://{peer}",
+                   f"--advertise-client-urls=http://{address}",
+                   f"--initial-advertise-peer-urls=http://{peer}")
+        with open(directory / f"e{number}.txt", "wb") as log:
+            process = subprocess.Popen(harness.with_parent_death_signal(*command), stdout=log,
+                                       stderr=log)
+        case.addCleanup(process.wait)
+        case.addCleanup(process.kill)
+        pids.append(process.pid)
+    client = Client(case, addresses[0])
     clients.retry(lambda: client.call("Range", key=b"ready"))
-    return address
+    return addresses, pids
+
+
+def start_server(case, name):
+    """Starts a single member that does not sync its disk, and returns its address."""
+    # The election timeout makes the minimum TTL one second, as it is in NoriKV.
+    addresses, _ = start_cluster(case, name, "--unsafe-no-fsync", "--election-timeout=500",
+                                 "--heartbeat-interval=50", size=1)
+    return addresses[0]
 
 
 class Client:
     """Calls etcd's methods by name. It is closed at the end of the test `case`."""
 
-    def __init__(self, case, address, metadata=()):
+    def __init__(self, case, address, metadata=(), connect=clients.channel):
         self.case = case
         self.metadata = metadata
-        self.channel = clients.channel(address)
+        self.channel = connect(address)
         case.addCleanup(self.channel.close)
         self._methods = {}
         for service in rpc.DESCRIPTOR.services_by_name.values():

@@ -1,5 +1,5 @@
-"""Runs a test program inside the one-machine Kubernetes cluster that start-kubernetes creates, and
-provides the images, the volumes and access to a Helm release."""
+"""Runs a test program beside a one-machine Kubernetes cluster, in the namespaces that
+prepare-kubernetes creates, and provides the images, the volumes and access to a Helm release."""
 
 import atexit
 import base64
@@ -9,6 +9,7 @@ import json
 import os
 import pathlib
 import shutil
+import subprocess
 import sys
 import threading
 import time
@@ -16,12 +17,14 @@ import unittest
 
 import yaml
 
-from support import commands, harness, manifests
+from support import apiserver, commands, harness, manifests
 from support.commands import report
 
 # The image that the chart uses by default, and a second image for upgrades.
 VERSION = yaml.safe_load((manifests.CHART / "Chart.yaml").read_text("utf-8"))["appVersion"]
 NEXT_TAG = "next"
+PAUSE_IMAGE = "localhost/pause:1"
+NODE_ADDRESS = "10.244.0.1"
 VOLUME_COUNT = 16
 DEBIAN_PROGRAMS = ("catatonit", "containerd", "etcd", "iptables", "runc", "/usr/lib/cni/bridge")
 KUBERNETES_PROGRAMS = ("coredns", "helm", "kube-apiserver", "kube-controller-manager", "kube-proxy",
@@ -30,6 +33,9 @@ KUBERNETES_PROGRAMS = ("coredns", "helm", "kube-apiserver", "kube-controller-man
 TIMEOUT_S = 900
 
 command = functools.partial(commands.command, timeout_s=TIMEOUT_S)
+
+# Python warns if a Popen object is destroyed while its process is running.
+_components = []
 
 
 def _missing_requirement():
@@ -63,11 +69,13 @@ def _import_image(name, root, config):
     command("ctr", "--namespace", "k8s.io", "images", "import", archive)
 
 
-def _import_images(work):
+def _import_pause_image(work):
     (work / "pause").mkdir()
     shutil.copy(shutil.which("catatonit"), work / "pause/pause")
-    _import_image("localhost/pause:1", work / "pause",
-                  {"Entrypoint": ["/pause", "-P"], "User": "65535"})
+    _import_image(PAUSE_IMAGE, work / "pause", {"Entrypoint": ["/pause", "-P"], "User": "65535"})
+
+
+def _import_server_images(work):
     command("cmake", "--install", harness.BUILD, "--prefix", "/usr", "--strip",
             env={**os.environ, "DESTDIR": str(work / "programs")})
     command(harness.SOURCE / "deploy/docker/collect", work / "programs", work / "files",
@@ -117,15 +125,66 @@ def _preserve_logs():
         time.sleep(0.5)
 
 
-@functools.cache
-def set_up():
-    """Prepares the cluster, or skips the tests if main() could not start it."""
+def require():
+    """Returns the directory of the cluster, or skips the tests if main() could not prepare it."""
     if "K8S_WORK" not in os.environ:
         raise unittest.SkipTest(_missing_requirement())
-    work = pathlib.Path(os.environ["K8S_WORK"])
+    return pathlib.Path(os.environ["K8S_WORK"])
+
+
+def _start_component(name, *flags):
+    """Starts a program that runs until the PID namespace is destroyed."""
     harness.work_directory().mkdir(parents=True, exist_ok=True)
+    with open(harness.work_directory() / f"{name}.txt", "wb") as log:
+        _components.append(subprocess.Popen((name, *flags), cwd=require(), stdout=log, stderr=log))
+
+
+def _wait_for_success(*words):
+    harness.wait_for(lambda: command(*words, check=False).returncode == 0, " ".join(words),
+                     interval_s=1)
+
+
+def start(*storage_flags):
+    """Starts Kubernetes, and returns its ApiServer, which uses the storage that the flags select.
+    A test program can call this function only once."""
+    work = require()
+    _start_component("containerd", "--config", "containerd.toml")
+    # The feature gate is enabled by default from Kubernetes 1.35.
+    server = apiserver.ApiServer("apiserver", "--advertise-address", NODE_ADDRESS,
+                                 "--bind-address", "0.0.0.0",
+                                 "--kubelet-preferred-address-types", "InternalIP",
+                                 "--feature-gates", "PodTopologyLabelsAdmission=true")
+    server.start(*storage_flags)
+    _components.append(server.process)
+    server.write_kubeconfig(work / "kubeconfig")
+    _wait_for_success("ctr", "version")
+    _import_pause_image(work)
+
+    kubeconfig = ("--kubeconfig", "kubeconfig")
+    _start_component("kube-controller-manager", *kubeconfig, "--leader-elect=false",
+                     "--flex-volume-plugin-dir", "plugins",
+                     "--service-account-private-key-file", server.accounts_key)
+    _start_component("kube-scheduler", *kubeconfig, "--leader-elect=false")
+    _start_component("kubelet", *kubeconfig, "--config", "kubelet.yaml",
+                     "--root-dir", work / "kubelet", "--node-ip", NODE_ADDRESS,
+                     "--node-labels", "topology.kubernetes.io/zone=zone-a")
+    _wait_for_success("kubectl", "wait", "--for", "condition=Ready", "node/machine",
+                      "--timeout", "1s")
+    _start_component("kube-proxy", *kubeconfig, "--conntrack-max-per-core", "0",
+                     "--oom-score-adj", "0")
+    _start_component("coredns")
+    return server
+
+
+@functools.cache
+def set_up():
+    """Starts Kubernetes on etcd, with the images and the volumes that the Helm chart needs."""
+    work = require()
+    _start_component("etcd", "--data-dir", "/var/lib/etcd")
+    # The watch cache requires a newer etcd than Debian provides.
+    start("--etcd-servers", "http://127.0.0.1:2379", "--watch-cache=false")
     threading.Thread(target=_preserve_logs, daemon=True).start()
-    _import_images(work)
+    _import_server_images(work)
     _create_volumes(work)
     report("Kubernetes is ready")
 
@@ -208,13 +267,13 @@ def runs_hook(process):
 
 
 def main():
-    """Runs harness.main(). A long run first starts Kubernetes if the machine supports it."""
+    """Runs harness.main(). A long run first enters the namespaces if the machine supports it."""
     if "K8S_WORK" in os.environ:
         # Use the outer process ID, because the IDs inside the namespace repeat in every run.
         harness.WORK /= f"kubernetes-{os.environ['NK_OUTER_PID']}"
         atexit.register(command, "rmdir", harness.WORK, check=False)
     elif harness.LONG and _missing_requirement() is None:
-        script = pathlib.Path(__file__).with_name("start-kubernetes")
+        script = pathlib.Path(__file__).with_name("prepare-kubernetes")
         os.execve(script, [script, sys.executable, "-B", *sys.argv],
                   {**os.environ, "NK_OUTER_PID": str(os.getpid())})
     harness.main()

@@ -65,6 +65,12 @@ void checkpoint_reader_select(struct checkpoint_reader *reader, struct nk_bytes 
     kv_export_open(reader->db, start, limit, whole_shard, &reader->export);
 }
 
+void checkpoint_reader_select_keyspace(struct checkpoint_reader *reader, struct nk_bytes name)
+{
+    NK_ASSERT(reader->export == NULL);
+    kv_export_open_keyspace(reader->db, name, &reader->export);
+}
+
 enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,
                                    struct checkpoint_record *out_record)
 {

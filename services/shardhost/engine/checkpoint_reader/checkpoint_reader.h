@@ -50,6 +50,9 @@ NK_MUST_CHECK enum nk_err checkpoint_reader_check(struct checkpoint_reader *read
 void checkpoint_reader_select(struct checkpoint_reader *reader, struct nk_bytes start,
                               struct nk_bytes limit, bool whole_shard);
 
+/* Works like checkpoint_reader_select, but selects only the chunks of one keyspace. */
+void checkpoint_reader_select_keyspace(struct checkpoint_reader *reader, struct nk_bytes name);
+
 /* Returns the next selected record that is live at `time_ms` or at the checkpoint's log time,
  * whichever is later. The record is valid until the next call. Returns NK_NOT_FOUND at the end. */
 NK_MUST_CHECK enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,

@@ -15,7 +15,7 @@
 /* The second version is used only once the shard has a keyspace or a revision floor. */
 #define STATE_VERSION           7
 #define STATE_VERSION_KEYSPACES 8
-#define KEYSPACES_BYTES         ((size_t)40)
+#define KEYSPACES_BYTES         ((size_t)48)
 #define STATE_BYTES             ((size_t)120)
 #define SURVIVOR_BYTES          ((size_t)24)
 #define ARENA_CHUNK_BYTES       ((size_t)(64 * NK_KIB))
@@ -312,6 +312,7 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
         kv->keyspaces.floor = (int64_t)nk_read_u64(&reader);
         kv->keyspaces.highest_revision = (int64_t)nk_read_u64(&reader);
         kv->keyspaces.record_count = nk_read_u64(&reader);
+        kv->keyspaces.floor_ms = nk_read_u64(&reader);
     }
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->digest.first > 0 && kv->digest.first <= applied + 1 &&
@@ -381,6 +382,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         nk_put_u64(image + size + 16, (uint64_t)kv->keyspaces.floor);
         nk_put_u64(image + size + 24, (uint64_t)kv->keyspaces.highest_revision);
         nk_put_u64(image + size + 32, kv->keyspaces.record_count);
+        nk_put_u64(image + size + 40, kv->keyspaces.floor_ms);
         size += KEYSPACES_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));

@@ -542,6 +542,10 @@ struct kv_exported {
  * keyspaces are included only if `whole_shard` is set. `db` must outlive the export. */
 void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes limit,
                     bool whole_shard, struct kv_export **out_export);
+
+/* Opens an export that returns only the chunks of the keyspace `name`, which it borrows. */
+void kv_export_open_keyspace(struct lsm_db *db, struct nk_bytes name,
+                             struct kv_export **out_export);
 void kv_export_close(struct kv_export **export);
 
 /* Returns the next record that is live at `time_ms` or at the tree's log time, whichever is later.

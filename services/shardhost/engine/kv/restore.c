@@ -300,7 +300,7 @@ static void update_keyspaces(struct kv *kv, struct lsm_sequence version,
         kv->keyspaces.closed_id = kv->keyspaces.last_id;
     } else if ((opens || command->restore->step == KV_RESTORE_STEP(RAISE_FLOOR)) &&
                (command->stamp.uses_0_11_format || kv_has_keyspaces(kv))) {
-        keyspace_raise_floor(kv, version, command->stamp.time.wall_ms);
+        keyspace_raise_floor(kv, version);
     }
 }
 
@@ -390,23 +390,15 @@ static enum nk_err next_live(struct lsm_iter *iter, uint64_t time_ms, struct kv_
     return err;
 }
 
-static enum nk_err find_live_record(const struct kv_reader *reader, enum kv_space space)
+enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has)
 {
     struct lsm_iter *iter;
     struct nk_bytes key;
     struct lsm_entry entry;
-    open_space(reader->snapshot, space, (struct nk_bytes){0}, (struct nk_bytes){0}, &iter);
+    open_space(reader->snapshot, KV_SPACE_USER, (struct nk_bytes){0}, (struct nk_bytes){0}, &iter);
     enum nk_err err = skip_to_live(iter, reader->time_ms, &key, &entry);
     lsm_iter_close(&iter);
-    return err;
-}
-
-enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has)
-{
-    enum nk_err err = find_live_record(reader, KV_SPACE_USER);
-    if (err == NK_NOT_FOUND) {
-        err = find_live_record(reader, KV_SPACE_KEYSPACE_NAME);
-    }
+    err = err == NK_NOT_FOUND ? keyspace_find_any(reader) : err;
     *out_has = err == NK_OK;
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
@@ -419,6 +411,15 @@ void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes li
     export->tree_time_ms = lsm_applied_time_ms(db);
     export->whole_shard = whole_shard;
     open_space(export->snapshot, KV_SPACE_USER, start, limit, &export->iter);
+    *out_export = export;
+}
+
+void kv_export_open_keyspace(struct lsm_db *db, struct nk_bytes name, struct kv_export **out_export)
+{
+    struct kv_export *export = nk_alloc_zero(1, sizeof *export);
+    export->snapshot = lsm_snapshot_acquire(db);
+    export->in_sessions = true;
+    export->keyspaces = keyspace_export_open(export->snapshot, name);
     *out_export = export;
 }
 
@@ -457,7 +458,7 @@ enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
         if (err != NK_NOT_FOUND) {
             return err;
         }
-        export->keyspaces = keyspace_export_open(export->snapshot);
+        export->keyspaces = keyspace_export_open(export->snapshot, (struct nk_bytes){0});
     }
     return keyspace_export_next(export->keyspaces, out_record);
 }

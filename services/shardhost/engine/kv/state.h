@@ -40,8 +40,9 @@ struct kv {
     struct kv_divergence divergence;
     struct kv_keyspaces keyspaces;
 
-    /* See kv_keyspace_change_index and kv_take_lease_deadline_ms. */
+    /* See kv_keyspace_change_index, kv_take_changed_keyspaces and kv_take_lease_deadline_ms. */
     uint64_t keyspace_change_index;
+    uint64_t changed_keyspaces;
     uint64_t lease_deadline_ms;
 
     /* The ID of the local replica. */
@@ -78,7 +79,9 @@ struct kv {
 
 /* The key spaces of the tree, identified by the first byte of a key. */
 enum kv_space {
+    KV_SPACE_KEYSPACE_COPY = 'c',
     KV_SPACE_KEYSPACE_DATA = 'e',
+    KV_SPACE_KEYSPACE_GARBAGE = 'g',
     KV_SPACE_USER = 'k',
     KV_SPACE_KEYSPACE_NAME = 'm',
     KV_SPACE_SESSION = KV_SESSION_PREFIX,

@@ -61,7 +61,10 @@ static void list_inputs(struct lsm_compaction *compaction)
         *next++ = (struct lsm_level_table){pick->to, lower->tables[pick->lower_first + i]};
     }
     for (size_t i = 0; i < compaction->removed_count; i++) {
-        compaction->record_count += lsm_table_meta(compaction->removed[i].table)->record_count;
+        const struct lsm_table_meta *meta = lsm_table_meta(compaction->removed[i].table);
+        compaction->record_count += meta->record_count;
+        compaction->tombstone_count += meta->tombstone_count;
+        compaction->shadowed_bytes += meta->shadowed_bytes;
     }
 }
 
@@ -326,6 +329,8 @@ static enum nk_err begin_table(struct lsm_subcompaction *sub)
                                              sub->compaction->options, &sub->builder);
     if (err == NK_OK) {
         lsm_table_builder_set_time(sub->builder, sub->compaction->time_ms);
+        lsm_table_builder_set_shadowed(sub->builder, sub->compaction->shadowed_bytes,
+                                       sub->compaction->tombstone_count);
     }
     return err;
 }

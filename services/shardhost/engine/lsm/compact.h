@@ -119,6 +119,10 @@ struct lsm_compaction {
     uint64_t record_count;
     _Atomic uint64_t records_done;
 
+    /* The sums of these fields over all inputs. */
+    uint64_t tombstone_count;
+    uint64_t shadowed_bytes;
+
     /* The part of pick.bytes that the event loop has added to engine->merged_bytes. */
     uint64_t merged_bytes;
 

@@ -190,6 +190,7 @@ static struct lsm_table_meta active_as_table(const struct lsm_db *db)
         .size_bytes = totals->record_bytes,
         .record_count = lsm_memtable_count(db->active),
         .tombstone_count = totals->tombstone_count,
+        .shadowed_bytes = totals->shadowed_bytes,
         .expire_count = totals->expire_count,
         .expire_min_ms = totals->expire_min_ms,
         .expire_max_ms = totals->expire_max_ms,

@@ -59,6 +59,8 @@ static enum nk_err write_records(struct lsm_flush *flush, size_t budget_bytes)
     struct lsm_memtable_cursor *cursor = &flush->cursor;
     size_t written = 0;
     lsm_table_builder_set_time(flush->builder, flush->position.time_ms);
+    const struct lsm_memtable_totals *totals = lsm_memtable_totals(flush->memtable);
+    lsm_table_builder_set_shadowed(flush->builder, totals->shadowed_bytes, totals->tombstone_count);
     while (cursor->node != NULL && written < budget_bytes) {
         struct nk_bytes key = lsm_memtable_cursor_key(cursor);
         struct nk_bytes value = lsm_memtable_cursor_value(cursor);

@@ -238,6 +238,10 @@ struct lsm_record {
 
     /* A tombstone must have an empty value. */
     bool tombstone;
+
+    /* For a tombstone, the size of the record that it deletes, or 0 if that is unknown. It only
+     * affects when space is reclaimed. Version 0.10.0 cannot read the manifest if it is not 0. */
+    uint32_t shadowed_bytes;
 };
 
 /* Adds a record to the memtable. Log indexes must not decrease. If two records have the same key

@@ -56,7 +56,10 @@ void lsm_manifest_state_put_add(struct nk_buf *out, uint32_t level,
                                 const struct lsm_table_meta *meta)
 {
     NK_ASSERT(level < LSM_LEVEL_COUNT);
-    put_varint(out, meta->ephemeral.count > 0 ? LSM_EDIT_ADD_EPHEMERAL : LSM_EDIT_ADD);
+    uint64_t kind = meta->shadowed_bytes > 0    ? LSM_EDIT_ADD_SHADOWED
+                    : meta->ephemeral.count > 0 ? LSM_EDIT_ADD_EPHEMERAL
+                                                : LSM_EDIT_ADD;
+    put_varint(out, kind);
     put_varint(out, level);
     put_varint(out, meta->number);
     put_varint(out, meta->size_bytes);
@@ -70,11 +73,14 @@ void lsm_manifest_state_put_add(struct nk_buf *out, uint32_t level,
     put_varint(out, meta->expire_max_ms);
     put_bytes(out, meta->smallest);
     put_bytes(out, meta->largest);
-    if (meta->ephemeral.count > 0) {
+    if (kind >= LSM_EDIT_ADD_EPHEMERAL) {
         put_varint(out, meta->ephemeral.count);
         put_varint(out, meta->ephemeral.bytes);
         put_varint(out, meta->ephemeral.short_count);
         put_varint(out, meta->ephemeral.short_expire_ms);
+    }
+    if (kind == LSM_EDIT_ADD_SHADOWED) {
+        put_varint(out, meta->shadowed_bytes);
     }
 }
 
@@ -116,7 +122,7 @@ static bool read_position(struct nk_reader *reader, struct lsm_position *positio
     return true;
 }
 
-static void read_meta(struct nk_reader *reader, bool has_ephemeral, struct lsm_table_meta *meta)
+static void read_meta(struct nk_reader *reader, uint64_t kind, struct lsm_table_meta *meta)
 {
     meta->number = nk_read_varint(reader);
     meta->size_bytes = nk_read_varint(reader);
@@ -133,12 +139,13 @@ static void read_meta(struct nk_reader *reader, bool has_ephemeral, struct lsm_t
     meta->smallest = nk_read_bytes(reader, nk_read_varint(reader));
     meta->largest = nk_read_bytes(reader, nk_read_varint(reader));
     meta->ephemeral = (struct lsm_ephemeral){0};
-    if (has_ephemeral) {
+    if (kind >= LSM_EDIT_ADD_EPHEMERAL) {
         meta->ephemeral.count = nk_read_varint(reader);
         meta->ephemeral.bytes = nk_read_varint(reader);
         meta->ephemeral.short_count = nk_read_varint(reader);
         meta->ephemeral.short_expire_ms = nk_read_varint(reader);
     }
+    meta->shadowed_bytes = kind == LSM_EDIT_ADD_SHADOWED ? nk_read_varint(reader) : 0;
 }
 
 enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit)
@@ -158,8 +165,9 @@ enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit)
         break;
     case LSM_EDIT_ADD:
     case LSM_EDIT_ADD_EPHEMERAL:
+    case LSM_EDIT_ADD_SHADOWED:
         out_edit->level = nk_read_varint(payload);
-        read_meta(payload, kind == LSM_EDIT_ADD_EPHEMERAL, &out_edit->meta);
+        read_meta(payload, kind, &out_edit->meta);
         kind = LSM_EDIT_ADD;
         break;
     case LSM_EDIT_REMOVE:

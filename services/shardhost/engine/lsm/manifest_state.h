@@ -55,8 +55,10 @@ enum lsm_edit_kind {
     LSM_EDIT_ADD = 5,
 };
 
-/* The stored kind of an LSM_EDIT_ADD whose table has ephemeral records. */
+/* The stored kinds of an LSM_EDIT_ADD whose table has ephemeral records, or `shadowed_bytes`. Each
+ * extends the fields of the previous kind. */
 #define LSM_EDIT_ADD_EPHEMERAL 6
+#define LSM_EDIT_ADD_SHADOWED  7
 
 /* One decoded edit of a record, before it has been validated against the state. */
 struct lsm_edit {

@@ -628,6 +628,7 @@ static void add_to_totals(struct lsm_memtable_totals *totals, const struct lsm_r
 {
     totals->record_bytes += record->key.size + record->value.size;
     totals->tombstone_count += record->tombstone;
+    totals->shadowed_bytes += record->shadowed_bytes;
     if (record->expire_at_ms == 0 || record->tombstone) {
         return;
     }

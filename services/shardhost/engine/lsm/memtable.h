@@ -62,6 +62,9 @@ struct lsm_memtable_totals {
     uint64_t record_bytes;
     uint64_t tombstone_count;
 
+    /* The sum of lsm_record.shadowed_bytes. */
+    uint64_t shadowed_bytes;
+
     /* The number of records with an expiry time, excluding tombstones. */
     uint64_t expire_count;
 

@@ -510,12 +510,14 @@ struct amount {
     uint64_t bytes;
     uint64_t tombstones;
     uint64_t records;
+    uint64_t shadowed_bytes;
 };
 
 static void add_amount(struct amount *amount, const struct lsm_table_meta *table)
 {
     amount->bytes += table->size_bytes;
     amount->tombstones += table->tombstone_count;
+    amount->shadowed_bytes += table->shadowed_bytes;
     amount->records += table->record_count - table->tombstone_count;
 }
 
@@ -550,7 +552,7 @@ static uint64_t own_dead_bytes(const struct picker *picker, const struct lsm_tab
 /* Returns whether the compaction would write at most cost_max bytes for each byte that it reclaims.
  * The cost includes all levels down to the deepest level that overlaps the key range. Tombstones
  * are written only for live keys, so each tombstone is assumed to free one record of average size,
- * either in a deeper level or in an older input table. */
+ * either in a deeper level or in an older input table, unless the stated sizes are larger. */
 static bool frees_enough(const struct picker *picker, const struct lsm_pick *pick,
                          struct range range)
 {
@@ -562,12 +564,14 @@ static bool frees_enough(const struct picker *picker, const struct lsm_pick *pic
     /* The number of records that shadow an older record. The deeper tombstones count, because the
      * cost includes their levels, and no single level may have enough of them. */
     uint64_t replacing = below.tombstones;
+    uint64_t stated_bytes = below.shadowed_bytes;
     for (size_t i = 0; i < pick->upper_count; i++) {
         const struct lsm_table_meta *table =
             picker->input->levels[pick->from].tables[pick->upper[i]];
         freed += own_dead_bytes(picker, table, below.bytes > 0);
         replacing += picker->input->overwrites && pick->from == 0 ? table->record_count
                                                                   : table->tombstone_count;
+        stated_bytes += table->shadowed_bytes;
         all_bytes += table->size_bytes;
 
         /* In level 0, the first table may shadow records in the other tables, which are older. */
@@ -576,7 +580,7 @@ static bool frees_enough(const struct picker *picker, const struct lsm_pick *pic
         }
     }
     uint64_t record_bytes = shadowed.bytes / nk_max_u64(shadowed.records, 1);
-    freed += nk_min_u64(replacing * record_bytes, shadowed.bytes);
+    freed += nk_min_u64(nk_max_u64(replacing * record_bytes, stated_bytes), shadowed.bytes);
     freed = nk_min_u64(freed, all_bytes);
     return freed > picker->input->freed_min && all_bytes - freed <= freed * picker->input->cost_max;
 }

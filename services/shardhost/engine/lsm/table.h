@@ -43,6 +43,10 @@ struct lsm_table_meta {
     uint64_t record_count;
     uint64_t tombstone_count;
 
+    /* The estimated sum of lsm_record.shadowed_bytes. Records do not store that size, so a job
+     * divides the sum of its inputs evenly among their tombstones. */
+    uint64_t shadowed_bytes;
+
     /* The lowest and highest log indexes of the records. */
     uint64_t index_min;
     uint64_t index_max;

@@ -56,6 +56,7 @@ struct lsm_table_builder {
     /* The uncompressed size of the ephemeral records in the current data block. */
     size_t block_ephemeral_bytes;
     uint64_t time_ms;
+    uint64_t shadowed_bytes_per_tombstone;
     bool has_origins;
     struct lsm_table_meta meta;
 };
@@ -195,6 +196,12 @@ static void add_to_filters(struct lsm_table_builder *builder, struct nk_bytes ke
         }
         add_hash(builder, LSM_FILTER_PREFIXES, prefix);
     }
+}
+
+void lsm_table_builder_set_shadowed(struct lsm_table_builder *builder, uint64_t shadowed_bytes,
+                                    uint64_t tombstone_count)
+{
+    builder->shadowed_bytes_per_tombstone = shadowed_bytes / nk_max_u64(tombstone_count, 1);
 }
 
 void lsm_table_builder_set_time(struct lsm_table_builder *builder, uint64_t time_ms)
@@ -407,6 +414,7 @@ enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
 {
     struct lsm_table_builder *b = *builder;
     NK_ASSERT(b->meta.record_count > 0);
+    b->meta.shadowed_bytes = b->meta.tombstone_count * b->shadowed_bytes_per_tombstone;
     b->meta.smallest = nk_buf_bytes(&b->smallest);
     b->meta.largest = nk_buf_bytes(&b->data.last_key);
     bool is_upgraded =

@@ -42,3 +42,8 @@ void lsm_table_builder_abandon(struct lsm_table_builder **builder);
 
 /* Sets the log time against which later ephemeral records are classified as short-lived. */
 void lsm_table_builder_set_time(struct lsm_table_builder *builder, uint64_t time_ms);
+
+/* Sets the totals of the job's inputs, from which the table receives its share of
+ * `shadowed_bytes`. */
+void lsm_table_builder_set_shadowed(struct lsm_table_builder *builder, uint64_t shadowed_bytes,
+                                    uint64_t tombstone_count);

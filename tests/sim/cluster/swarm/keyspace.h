@@ -90,6 +90,12 @@ struct keyspace {
     uint64_t unstable_us;
     size_t expired_count;
 
+    /* Set if the last client also deletes and replaces the keyspace. Its current import has taken
+     * `import_step` as its last step. */
+    bool is_replaced;
+    uint64_t import_id;
+    int import_step;
+
     struct keyspace_client clients[KEYSPACE_CLIENTS];
     struct keyspace_watcher watchers[KEYSPACE_WATCHERS];
 };

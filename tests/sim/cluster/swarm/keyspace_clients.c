@@ -5,8 +5,11 @@
 #include "common/base/hash.h"
 #include "common/service/version.h"
 #include "proto/binary.h"
+#include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/swarm/keyspace.h"
+
+#define IMPORT_STEP(name)   NORIKV__V1__IMPORT_KEYSPACE_REQUEST__STEP__##name
 
 #define LEASE_TTL_S         2
 
@@ -124,10 +127,40 @@ static void send_lease_request(struct keyspace *keyspace, struct keyspace_client
     }
 }
 
+/* Deletes the keyspace, or takes the next step of an import, whether or not the previous step has
+ * succeeded. The imported key is not among those that the clients read. */
+static void send_replacement_step(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    if (draw_below(keyspace, 6) == 0) {
+        Norikv__V1__DeleteKeyspaceRequest deletion = NORIKV__V1__DELETE_KEYSPACE_REQUEST__INIT;
+        deletion.name = (char *)"default";
+        submit(keyspace, client, GATEWAY_OP_DELETE_KEYSPACE, &deletion.base);
+        return;
+    }
+    keyspace->import_step = keyspace->import_step % IMPORT_STEP(FINISH) + 1;
+    keyspace->import_id += keyspace->import_step == IMPORT_STEP(START);
+    Norikv__V1__ImportedKey key = NORIKV__V1__IMPORTED_KEY__INIT;
+    key.key = nk_binary_of(nk_bytes_of_string("z"));
+    key.create_revision = key.mod_revision = key.version = key.lease = 1;
+    key.lease_ttl_s = 3600;
+    Norikv__V1__ImportKeyspaceRequest request = NORIKV__V1__IMPORT_KEYSPACE_REQUEST__INIT;
+    request.name = (char *)"default";
+    request.step = keyspace->import_step;
+    request.import_id = keyspace->import_id;
+    request.replace = true;
+    request.keys = (Norikv__V1__ImportedKey *[]){&key};
+    request.n_keys = request.step == IMPORT_STEP(ADD);
+    request.previous_keys = request.step == IMPORT_STEP(FINISH);
+    submit(keyspace, client, GATEWAY_OP_IMPORT_KEYSPACE, &request.base);
+}
+
 static void send_keyspace_request(struct keyspace *keyspace, struct keyspace_client *client)
 {
     uint64_t choice = draw_below(keyspace, 100);
-    if (choice < 45) {
+    if (keyspace->is_replaced && client == &keyspace->clients[KEYSPACE_CLIENTS - 1] &&
+        choice < 10) {
+        send_replacement_step(keyspace, client);
+    } else if (choice < 45) {
         send_txn(keyspace, client);
     } else if (choice < 70) {
         send_lease_request(keyspace, client);
@@ -178,12 +211,13 @@ static void check_txn(struct keyspace *keyspace, struct keyspace_client *client,
     client->served_us = client->sent.time_us;
 }
 
-/* Only a collection reduces the size, and only a floor lets a collection start without a delay.
- * Status is not linearizable, so the response may be outdated. */
+/* Only a collection or a replacement reduces the size, and only a floor lets a collection start
+ * without a delay. Status is not linearizable, so the response may be outdated. */
 static void check_size(struct keyspace *keyspace, const struct keyspace_client *client,
                        const Etcdserverpb__StatusResponse *status)
 {
-    if (status->header->revision >= FLOOR_MIN || status->header->revision < client->sent.revision ||
+    if (keyspace->is_replaced || status->header->revision >= FLOOR_MIN ||
+        status->header->revision < client->sent.revision ||
         world_of(keyspace)->now_us >= keyspace->started_us + COLLECTION_DELAY_US) {
         return;
     }
@@ -198,7 +232,8 @@ static void check_size(struct keyspace *keyspace, const struct keyspace_client *
 static void handle_missing_lease(struct keyspace *keyspace, struct keyspace_client *client)
 {
     if (client->granted_us > keyspace->unstable_us) {
-        if (world_of(keyspace)->now_us < client->renewed_us + LEASE_LIFETIME_US) {
+        if (!keyspace->is_replaced &&
+            world_of(keyspace)->now_us < client->renewed_us + LEASE_LIFETIME_US) {
             sim_fail(world_of(keyspace), SIM_CHECK_LEASE, "a lease was revoked within its TTL");
         }
         swarm_count(keyspace->swarm, EVENT_LEASE_EXPIRED);
@@ -346,6 +381,7 @@ void keyspace_clients_open(struct swarm *swarm)
     keyspace->swarm = swarm;
     keyspace->shard = nk_shard_of_key(nk_bytes_of_string("default"), swarm->total_shards);
     keyspace->started_us = swarm->scenario.world->now_us;
+    keyspace->is_replaced = swarm_has(swarm, FEATURE_KEYSPACE) && swarm_chance(swarm, 25);
     nk_map_init(&keyspace->history);
     for (size_t i = 0; i < KEYSPACE_WATCHERS; i++) {
         keyspace->watchers[i].keyspace = keyspace;

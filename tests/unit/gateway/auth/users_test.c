@@ -61,7 +61,7 @@ Test(gateway_users, a_range_is_allowed_if_and_only_if_each_of_its_keys_is)
             nk_buf_bytes(&table), &(struct gateway_caller){.certificate_name = "u"});
         struct nk_key_range range = {nk_bytes_of(keys[0].data, keys[0].len),
                                      nk_bytes_of(keys[1].data, keys[1].len)};
-        bool allowed = gateway_user_may_read_range(user, range);
+        bool allowed = gateway_user_may_access_range(user, GATEWAY_PERMISSION_READ, range);
         cr_assert_eq(allowed, may_read_each_key(user, range), "round %zu", round);
         allowed_count += allowed && !nk_key_range_is_empty(range);
         nk_buf_deinit(&table);

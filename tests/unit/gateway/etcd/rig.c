@@ -162,7 +162,6 @@ void etcd_rig_open(struct etcd_rig *rig, uint32_t cluster_version)
     rig->client = (struct keyspace_client){
         .dispatcher = rig->dispatcher,
         .clock = rig->fake.env.clock,
-        .keyspace = nk_bytes_of_string(ETCD_DEFAULT_KEYSPACE),
         .cluster_id = cluster_id,
     };
     rig->calls = (struct etcd_calls){
@@ -177,6 +176,7 @@ void etcd_rig_open(struct etcd_rig *rig, uint32_t cluster_version)
         .authorizer = rig->authorizer,
         .metrics = rig->fake.context.metrics,
         .progress_interval_us = ETCD_RIG_PROGRESS_MS * NK_US_PER_MS,
+        .revision_bytes_max = ETCD_RIG_BYTES_MAX / 8,
         .failed = close_stream,
     };
     etcd_watches_open(&watches, &rig->watches);

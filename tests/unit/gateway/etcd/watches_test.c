@@ -354,7 +354,9 @@ Test(etcd_watches, delivers_every_event_under_any_order_of_reads_and_stalls)
     for (uint64_t seed = 0; seed < 100; seed++) {
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
-        for (size_t step = 0; step < 500; step++) {
+        for (size_t step = 0; step < (seed % 10 == 0 ? 150 : 500); step++) {
+            /* Large values make the watches fall behind inside a revision. */
+            value_bytes = seed % 10 == 0 ? 100 * NK_KIB : 0;
             take_random_step(&prng);
         }
         for (struct client *client = clients; client < clients + NK_COUNT_OF(clients); client++) {
@@ -430,6 +432,32 @@ Test(etcd_watches, splits_a_large_revision_only_on_request)
     cr_expect_eq(clients[0].response_count, 1 + 1);
     cr_expect_eq(clients[1].response_count, 1 + 3);
     cr_expect_eq(clients[1].watches[0].event_count, 3);
+}
+
+Test(etcd_watches, copies_a_large_revision_for_one_watch_at_a_time)
+{
+    for (size_t i = 0; i < 40; i++) {
+        (void)watch_all(&clients[0], 0);
+    }
+    value_bytes = 256 * NK_KIB;
+    write_keys("abcde");
+    serve_all(2);
+    cr_expect_eq(clients[0].err, NK_OK);
+    for (size_t i = 0; i < 40; i++) {
+        cr_expect_eq(clients[0].watches[i].event_count, 5);
+    }
+}
+
+Test(etcd_watches, cancels_only_the_watch_for_which_a_revision_is_too_large)
+{
+    struct model_watch *all = watch_all(&clients[0], 0);
+    create_watch(&clients[0], (struct model_watch){.first_key = 'a', 'a'}, false);
+    serve_all(1);
+    value_bytes = NK_MIB;
+    write_keys("abcdefgh");
+    serve_all(1);
+    cr_expect(!all->is_open && all->event_count == 0);
+    cr_expect_eq(clients[0].watches[1].event_count, 1);
 }
 
 Test(etcd_watches, notifies_idle_watches_that_have_started)

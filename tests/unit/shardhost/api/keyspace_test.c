@@ -179,6 +179,27 @@ Test(shardhost_keyspace, live_clients_keep_their_leases_after_an_outage)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_keyspace, live_clients_keep_their_leases_while_the_leader_cannot_commit)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *leader = &cluster.hosts[0];
+    (void)send_write(leader, test_write_grant(1, 3));
+    (void)send_write(leader, test_write_grant(2, 3));
+    test_cluster_run(&cluster, 1000);
+    for (size_t second = 0; second < 40; second++) {
+        /* The disks stall after the grace period, and one renewal then waits for its timeout. */
+        cluster.disk_stalled[1] = cluster.disk_stalled[2] = second >= 12 && second < 27;
+        if (second < 13 || second >= 17) {
+            (void)send_write(leader, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1));
+        }
+        test_cluster_run(&cluster, 1000);
+    }
+    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
+    cr_expect_eq(count_leases(&cluster), 1);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_keyspace, a_follower_serves_only_the_revisions_that_it_has)
 {
     struct test_cluster cluster;

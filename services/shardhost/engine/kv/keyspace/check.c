@@ -155,20 +155,23 @@ static enum nk_err check_keyspace(struct check *check)
     return err;
 }
 
-/* The floor is ignored, so that the records are checked as they are stored. */
-enum nk_err kv_check_keyspaces(struct lsm_snapshot *snapshot, struct nk_text *problem)
+/* Checks the keyspaces or the copies. The floor is ignored, so that the records are checked as they
+ * are stored. */
+static enum nk_err check_space(struct lsm_snapshot *snapshot, enum kv_space space,
+                               struct nk_text *problem)
 {
     const struct kv_reader reader = {.snapshot = snapshot};
     struct check check = {.view = {.reader = &reader, .reach = LSM_DISK}};
     struct keyspace_cursor names;
-    keyspace_open_names(&names, &check.view);
+    keyspace_open_space(&names, &check.view, space);
     struct nk_bytes name;
     enum nk_err err = NK_OK;
     while (err == NK_OK && (err = keyspace_next_key(&names, &name)) == NK_OK) {
-        err = keyspace_view_select(&check.view, name);
+        err = keyspace_get_meta(&check.view, space, name, &check.view.meta);
         err = err == NK_OK ? check_keyspace(&check) : err;
         if (err == NK_CORRUPT) {
-            nk_text_add(problem, "keyspace ");
+            nk_text_add(problem,
+                        space == KV_SPACE_KEYSPACE_COPY ? "copy of keyspace " : "keyspace ");
             nk_text_add_escaped(problem, name);
             nk_text_printf(problem, ": %s",
                            check.violation != NULL ? check.violation : "a record is unreadable");
@@ -176,4 +179,10 @@ enum nk_err kv_check_keyspaces(struct lsm_snapshot *snapshot, struct nk_text *pr
     }
     keyspace_view_deinit(&check.view);
     return keyspace_cursor_finish(&names, err);
+}
+
+enum nk_err kv_check_keyspaces(struct lsm_snapshot *snapshot, struct nk_text *problem)
+{
+    enum nk_err err = check_space(snapshot, KV_SPACE_KEYSPACE_NAME, problem);
+    return err == NK_OK ? check_space(snapshot, KV_SPACE_KEYSPACE_COPY, problem) : err;
 }

@@ -32,13 +32,40 @@ NK_MUST_CHECK enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, c
 
 /* ---- History (history.c) ---- */
 
+/* A collection or a purge stops after this many records, or after records of this total size. */
+#define KEYSPACE_REMOVED_RECORDS_MAX ((size_t)1024)
+#define KEYSPACE_REMOVED_BYTES_MAX   ((size_t)(1 * NK_MIB))
+
+/* Sets the revision, and marks all earlier revisions as compacted and collected. */
+void keyspace_restart_history(struct keyspace_meta *meta, int64_t revision);
+
 NK_MUST_CHECK enum nk_err keyspace_plan_compaction(struct keyspace_plan *plan, int64_t revision);
 
 /* Removes the next part of the compacted history, if a collection is due. */
 NK_MUST_CHECK enum nk_err keyspace_plan_collection(struct keyspace_plan *plan);
 
-/* ---- Restores (import.c) ---- */
+/* ---- Restores and imports (import.c) ---- */
 
-/* Adds the missing keys and leases of a valid chunk, unless the keyspace predates the restore. */
-NK_MUST_CHECK enum nk_err keyspace_plan_import(struct keyspace_plan *plan,
-                                               const chunk_message *chunk);
+/* The time without a command after which a copy is discarded. Its owner has then probably exited,
+ * and cannot be asked. */
+#define KEYSPACE_COPY_TIMEOUT_MS ((uint64_t)3600000)
+
+/* Plans a command that has a `copy_id`. */
+NK_MUST_CHECK enum nk_err keyspace_plan_copy(struct keyspace_plan *plan,
+                                             const write_message *request);
+
+/* Adds the missing keys and leases of a valid chunk to a closed shard, unless the keyspace predates
+ * the restore. */
+NK_MUST_CHECK enum nk_err keyspace_plan_restore(struct keyspace_plan *plan,
+                                                const chunk_message *chunk);
+
+/* ---- Deletions (discard.c) ---- */
+
+/* Marks the records of a keyspace or a copy for removal. Does nothing if `id` is 0. */
+void keyspace_plan_discard(struct keyspace_plan *plan, uint64_t id);
+
+/* Deletes the keyspace. */
+NK_MUST_CHECK enum nk_err keyspace_plan_drop(struct keyspace_plan *plan);
+
+/* Removes the next records of `id`, if it has been discarded. */
+NK_MUST_CHECK enum nk_err keyspace_plan_purge(struct keyspace_plan *plan, uint64_t id);

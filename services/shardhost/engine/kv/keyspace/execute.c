@@ -9,16 +9,9 @@
 
 #include "commands.h"
 
-/* The floor follows the wall clock at this rate. It then has 14 digits, which JavaScript and Lua
- * print exactly. */
-#define FLOOR_REVISIONS_PER_MS 10
-
-/* The step of the floor if the revisions are ahead of the wall clock. */
-#define FLOOR_STEP             ((int64_t)1000000000)
-
 /* ---- Planning ---- */
 
-static enum nk_err plan_command(struct keyspace_plan *plan, const write_message *request)
+static enum nk_err plan_update(struct keyspace_plan *plan, const write_message *request)
 {
     switch (request->command_case) {
     case KEYSPACE_COMMAND(TXN):
@@ -38,41 +31,47 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
                                         request->expire_leases->n_ids);
     default:
         NK_ASSERT(request->command_case == KEYSPACE_COMMAND(CHUNK));
-        return keyspace_plan_import(plan, request->chunk);
+        return keyspace_plan_restore(plan, request->chunk);
     }
 }
 
-static void write_meta(struct keyspace_plan *plan, struct nk_bytes name, bool is_new)
+static enum nk_err plan_command(struct keyspace_plan *plan, const write_message *request)
 {
-    const struct keyspace_meta *meta = &plan->view.meta;
-    struct kv_keyspaces *shard = &plan->outcome.shard;
-    struct kv_key key;
-    kv_key_make(&key, KV_SPACE_KEYSPACE_NAME, name);
-    keyspace_meta_encode(meta, &plan->record);
-    keyspace_plan_write(plan, &key, is_new);
-    shard->last_id += is_new;
-    if (meta->revision > shard->highest_revision) {
-        shard->highest_revision = meta->revision;
+    struct keyspace_meta *meta = &plan->view.meta;
+    if (request->copy_id != 0) {
+        return keyspace_plan_copy(plan, request);
     }
+    if (request->command_case == KEYSPACE_COMMAND(DROP)) {
+        return keyspace_plan_drop(plan);
+    }
+    if (request->command_case == KEYSPACE_COMMAND(PURGE)) {
+        return keyspace_plan_purge(plan, request->purge);
+    }
+
+    /* Any other command that changes something creates the keyspace. */
+    meta->id = meta->id != 0 ? meta->id : plan->outcome.shard.last_id + 1;
+    plan->is_full =
+        request->disk_full || (request->quota_bytes != 0 && meta->bytes > request->quota_bytes);
+    enum nk_err err = plan_update(plan, request);
+    plan->changes_meta |= plan->batch.size > 0;
+    return err;
 }
 
 /* Appends the finished plan to `out`, as its outcome, its results and its batch. */
 static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach reach,
-                                const write_message *request, uint64_t now_ms, struct nk_buf *out)
+                                const write_message *request, struct kv_time time,
+                                struct nk_buf *out)
 {
     struct nk_bytes name = nk_bytes_of_binary(request->keyspace);
     struct keyspace_plan plan;
-    enum nk_err err = keyspace_plan_init(&plan, reader, reach, name, now_ms);
+    keyspace_plan_init(&plan, reader, reach, name, time);
+    enum nk_err err = keyspace_view_select(&plan.view, name);
     const struct keyspace_meta before = plan.view.meta;
+    err = err == NK_OK ? plan_command(&plan, request) : err;
     if (err == NK_OK) {
-        plan.view.meta.id = before.id != 0 ? before.id : reader->keyspaces.last_id + 1;
-        plan.is_full = request->disk_full ||
-                       (request->quota_bytes != 0 && before.bytes > request->quota_bytes);
-        err = plan_command(&plan, request);
-    }
-    if (err == NK_OK) {
-        if (plan.batch.size > 0 || plan.changes_meta) {
-            write_meta(&plan, name, before.id == 0);
+        if (plan.changes_meta) {
+            keyspace_plan_meta(&plan, KV_SPACE_KEYSPACE_NAME, &plan.view.meta,
+                               !plan.view.has_record);
         }
         plan.outcome.meta = plan.view.meta;
         plan.outcome.result_count = plan.results.size / sizeof(struct keyspace_result);
@@ -90,18 +89,19 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
     return err;
 }
 
-/* Leaves the plan in kv->provided, or defers the request together with the command's log time. */
+/* Leaves the plan in kv->provided, or defers the request together with the command's time. */
 static enum nk_err plan_or_defer(struct kv *kv, const write_message *request,
                                  struct nk_bytes packed)
 {
     struct kv_reader reader;
     kv_reader_acquire(kv, &reader);
     enum nk_err err = plan_request(&reader, kv->missing != NULL ? LSM_MEMORY : LSM_DISK, request,
-                                   kv->time.log_ms, &kv->provided);
+                                   kv->time, &kv->provided);
     kv_reader_release(&reader);
     if (err == NK_WOULD_BLOCK) {
         nk_put_u16(nk_buf_extend(kv->missing, 2), KV_DEFERRED_PLAN);
         nk_put_u64(nk_buf_extend(kv->missing, 8), kv->time.log_ms);
+        nk_put_u64(nk_buf_extend(kv->missing, 8), kv->time.wall_ms);
         nk_buf_append(kv->missing, packed);
     }
     return err;
@@ -111,13 +111,14 @@ enum nk_err keyspace_plan_deferred(const struct kv_reader *reader, struct nk_byt
                                    struct nk_buf *out_plan)
 {
     struct nk_reader input = nk_reader_of(deferred);
-    uint64_t now_ms = nk_read_u64(&input);
+    struct kv_time time = {.log_ms = nk_read_u64(&input)};
+    time.wall_ms = nk_read_u64(&input);
     struct nk_arena arena;
     nk_arena_init(&arena, 4 * NK_KIB, 0);
     const write_message *request =
         keyspace_request_decode(nk_read_bytes(&input, nk_reader_remaining(&input)), &arena);
     NK_ASSERT(request != NULL);
-    enum nk_err err = plan_request(reader, LSM_DISK, request, now_ms, out_plan);
+    enum nk_err err = plan_request(reader, LSM_DISK, request, time, out_plan);
     nk_arena_deinit(&arena);
     return err;
 }
@@ -147,6 +148,10 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     kv->keyspaces = outcome->shard;
     if (outcome->raises_revision) {
         kv->keyspace_change_index = version.index;
+        kv->changed_keyspaces |= kv_keyspace_bit(nk_bytes_of_binary(request->keyspace));
+    }
+    if (outcome->is_replaced) {
+        kv->lease_deadline_ms = 0;
     }
     if (outcome->lease.id != 0) {
         kv->lease_deadline_ms = nk_min_u64(kv->lease_deadline_ms, outcome->lease.deadline_ms);
@@ -162,21 +167,28 @@ uint64_t keyspace_outcome_hash(const struct keyspace_outcome *outcome)
     return outcome->hash;
 }
 
-/* The clock takes precedence even if it is only slightly ahead, because it is the only evidence
- * that survives the loss of the shard. If every step moved the floor beyond the clock, two restores
- * of the same backup would arrive at the same floor. */
-void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version, uint64_t wall_ms)
+void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version)
 {
     if (NK_BUG_INJECTED(revision_reused)) {
         return;
     }
     struct kv_keyspaces *shard = &kv->keyspaces;
-    uint64_t wall_ms_max = KEYSPACE_REVISION_MAX / 2 / FLOOR_REVISIONS_PER_MS;
-    int64_t by_clock = (int64_t)nk_min_u64(wall_ms, wall_ms_max) * FLOOR_REVISIONS_PER_MS;
-    shard->floor =
-        by_clock > shard->highest_revision + 1 ? by_clock : shard->highest_revision + FLOOR_STEP;
+    shard->floor = keyspace_unused_revision(shard->highest_revision, kv->time.wall_ms);
+    shard->floor_ms = kv->time.log_ms;
     shard->highest_revision = shard->floor;
     kv->keyspace_change_index = version.index;
+    kv->changed_keyspaces = UINT64_MAX;
+}
+
+enum nk_err keyspace_find_any(const struct kv_reader *reader)
+{
+    struct keyspace_view view = {.reader = reader, .reach = LSM_DISK};
+    struct keyspace_cursor names;
+    keyspace_open_space(&names, &view, KV_SPACE_KEYSPACE_NAME);
+    enum nk_err err = keyspace_select_next(&names, &(struct nk_bytes){0});
+    keyspace_cursor_close(&names);
+    keyspace_view_deinit(&view);
+    return err;
 }
 
 bool kv_has_keyspaces(const struct kv *kv)
@@ -187,6 +199,19 @@ bool kv_has_keyspaces(const struct kv *kv)
 uint64_t kv_keyspace_change_index(const struct kv *kv)
 {
     return kv->keyspace_change_index;
+}
+
+uint64_t kv_keyspace_bit(struct nk_bytes name)
+{
+    /* The seed differs from that of the routing hash, which is similar within one shard. */
+    return (uint64_t)1 << (nk_xxh64(name, 1) % 64);
+}
+
+uint64_t kv_take_changed_keyspaces(struct kv *kv)
+{
+    uint64_t bits = kv->changed_keyspaces;
+    kv->changed_keyspaces = 0;
+    return bits;
 }
 
 uint64_t kv_take_lease_deadline_ms(struct kv *kv)

@@ -23,5 +23,9 @@ uint64_t keyspace_outcome_hash(const struct keyspace_outcome *outcome);
 void keyspace_prefetch(struct kv *kv, const write_message *request, struct nk_buf *out_keys);
 
 /* Raises the revision floor above every revision that the shard may have issued, including those
- * that it has lost. `wall_ms` is the wall clock time of the command. */
-void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version, uint64_t wall_ms);
+ * that it has lost. */
+void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version);
+
+/* Returns NK_OK if any keyspace exists, NK_NOT_FOUND if none does, or a read error. Blocks on disk
+ * I/O, and may be called on any thread. */
+NK_MUST_CHECK enum nk_err keyspace_find_any(const struct kv_reader *reader);

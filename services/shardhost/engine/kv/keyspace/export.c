@@ -16,6 +16,7 @@ struct keyspace_export {
     struct kv_reader reader;
     struct keyspace_view view;
     struct keyspace_cursor names;
+    struct nk_bytes selected_name;
 
     /* The current keyspace, and the cursor over its leases or its heads. */
     struct nk_bytes name;
@@ -24,20 +25,21 @@ struct keyspace_export {
 
     /* The chunk that is being built, the storage for its lists, and its encoding. */
     chunk_message chunk;
-    Mvccpb__KeyValue *kvs[KEYSPACE_CHUNK_RECORDS_MAX];
-    uint32_t events[KEYSPACE_CHUNK_RECORDS_MAX];
-    int64_t lease_ids[KEYSPACE_CHUNK_RECORDS_MAX];
-    int64_t lease_ttls_s[KEYSPACE_CHUNK_RECORDS_MAX];
+    Mvccpb__KeyValue *kvs[NK_KEYSPACE_CHUNK_KEYS_MAX];
+    uint32_t events[NK_KEYSPACE_CHUNK_KEYS_MAX];
+    int64_t lease_ids[NK_KEYSPACE_CHUNK_KEYS_MAX];
+    int64_t lease_ttls_s[NK_KEYSPACE_CHUNK_KEYS_MAX];
     struct keyspace_output output;
     struct nk_buf packed;
 };
 
-struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot)
+struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot, struct nk_bytes name)
 {
     struct keyspace_export *export = nk_alloc_zero(1, sizeof *export);
     export->reader.snapshot = snapshot;
     export->view = (struct keyspace_view){.reader = &export->reader, .reach = LSM_DISK};
-    keyspace_open_names(&export->names, &export->view);
+    export->selected_name = name;
+    keyspace_open_space(&export->names, &export->view, KV_SPACE_KEYSPACE_NAME);
     return export;
 }
 
@@ -98,8 +100,8 @@ static enum nk_err export_key(struct keyspace_export *export)
 /* The chunk is closed at half of its size, which leaves room for the encoding of its leases. */
 static bool chunk_is_full(const struct keyspace_export *export)
 {
-    return export->chunk.n_kvs == KEYSPACE_CHUNK_RECORDS_MAX ||
-           export->chunk.n_lease_id == KEYSPACE_CHUNK_RECORDS_MAX ||
+    return export->chunk.n_kvs == NK_KEYSPACE_CHUNK_KEYS_MAX ||
+           export->chunk.n_lease_id == NK_KEYSPACE_CHUNK_KEYS_MAX ||
            export->output.bytes >= KEYSPACE_CHUNK_BYTES / 2;
 }
 
@@ -123,8 +125,11 @@ static enum nk_err fill_chunk(struct keyspace_export *export)
 
 static enum nk_err start_keyspace(struct keyspace_export *export)
 {
-    enum nk_err err = keyspace_next_key(&export->names, &export->name);
-    err = err == NK_OK ? keyspace_view_select(&export->view, export->name) : err;
+    enum nk_err err;
+    do {
+        err = keyspace_select_next(&export->names, &export->name);
+    } while (err == NK_OK && export->selected_name.size > 0 &&
+             !nk_bytes_equal(export->name, export->selected_name));
     if (err == NK_OK) {
         export->stage = EXPORT_LEASES;
         keyspace_open_table(&export->records, &export->view, KEYSPACE_LEASES);

@@ -7,8 +7,9 @@
 
 struct keyspace_export;
 
-/* `snapshot` must outlive the export. */
-struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot);
+/* Exports only the keyspace `name`, unless that is empty. Both arguments must outlive the
+ * export. */
+struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot, struct nk_bytes name);
 
 /* Does nothing if *export is NULL. */
 void keyspace_export_close(struct keyspace_export **export);

@@ -10,9 +10,13 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/engine/kv/expire.h"
 
-/* A command stops after this many events, or after events of this total size. */
-#define COLLECTED_EVENTS_MAX ((size_t)1024)
-#define COLLECTED_BYTES_MAX  ((size_t)(1 * NK_MIB))
+void keyspace_restart_history(struct keyspace_meta *meta, int64_t revision)
+{
+    meta->revision = revision;
+    meta->compacted = revision;
+    meta->collecting = revision;
+    meta->collected = revision;
+}
 
 /* A scheduled collection retains its revision and its time, because frequent compactions would
  * otherwise postpone it forever. */
@@ -22,8 +26,8 @@ static void schedule_collection(struct keyspace_plan *plan)
     if (meta->collecting == meta->collected && meta->compacted > meta->collected) {
         meta->collecting = meta->compacted;
         meta->collect_at_ms = NK_BUG_INJECTED(history_collected_early)
-                                  ? plan->now_ms
-                                  : kv_expire_at(plan->now_ms, KV_COLLECTION_DELAY_MS);
+                                  ? plan->time.log_ms
+                                  : kv_expire_at(plan->time.log_ms, KV_COLLECTION_DELAY_MS);
     }
     plan->changes_meta = true;
 }
@@ -47,7 +51,7 @@ static void remove_event(struct keyspace_plan *plan, struct keyspace_position po
 {
     struct kv_key name;
     keyspace_event_key(&name, plan->view.meta.id, position);
-    keyspace_plan_remove(plan, &name);
+    keyspace_plan_remove(plan, &name, bytes);
     plan->view.meta.bytes -= bytes;
 }
 
@@ -67,7 +71,7 @@ static enum nk_err collect_event(struct keyspace_plan *plan, const struct keyspa
     if (err == NK_OK && keyspace_is_same(head.position, position)) {
         struct kv_key name;
         keyspace_head_key(&name, meta->id, event->key);
-        keyspace_plan_remove(plan, &name);
+        keyspace_plan_remove(plan, &name, 0);
     }
     return err;
 }
@@ -75,7 +79,7 @@ static enum nk_err collect_event(struct keyspace_plan *plan, const struct keyspa
 enum nk_err keyspace_plan_collection(struct keyspace_plan *plan)
 {
     struct keyspace_meta *meta = &plan->view.meta;
-    if (meta->collecting == meta->collected || plan->now_ms < meta->collect_at_ms) {
+    if (meta->collecting == meta->collected || plan->time.log_ms < meta->collect_at_ms) {
         return NK_OK;
     }
     struct keyspace_cursor cursor;
@@ -88,7 +92,7 @@ enum nk_err keyspace_plan_collection(struct keyspace_plan *plan)
     enum nk_err err = NK_OK;
     while (err == NK_OK && (err = keyspace_next_event(&cursor, &event)) == NK_OK &&
            event.head.position.revision <= meta->collecting) {
-        if (count == COLLECTED_EVENTS_MAX || bytes >= COLLECTED_BYTES_MAX) {
+        if (count == KEYSPACE_REMOVED_RECORDS_MAX || bytes >= KEYSPACE_REMOVED_BYTES_MAX) {
             meta->cursor = event.head.position;
             break;
         }

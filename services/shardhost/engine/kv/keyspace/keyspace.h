@@ -31,6 +31,9 @@ struct kv_keyspaces {
 
     /* The number of live records that belong to keyspaces. */
     uint64_t record_count;
+
+    /* The log time at which the floor was raised. No TTL is measured from an earlier time. */
+    uint64_t floor_ms;
 };
 
 /* Returns whether the shard has ever stored a keyspace. */
@@ -39,6 +42,12 @@ bool kv_has_keyspaces(const struct kv *kv);
 /* Returns the index of the last entry that has raised the revision of any keyspace, or 0 if there
  * has been no such entry since kv_open. */
 uint64_t kv_keyspace_change_index(const struct kv *kv);
+
+/* Returns a mask with one bit, which several keyspaces may share. */
+uint64_t kv_keyspace_bit(struct nk_bytes name);
+
+/* Returns the bits of the keyspaces whose revision has risen since the previous call. */
+uint64_t kv_take_changed_keyspaces(struct kv *kv);
 
 /* Returns the earliest deadline of the leases that have been written since the previous call, or
  * UINT64_MAX. */
@@ -81,8 +90,8 @@ Norikv__Internal__V1__KeyspaceResponse *kv_query_response(struct kv_query *query
 /* The maximum number of commands that one review proposes. */
 #define KV_REVIEW_COMMANDS_MAX ((size_t)8)
 
-/* A search for expired leases, and for history that is due to be compacted or collected. All times
- * are log times. */
+/* A search for expired leases, for history that is due to be compacted or collected, and for the
+ * records of discarded keyspaces. All times are log times. */
 struct kv_keyspace_review {
     /* The caller sets these fields and zeroes the others. History is not compacted if `history_ms`
      * is 0, and leases are ignored unless `checks_leases` is set. */
@@ -95,10 +104,17 @@ struct kv_keyspace_review {
     struct nk_buf commands[KV_REVIEW_COMMANDS_MAX];
     size_t command_count;
 
+    /* The number of commands at the start of the list that revoke leases. */
+    size_t lease_command_count;
+
     /* The earliest deadline of any lease, including the expired leases, and the earliest time at
      * which history needs a command. Each is UINT64_MAX if there is none. */
     uint64_t lease_due_ms;
     uint64_t history_due_ms;
+
+    /* The number of keyspaces, and the sum of their sizes. */
+    uint64_t keyspace_count;
+    uint64_t keyspace_bytes;
 };
 
 /* Reviews all keyspaces of a snapshot. Blocks on disk I/O, and may be called on any thread. */

@@ -23,7 +23,7 @@ void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, 
     plan->outcome.lease = (struct keyspace_lease){
         .id = id,
         .ttl_s = ttl_s,
-        .deadline_ms = ttl_s != 0 ? kv_expire_at(plan->now_ms, ttl_ms) : 0,
+        .deadline_ms = ttl_s != 0 ? kv_expire_at(plan->time.log_ms, ttl_ms) : 0,
     };
     struct kv_key name;
     keyspace_lease_key(&name, plan->view.meta.id, id);
@@ -59,7 +59,8 @@ enum nk_err keyspace_plan_renewal(struct keyspace_plan *plan, int64_t id)
 }
 
 /* Deletes the keys of a lease in one revision, and then the lease. If it has too many keys, the
- * lease remains with a deadline of 0, so that the leader continues the revocation. */
+ * lease remains with a deadline of 0, so that the gateway or the leader continues the
+ * revocation. */
 static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
 {
     struct keyspace_cursor cursor;
@@ -81,7 +82,7 @@ static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
     } else if (err == NK_NOT_FOUND) {
         struct kv_key name;
         keyspace_lease_key(&name, plan->view.meta.id, id);
-        keyspace_plan_remove(plan, &name);
+        keyspace_plan_remove(plan, &name, 0);
         plan->view.meta.lease_count--;
     }
     plan->read_keys += plan->event_count;
@@ -91,7 +92,10 @@ static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
 
 enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id)
 {
-    enum nk_err err = keyspace_require_lease(plan, id, &(struct keyspace_lease){0});
+    enum nk_err err = keyspace_get_lease(&plan->view, id, &(struct keyspace_lease){0});
+    if (err == NK_NOT_FOUND) {
+        return keyspace_reject(plan, KEYSPACE_ERROR(LEASE_NOT_FOUND));
+    }
     return err == NK_OK ? revoke_lease(plan, id) : err;
 }
 
@@ -102,7 +106,7 @@ enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *
         struct keyspace_lease lease;
         enum nk_err err = keyspace_get_lease(&plan->view, ids[i], &lease);
         if (err == NK_OK &&
-            (lease.deadline_ms <= plan->now_ms || NK_BUG_INJECTED(lease_revoked_early))) {
+            (lease.deadline_ms <= plan->time.log_ms || NK_BUG_INJECTED(lease_revoked_early))) {
             err = revoke_lease(plan, ids[i]);
         }
         if (err != NK_OK && err != NK_NOT_FOUND) {

@@ -6,6 +6,9 @@
 #include "proto/frame.h"
 #include "services/shardhost/engine/kv/expire.h"
 
+typedef enum nk_err review_function(struct kv_keyspace_review *review, struct keyspace_view *view,
+                                    struct nk_bytes name);
+
 /* A command that does not fit is found again, because its due time has passed. */
 static void add_command(struct kv_keyspace_review *review, struct nk_bytes name,
                         write_message *command)
@@ -19,6 +22,9 @@ static void add_command(struct kv_keyspace_review *review, struct nk_bytes name,
 static enum nk_err review_leases(struct kv_keyspace_review *review, struct keyspace_view *view,
                                  struct nk_bytes name)
 {
+    if (view->meta.lease_count == 0) {
+        return NK_OK;
+    }
     int64_t ids[KEYSPACE_EXPIRED_LEASES_MAX];
     Norikv__Internal__V1__KeyspaceLeaseIds expired = NORIKV__INTERNAL__V1__KEYSPACE_LEASE_IDS__INIT;
     expired.ids = ids;
@@ -92,6 +98,8 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
                                   struct nk_bytes name)
 {
     const struct keyspace_meta *meta = &view->meta;
+    review->keyspace_count++;
+    review->keyspace_bytes += meta->bytes;
     if (meta->collecting == meta->collected) {
         return review->history_ms != 0 ? review_compaction(review, view, name) : NK_OK;
     }
@@ -100,28 +108,81 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
         write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
         command.command_case = KEYSPACE_COMMAND(COLLECT);
         command.collect = true;
-        add_command(review, name, &command);
+
+        /* One command for each review could fall behind the writers of a long history. */
+        for (size_t i = meta->cursor.revision != 0 ? KV_REVIEW_COMMANDS_MAX / 2 : 1; i > 0; i--) {
+            add_command(review, name, &command);
+        }
     }
     return NK_OK;
 }
 
+static enum nk_err review_each_keyspace(struct kv_keyspace_review *review,
+                                        struct keyspace_view *view, review_function *function)
+{
+    struct keyspace_cursor names;
+    keyspace_open_space(&names, view, KV_SPACE_KEYSPACE_NAME);
+    struct nk_bytes name;
+    enum nk_err err = NK_OK;
+    while (err == NK_OK && (err = keyspace_select_next(&names, &name)) == NK_OK) {
+        err = function(review, view, name);
+    }
+    return keyspace_cursor_finish(&names, err);
+}
+
+/* Discards the copies that have been abandoned. */
+static enum nk_err review_copies(struct kv_keyspace_review *review, struct keyspace_view *view)
+{
+    struct keyspace_cursor cursor;
+    keyspace_open_space(&cursor, view, KV_SPACE_KEYSPACE_COPY);
+    struct nk_bytes name;
+    struct keyspace_meta copy;
+    enum nk_err err;
+    while ((err = keyspace_next_key(&cursor, &name)) == NK_OK &&
+           (err = keyspace_get_meta(view, KV_SPACE_KEYSPACE_COPY, name, &copy)) == NK_OK) {
+        uint64_t due_ms = kv_expire_at(copy.copied_ms, KEYSPACE_COPY_TIMEOUT_MS);
+        review->history_due_ms = nk_min_u64(review->history_due_ms, due_ms);
+        if (due_ms <= review->now_ms) {
+            write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+            command.command_case = KEYSPACE_COMMAND(DISCARD_COPY);
+            command.copy_id = copy.copy_id;
+            add_command(review, name, &command);
+        }
+    }
+    return keyspace_cursor_finish(&cursor, err);
+}
+
+/* Purges the oldest discarded ID. */
+static enum nk_err review_garbage(struct kv_keyspace_review *review, struct keyspace_view *view)
+{
+    struct keyspace_cursor cursor;
+    keyspace_open_space(&cursor, view, KV_SPACE_KEYSPACE_GARBAGE);
+    struct nk_bytes marker;
+    enum nk_err err = keyspace_next_key(&cursor, &marker);
+    err = err == NK_OK && marker.size <= 8 ? NK_CORRUPT : err;
+    if (err == NK_OK) {
+        review->history_due_ms = 0;
+        write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+        command.command_case = KEYSPACE_COMMAND(PURGE);
+        command.purge = kv_get_ordered_u64(marker.data);
+        add_command(review, nk_bytes_of(marker.data + 8, marker.size - 8), &command);
+    }
+    return keyspace_cursor_finish(&cursor, err);
+}
+
+/* The order is that of urgency, because a review proposes only its first commands. */
 enum nk_err kv_reader_review_keyspaces(const struct kv_reader *reader,
                                        struct kv_keyspace_review *review)
 {
     review->lease_due_ms = UINT64_MAX;
     review->history_due_ms = UINT64_MAX;
     struct keyspace_view view = {.reader = reader, .reach = LSM_DISK};
-    struct keyspace_cursor names;
-    keyspace_open_names(&names, &view);
-    struct nk_bytes name;
-    enum nk_err err = NK_OK;
-    while (err == NK_OK && (err = keyspace_next_key(&names, &name)) == NK_OK) {
-        err = keyspace_view_select(&view, name);
-        if (err == NK_OK && review->checks_leases && view.meta.lease_count > 0) {
-            err = review_leases(review, &view, name);
-        }
-        err = err == NK_OK ? review_history(review, &view, name) : err;
-    }
+    enum nk_err err =
+        review->checks_leases ? review_each_keyspace(review, &view, review_leases) : NK_OK;
+    review->lease_command_count = review->command_count;
+    err = err == NK_OK ? review_each_keyspace(review, &view, review_history) : err;
+    err = err == NK_OK ? review_copies(review, &view) : err;
+    err = err == NK_OK ? review_garbage(review, &view) : err;
     keyspace_view_deinit(&view);
-    return keyspace_cursor_finish(&names, err);
+    return err;
 }

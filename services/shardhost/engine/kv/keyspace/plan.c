@@ -1,18 +1,27 @@
 #include "plan.h"
 
-/* The value size that marks a tombstone in a batch. */
-#define TOMBSTONE_SIZE UINT32_MAX
+/* This bit of a value size marks a tombstone in a batch. The other bits are then the size of the
+ * deleted value. */
+#define TOMBSTONE_BIT     ((uint32_t)1 << 31)
 
-enum nk_err keyspace_plan_init(struct keyspace_plan *plan, const struct kv_reader *reader,
-                               enum lsm_reach reach, struct nk_bytes name, uint64_t now_ms)
+/* An unused revision follows the wall clock from 2020 on, at a rate that one Raft group does not
+ * sustain. Until 2051, it has at most 14 digits, which JavaScript and Lua print exactly. */
+#define REVISION_EPOCH_MS ((uint64_t)1577836800000)
+#define REVISIONS_PER_MS  100
+
+/* The distance to an unused revision if the revisions are ahead of the wall clock. */
+#define REVISION_STEP     ((int64_t)1000000000)
+
+void keyspace_plan_init(struct keyspace_plan *plan, const struct kv_reader *reader,
+                        enum lsm_reach reach, struct nk_bytes name, struct kv_time time)
 {
     *plan = (struct keyspace_plan){
         .view = {.reader = reader, .reach = reach},
-        .now_ms = now_ms,
+        .name = name,
+        .time = time,
         .outcome.shard = reader->keyspaces,
     };
     nk_map_init(&plan->written);
-    return keyspace_view_select(&plan->view, name);
 }
 
 void keyspace_plan_deinit(struct keyspace_plan *plan)
@@ -40,10 +49,35 @@ void keyspace_plan_write(struct keyspace_plan *plan, const struct kv_key *key, b
     plan->outcome.shard.record_count += is_new;
 }
 
-void keyspace_plan_remove(struct keyspace_plan *plan, const struct kv_key *key)
+void keyspace_plan_remove(struct keyspace_plan *plan, const struct kv_key *key, size_t value_bytes)
 {
-    add_to_batch(plan, key, TOMBSTONE_SIZE);
+    add_to_batch(plan, key, TOMBSTONE_BIT | (uint32_t)value_bytes);
     plan->outcome.shard.record_count--;
+}
+
+void keyspace_plan_meta(struct keyspace_plan *plan, enum kv_space space,
+                        const struct keyspace_meta *meta, bool is_new)
+{
+    struct kv_key key;
+    kv_key_make(&key, space, plan->name);
+    keyspace_meta_encode(meta, &plan->record);
+    keyspace_plan_write(plan, &key, is_new);
+    struct kv_keyspaces *shard = &plan->outcome.shard;
+    shard->last_id = nk_max_u64(shard->last_id, meta->id);
+    if (meta->revision > shard->highest_revision) {
+        shard->highest_revision = meta->revision;
+    }
+}
+
+/* The clock takes precedence even if it is only slightly ahead, because it is the only evidence
+ * that survives the loss of the shard. If every step led beyond the clock, two restores of the same
+ * backup would arrive at the same revision. */
+int64_t keyspace_unused_revision(int64_t known, uint64_t wall_ms)
+{
+    uint64_t elapsed_ms = nk_min_u64(wall_ms - nk_min_u64(wall_ms, REVISION_EPOCH_MS),
+                                     KEYSPACE_REVISION_MAX / 2 / REVISIONS_PER_MS);
+    int64_t by_clock = (int64_t)elapsed_ms * REVISIONS_PER_MS;
+    return by_clock > known + 1 ? by_clock : known + REVISION_STEP;
 }
 
 void keyspace_batch_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes batch)
@@ -51,7 +85,9 @@ void keyspace_batch_apply(struct kv *kv, struct lsm_sequence version, struct nk_
     for (struct nk_reader reader = nk_reader_of(batch); nk_reader_remaining(&reader) > 0;) {
         size_t key_size = nk_read_u16(&reader);
         uint32_t value_size = nk_read_u32(&reader);
-        struct lsm_record record = {.sequence = version, .tombstone = value_size == TOMBSTONE_SIZE};
+        struct lsm_record record = {.sequence = version,
+                                    .tombstone = (value_size & TOMBSTONE_BIT) != 0};
+        record.shadowed_bytes = record.tombstone ? value_size & ~TOMBSTONE_BIT : 0;
         record.key = nk_read_bytes(&reader, key_size);
         record.value = nk_read_bytes(&reader, record.tombstone ? 0 : value_size);
         NK_ASSERT(!reader.failed);
@@ -68,7 +104,7 @@ void keyspace_plan_event(struct keyspace_plan *plan, struct nk_bytes key,
         .head = *head,
         .key = key,
         .value = value,
-        .time_ms = plan->now_ms,
+        .time_ms = plan->time.log_ms,
         .previous = old->position,
         .previous_bytes = old->version != 0 ? keyspace_event_bytes(key.size, old->value_size) : 0,
     };
@@ -83,7 +119,7 @@ void keyspace_plan_event(struct keyspace_plan *plan, struct nk_bytes key,
 
     if (old->lease != head->lease && old->lease != 0) {
         keyspace_attachment_key(&name, meta->id, old->lease, key);
-        keyspace_plan_remove(plan, &name);
+        keyspace_plan_remove(plan, &name, 0);
     }
     if (old->lease != head->lease && head->lease != 0) {
         keyspace_attachment_key(&name, meta->id, head->lease, key);

@@ -32,6 +32,9 @@ struct keyspace_outcome {
     /* The last lease that was written, or zeros. */
     struct keyspace_lease lease;
 
+    /* Set if the keyspace has been replaced, so that the deadlines of its leases are unknown. */
+    bool is_replaced;
+
     /* Set when the plan is applied. `hash` is the contribution to the digest. */
     const write_message *request;
     uint64_t hash;
@@ -48,7 +51,8 @@ static inline const struct keyspace_result *keyspace_results(const struct keyspa
 struct keyspace_plan {
     /* view.meta includes the effects of the plan so far. */
     struct keyspace_view view;
-    uint64_t now_ms;
+    struct nk_bytes name;
+    struct kv_time time;
     struct keyspace_outcome outcome;
 
     /* An array of struct keyspace_result. */
@@ -58,7 +62,7 @@ struct keyspace_plan {
     struct nk_buf batch;
     struct nk_buf record;
 
-    /* Set if view.meta must be written even if the batch is empty. */
+    /* Set if view.meta must be written. */
     bool changes_meta;
 
     /* The number of events in the revision that follows view.meta.revision. */
@@ -73,13 +77,16 @@ struct keyspace_plan {
     /* The amounts that count toward NK_KEYSPACE_READ_KEYS_MAX and NK_KEYSPACE_READ_BYTES_MAX. */
     size_t read_keys;
     size_t read_bytes;
+
+    /* The numbers of ranges that have been compared or deleted, and of deleted keys in them. */
+    size_t scanned_ranges;
+    size_t skipped_keys;
 };
 
-/* Starts a plan for the keyspace `name` at the log time `now_ms`. The plan must be released even if
- * the call fails. */
-NK_MUST_CHECK enum nk_err keyspace_plan_init(struct keyspace_plan *plan,
-                                             const struct kv_reader *reader, enum lsm_reach reach,
-                                             struct nk_bytes name, uint64_t now_ms);
+/* Starts a plan for the keyspace `name`, which it borrows. The caller must then direct the
+ * view to that keyspace. */
+void keyspace_plan_init(struct keyspace_plan *plan, const struct kv_reader *reader,
+                        enum lsm_reach reach, struct nk_bytes name, struct kv_time time);
 void keyspace_plan_deinit(struct keyspace_plan *plan);
 
 NK_MUST_CHECK static inline enum nk_err keyspace_reject(struct keyspace_plan *plan,
@@ -93,8 +100,13 @@ NK_MUST_CHECK static inline enum nk_err keyspace_reject(struct keyspace_plan *pl
  * if the key has no live record. */
 void keyspace_plan_write(struct keyspace_plan *plan, const struct kv_key *key, bool is_new);
 
-/* Removes a record, which must be live. */
-void keyspace_plan_remove(struct keyspace_plan *plan, const struct kv_key *key);
+/* Removes a record, which must be live. `value_bytes` approximates the size of its value, and may
+ * be 0 for a small one. */
+void keyspace_plan_remove(struct keyspace_plan *plan, const struct kv_key *key, size_t value_bytes);
+
+/* Writes the record of the keyspace or of its copy, depending on `space`. */
+void keyspace_plan_meta(struct keyspace_plan *plan, enum kv_space space,
+                        const struct keyspace_meta *meta, bool is_new);
 
 /* Adds an event at the position of `head`, and updates the head, the attachments and the counters.
  * `old` is the key's current head. */
@@ -110,6 +122,10 @@ void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
 
 /* Completes the next revision if it has any events. */
 void keyspace_plan_end_revision(struct keyspace_plan *plan);
+
+/* Returns a revision above all those that a keyspace may have issued, including any that it has
+ * lost. `known` is its highest known revision (README.md, "Revisions are never reused"). */
+int64_t keyspace_unused_revision(int64_t known, uint64_t wall_ms);
 
 /* Writes the records of a batch to the tree. */
 void keyspace_batch_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes batch);

@@ -204,7 +204,9 @@ static enum nk_err add_events(struct kv_query *query, struct keyspace_position *
             break;
         }
         *next = event.head.position;
-        if (!is_first && view->work >= KEYSPACE_SLICE_WORK) {
+        uint32_t count_max = query->request->events->count_max;
+        if ((!is_first && view->work >= KEYSPACE_SLICE_WORK) ||
+            (count_max != 0 && query->output.list.size / sizeof(void *) == count_max)) {
             err = NK_RESPONSE_FULL;
         } else if (selects_key(query->request->events, event.key)) {
             err = add_event(query, &event);
@@ -254,7 +256,7 @@ static enum nk_err read_lease(struct kv_query *query)
     if (err != NK_OK) {
         return err;
     }
-    describe_lease(query, &lease, query->plan.now_ms);
+    describe_lease(query, &lease, query->now_ms);
     if (!request->keys) {
         return NK_OK;
     }
@@ -332,9 +334,31 @@ static void describe_status(struct kv_query *query)
         keyspace_output_new(&query->output, &norikv__internal__v1__keyspace_status__descriptor);
     status->keys = view->meta.key_count;
     status->leases = view->meta.lease_count;
-    status->bytes = view->meta.bytes;
     status->applied_index = lsm_snapshot_index(view->reader->snapshot);
     query->response.status = status;
+}
+
+static enum nk_err list_keyspaces(struct kv_query *query)
+{
+    struct keyspace_output *output = &query->output;
+    const struct keyspace_meta *meta = &query->plan.view.meta;
+    struct keyspace_cursor cursor;
+    keyspace_open_space(&cursor, &query->plan.view, KV_SPACE_KEYSPACE_NAME);
+    struct nk_bytes name;
+    enum nk_err err;
+    while ((err = keyspace_select_next(&cursor, &name)) == NK_OK) {
+        Norikv__V1__Keyspace *item = keyspace_output_new(output, &norikv__v1__keyspace__descriptor);
+        item->name = memcpy(nk_arena_alloc(&output->arena, name.size + 1), name.data, name.size);
+        item->name[name.size] = '\0';
+        item->revision = meta->revision;
+        item->keys = meta->key_count;
+        item->leases = meta->lease_count;
+        item->bytes = meta->bytes;
+        keyspace_output_append(output, item);
+    }
+    query->response.keyspaces =
+        keyspace_output_take_list(output, sizeof(void *), &query->response.n_keyspaces);
+    return keyspace_cursor_finish(&cursor, err);
 }
 
 static void set_header(struct kv_query *query, keyspace_error error,
@@ -343,13 +367,22 @@ static void set_header(struct kv_query *query, keyspace_error error,
     query->response.error = error;
     query->response.revision = meta->revision;
     query->response.compacted_revision = meta->compacted;
+    query->response.bytes = meta->bytes;
 }
 
 static enum nk_err evaluate_request(struct kv_query *query)
 {
-    switch (query->request->query_case) {
+    const read_message *request = query->request;
+    if (request->query_case == KEYSPACE_QUERY(LIST_KEYSPACES)) {
+        return list_keyspaces(query);
+    }
+    enum nk_err err = keyspace_view_select(&query->plan.view, query->plan.name);
+    if (err != NK_OK) {
+        return err;
+    }
+    switch (request->query_case) {
     case KEYSPACE_QUERY(TXN):
-        return evaluate_txn(query, query->request->txn);
+        return evaluate_txn(query, request->txn);
     case KEYSPACE_QUERY(EVENTS):
         return read_events(query);
     case KEYSPACE_QUERY(LEASE):
@@ -373,9 +406,9 @@ enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
     }
     const read_message *request = query->request;
     start_query(query, request->page_bytes != 0 ? request->page_bytes : SIZE_MAX, true);
-    enum nk_err err = keyspace_plan_init(plan, reader, reach, nk_bytes_of_binary(request->keyspace),
-                                         query->now_ms);
-    err = err == NK_OK ? evaluate_request(query) : err;
+    keyspace_plan_init(plan, reader, reach, nk_bytes_of_binary(request->keyspace),
+                       (struct kv_time){.log_ms = query->now_ms});
+    enum nk_err err = evaluate_request(query);
     set_header(query, plan->outcome.error, &plan->view.meta);
     err = err == NK_OK ? read_pages(query) : err == NK_CONFLICT ? NK_OK : err;
     if (err != NK_OK && reach == LSM_MEMORY) {
@@ -407,6 +440,7 @@ struct kv_query *kv_query_of_write(struct kv *kv, const struct keyspace_outcome 
     if (outcome->lease.ttl_s != 0) {
         describe_lease(query, &outcome->lease, kv->time.log_ms);
     }
+    query->response.lease_has_keys = outcome->lease.id != 0 && outcome->lease.ttl_s == 0;
     if (outcome->result_count > 0) {
         add_results(query, request->txn, keyspace_results(outcome), outcome->result_count);
         read_pages_of_write(query, kv, &outcome->meta);

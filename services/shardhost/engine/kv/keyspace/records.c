@@ -22,12 +22,21 @@ static void append_user_key(struct kv_key *key, struct nk_bytes user_key)
     }
 }
 
-void keyspace_table_key(struct kv_key *out, uint64_t id, enum keyspace_table table)
+void keyspace_record_key(struct kv_key *out, uint64_t id, struct nk_bytes suffix)
 {
     out->bytes[0] = KV_SPACE_KEYSPACE_DATA;
     out->size = 1;
     append_number(out, id);
-    out->bytes[out->size++] = (uint8_t)table;
+    NK_ASSERT(suffix.size <= sizeof out->bytes - out->size);
+    if (suffix.size > 0) {
+        memcpy(out->bytes + out->size, suffix.data, suffix.size);
+        out->size += suffix.size;
+    }
+}
+
+void keyspace_table_key(struct kv_key *out, uint64_t id, enum keyspace_table table)
+{
+    keyspace_record_key(out, id, nk_bytes_of(&(uint8_t){(uint8_t)table}, 1));
 }
 
 void keyspace_head_key(struct kv_key *out, uint64_t id, struct nk_bytes key)
@@ -55,6 +64,14 @@ void keyspace_attachment_key(struct kv_key *out, uint64_t id, int64_t lease, str
     keyspace_table_key(out, id, KEYSPACE_ATTACHMENTS);
     append_number(out, (uint64_t)lease);
     append_user_key(out, key);
+}
+
+void keyspace_garbage_key(struct kv_key *out, uint64_t id, struct nk_bytes name)
+{
+    out->bytes[0] = KV_SPACE_KEYSPACE_GARBAGE;
+    out->size = 1;
+    append_number(out, id);
+    append_user_key(out, name);
 }
 
 /* ---- Values ---- */
@@ -103,6 +120,8 @@ void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
     add_varint(out, meta->key_count);
     add_varint(out, meta->lease_count);
     add_varint(out, meta->bytes);
+    add_varint(out, meta->copy_id);
+    add_varint(out, meta->copied_ms);
 }
 
 enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *out)
@@ -122,6 +141,8 @@ enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *ou
     out->key_count = nk_read_varint(&reader);
     out->lease_count = nk_read_varint(&reader);
     out->bytes = nk_read_varint(&reader);
+    out->copy_id = nk_read_varint(&reader);
+    out->copied_ms = nk_read_varint(&reader);
     return finish_reading(&reader);
 }
 

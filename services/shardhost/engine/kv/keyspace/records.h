@@ -34,9 +34,9 @@ static inline bool keyspace_is_same(struct keyspace_position a, struct keyspace_
     return a.revision == b.revision && a.event == b.event;
 }
 
-/* The record that a keyspace's name leads to. */
+/* The record of a keyspace or of its copy. */
 struct keyspace_meta {
-    /* 0 if the keyspace does not exist. */
+    /* 0 if the keyspace does not exist. A deleted keyspace retains a record with its revision. */
     uint64_t id;
     int64_t revision;
 
@@ -55,6 +55,11 @@ struct keyspace_meta {
     uint64_t key_count;
     uint64_t lease_count;
     uint64_t bytes;
+
+    /* The copy from which the keyspace was made, and the log time of that copy's last command. No
+     * TTL is measured from an earlier time. Both are 0 for other keyspaces. */
+    uint64_t copy_id;
+    uint64_t copied_ms;
 };
 
 /* The state of a key after the event at `position`. A zeroed head stands for a missing key. */
@@ -102,6 +107,12 @@ void keyspace_head_key(struct kv_key *out, uint64_t id, struct nk_bytes key);
 void keyspace_event_key(struct kv_key *out, uint64_t id, struct keyspace_position position);
 void keyspace_lease_key(struct kv_key *out, uint64_t id, int64_t lease);
 void keyspace_attachment_key(struct kv_key *out, uint64_t id, int64_t lease, struct nk_bytes key);
+
+/* Builds the key of a record from the bytes that follow its ID, which must fit. */
+void keyspace_record_key(struct kv_key *out, uint64_t id, struct nk_bytes suffix);
+
+/* Builds the key of the record that marks the ID of a keyspace or copy as discarded. */
+void keyspace_garbage_key(struct kv_key *out, uint64_t id, struct nk_bytes name);
 
 /* These functions append the value of a record to `out`. */
 void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out);

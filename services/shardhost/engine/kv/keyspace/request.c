@@ -67,6 +67,7 @@ static bool chunk_key_is_valid(const chunk_message *chunk, const Mvccpb__KeyValu
     }
     return has_lease && kv->key.len > 0 && kv->key.len <= NK_KEYSPACE_KEY_BYTES_MAX &&
            kv->version > 0 && kv->version <= chunk->revision && kv->create_revision > 0 &&
+           kv->value.len <= NK_KEYSPACE_PACKED_BYTES_MAX &&
            kv->create_revision <= kv->mod_revision && kv->mod_revision <= chunk->revision;
 }
 
@@ -75,8 +76,8 @@ static bool chunk_is_valid(const chunk_message *chunk)
     /* The revision leaves room for the floor and for later writes. */
     bool valid = chunk->revision > 0 && chunk->revision <= KEYSPACE_REVISION_MAX / 2 &&
                  chunk->n_kvs == chunk->n_event && chunk->n_lease_id == chunk->n_lease_ttl_s &&
-                 chunk->n_kvs <= KEYSPACE_CHUNK_RECORDS_MAX &&
-                 chunk->n_lease_id <= KEYSPACE_CHUNK_RECORDS_MAX;
+                 chunk->n_kvs <= NK_KEYSPACE_CHUNK_KEYS_MAX &&
+                 chunk->n_lease_id <= NK_KEYSPACE_CHUNK_KEYS_MAX;
     for (size_t i = 0; i < chunk->n_lease_id && valid; i++) {
         valid = chunk->lease_id[i] != 0 && chunk->lease_ttl_s[i] >= 0 &&
                 chunk->lease_ttl_s[i] <= NK_KEYSPACE_LEASE_TTL_S_MAX;
@@ -100,9 +101,14 @@ static bool expired_leases_are_valid(const Norikv__Internal__V1__KeyspaceLeaseId
 
 bool keyspace_request_is_valid(const write_message *request, size_t packed_size, bool in_restore)
 {
+    bool is_chunk = request->command_case == KEYSPACE_COMMAND(CHUNK);
+    bool needs_copy_id = (is_chunk && !in_restore) ||
+                         request->command_case == KEYSPACE_COMMAND(START_COPY) ||
+                         request->command_case == KEYSPACE_COMMAND(FINISH_COPY) ||
+                         request->command_case == KEYSPACE_COMMAND(DISCARD_COPY);
     if (!name_is_valid(request->keyspace) ||
-        packed_size > NK_KEYSPACE_PACKED_BYTES_MAX + (in_restore ? KEYSPACE_CHUNK_BYTES : 0) ||
-        in_restore != (request->command_case == KEYSPACE_COMMAND(CHUNK))) {
+        packed_size > NK_KEYSPACE_PACKED_BYTES_MAX + (is_chunk ? KEYSPACE_CHUNK_BYTES : 0) ||
+        (in_restore && !is_chunk) || needs_copy_id != (request->copy_id != 0)) {
         return false;
     }
     switch (request->command_case) {
@@ -122,7 +128,9 @@ bool keyspace_request_is_valid(const write_message *request, size_t packed_size,
 
 bool keyspace_read_is_valid(const read_message *request, size_t packed_size)
 {
-    return name_is_valid(request->keyspace) && packed_size <= NK_KEYSPACE_PACKED_BYTES_MAX &&
+    return (name_is_valid(request->keyspace) ||
+            request->query_case == KEYSPACE_QUERY(LIST_KEYSPACES)) &&
+           packed_size <= NK_KEYSPACE_PACKED_BYTES_MAX &&
            (request->query_case != KEYSPACE_QUERY(TXN) || txn_is_valid(request->txn, false)) &&
            (request->query_case != KEYSPACE_QUERY(EVENTS) || request->events->start != NULL);
 }

@@ -10,16 +10,14 @@
 /* The maximum number of leases in a command that revokes expired leases. */
 #define KEYSPACE_EXPIRED_LEASES_MAX ((size_t)1024)
 
-/* The maximum number of keys, and of leases, in a chunk. A packed chunk exceeds the size of one key
- * and its value by less than KEYSPACE_CHUNK_BYTES. */
-#define KEYSPACE_CHUNK_RECORDS_MAX  ((size_t)512)
+/* A packed chunk exceeds the size of one key and its value by less than this. */
 #define KEYSPACE_CHUNK_BYTES        ((size_t)(192 * NK_KIB))
 
 /* Decodes a KeyspaceWrite into the arena. Returns NULL if it is malformed. */
 const write_message *keyspace_request_decode(struct nk_bytes packed, struct nk_arena *arena);
 
-/* Returns whether a request satisfies the rules of keyspace.proto. It must be an import exactly if
- * `in_restore` is set. */
+/* Returns whether a request satisfies the rules of keyspace.proto. `in_restore` is set if the
+ * request is part of a RestoreCommand. */
 bool keyspace_request_is_valid(const write_message *request, size_t packed_size, bool in_restore);
 
 /* Returns whether a KeyspaceRead satisfies those rules. */

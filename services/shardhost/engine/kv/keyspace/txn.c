@@ -5,8 +5,14 @@
 
 #include "common/base/alloc.h"
 
-#define TARGET(name) ETCDSERVERPB__COMPARE__COMPARE_TARGET__##name
-#define RESULT(name) ETCDSERVERPB__COMPARE__COMPARE_RESULT__##name
+#define TARGET(name)       ETCDSERVERPB__COMPARE__COMPARE_TARGET__##name
+#define RESULT(name)       ETCDSERVERPB__COMPARE__COMPARE_RESULT__##name
+
+/* A deleted key is skipped in about 100 ns, but keeps its head until its history is collected.
+ * Tombstones cannot be counted at all, so only the number of ranges bounds their cost. A
+ * transaction that is not nested cannot exceed that number. */
+#define SKIPPED_KEYS_MAX   ((size_t)1000000)
+#define SCANNED_RANGES_MAX ((size_t)256)
 
 /* The values of keyspace_plan.written. Only their addresses matter. */
 static const char put_marker;
@@ -14,23 +20,35 @@ static const char delete_marker;
 
 /* ---- Reading ---- */
 
-/* Only live keys are charged, because the replicas have different tombstones. */
+/* Only live records are counted, because the replicas have different tombstones. */
 static enum nk_err charge_read(struct keyspace_plan *plan, size_t keys, size_t bytes)
 {
     plan->read_keys += keys;
     plan->read_bytes += bytes;
     bool within = plan->read_keys <= NK_KEYSPACE_READ_KEYS_MAX &&
-                  plan->read_bytes <= NK_KEYSPACE_READ_BYTES_MAX;
+                  plan->read_bytes <= NK_KEYSPACE_READ_BYTES_MAX &&
+                  plan->skipped_keys <= SKIPPED_KEYS_MAX &&
+                  plan->scanned_ranges <= SCANNED_RANGES_MAX;
     return within ? NK_OK : keyspace_reject(plan, KEYSPACE_ERROR(TOO_MANY_KEYS));
+}
+
+static void open_range(struct keyspace_plan *plan, struct keyspace_cursor *cursor,
+                       ProtobufCBinaryData key, ProtobufCBinaryData range_end)
+{
+    plan->scanned_ranges += range_end.len > 0;
+    keyspace_open_heads(cursor, &plan->view, nk_bytes_of_binary(key),
+                        nk_bytes_of_binary(range_end));
 }
 
 static enum nk_err next_live_key(struct keyspace_plan *plan, struct keyspace_cursor *cursor,
                                  struct nk_bytes *out_key, struct keyspace_head *out_head)
 {
     enum nk_err err;
-    do {
-        err = keyspace_next_head(cursor, out_key, out_head);
-    } while (err == NK_OK && out_head->version == 0);
+    while ((err = charge_read(plan, 0, 0)) == NK_OK &&
+           (err = keyspace_next_head(cursor, out_key, out_head)) == NK_OK &&
+           out_head->version == 0) {
+        plan->skipped_keys++;
+    }
     return err == NK_OK ? charge_read(plan, 1, out_key->size) : err;
 }
 
@@ -122,8 +140,7 @@ static enum nk_err compare_range(struct keyspace_plan *plan, const Etcdserverpb_
                                  bool *out_holds)
 {
     struct keyspace_cursor cursor;
-    keyspace_open_heads(&cursor, &plan->view, nk_bytes_of_binary(compare->key),
-                        nk_bytes_of_binary(compare->range_end));
+    open_range(plan, &cursor, compare->key, compare->range_end);
 
     /* This result stands if the range has no keys. */
     struct keyspace_head head = {0};
@@ -189,8 +206,7 @@ static enum nk_err plan_delete_range(struct keyspace_plan *plan,
                                      const Etcdserverpb__DeleteRangeRequest *range, bool is_alone)
 {
     struct keyspace_cursor cursor;
-    keyspace_open_heads(&cursor, &plan->view, nk_bytes_of_binary(range->key),
-                        nk_bytes_of_binary(range->range_end));
+    open_range(plan, &cursor, range->key, range->range_end);
     struct nk_bytes key;
     struct keyspace_head head;
     enum nk_err err;

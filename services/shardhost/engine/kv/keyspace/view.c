@@ -1,5 +1,7 @@
 #include "view.h"
 
+#include "services/shardhost/engine/kv/expire.h"
+
 /* The work that a view may do on the event loop, which takes about half a millisecond. */
 #define MEMORY_WORK_MAX ((size_t)1024)
 #define WORK_UNIT_BYTES ((size_t)(2 * NK_KIB))
@@ -36,22 +38,25 @@ static void apply_floor(struct keyspace_meta *meta, int64_t floor)
     }
 }
 
-enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name)
+enum nk_err keyspace_get_meta(struct keyspace_view *view, enum kv_space space, struct nk_bytes name,
+                              struct keyspace_meta *out_meta)
 {
     if (name.size == 0 || name.size > NK_KEYSPACE_NAME_BYTES_MAX) {
         return NK_CORRUPT;
     }
     struct kv_key key;
-    kv_key_make(&key, KV_SPACE_KEYSPACE_NAME, name);
+    kv_key_make(&key, space, name);
     enum nk_err err = keyspace_get(view, &key);
-    if (err == NK_OK) {
-        err = keyspace_meta_decode(nk_buf_bytes(&view->value), &view->meta);
-    } else if (err == NK_NOT_FOUND) {
-        view->meta = (struct keyspace_meta){.revision = 1, .compacted = -1};
-        err = NK_OK;
-    }
+    return err == NK_OK ? keyspace_meta_decode(nk_buf_bytes(&view->value), out_meta) : err;
+}
+
+enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name)
+{
+    view->meta = (struct keyspace_meta){.revision = 1, .compacted = -1};
+    enum nk_err err = keyspace_get_meta(view, KV_SPACE_KEYSPACE_NAME, name, &view->meta);
+    view->has_record = err == NK_OK;
     apply_floor(&view->meta, view->reader->keyspaces.floor);
-    return err;
+    return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
 void keyspace_view_deinit(struct keyspace_view *view)
@@ -98,6 +103,20 @@ static struct nk_bytes without_prefix(struct nk_bytes key, size_t prefix_size)
     return nk_bytes_of(key.data + prefix_size, key.size - prefix_size);
 }
 
+/* Clients could not renew their leases during a restore or an import, and a recovery may have lost
+ * renewals. Each of them therefore restarts all TTLs, without rewriting any lease. */
+static enum nk_err decode_lease(const struct keyspace_view *view, struct nk_bytes suffix,
+                                struct nk_bytes value, struct keyspace_lease *out_lease)
+{
+    enum nk_err err = keyspace_lease_decode(suffix, value, out_lease);
+    if (err == NK_OK && out_lease->ttl_s != 0) {
+        uint64_t start_ms = nk_max_u64(view->meta.copied_ms, view->reader->keyspaces.floor_ms);
+        uint64_t ttl_ms = (uint64_t)out_lease->ttl_s * NK_MS_PER_SEC;
+        out_lease->deadline_ms = nk_max_u64(out_lease->deadline_ms, kv_expire_at(start_ms, ttl_ms));
+    }
+    return err;
+}
+
 enum nk_err keyspace_get_lease(struct keyspace_view *view, int64_t id,
                                struct keyspace_lease *out_lease)
 {
@@ -105,8 +124,7 @@ enum nk_err keyspace_get_lease(struct keyspace_view *view, int64_t id,
     keyspace_lease_key(&name, view->meta.id, id);
     enum nk_err err = keyspace_get(view, &name);
     struct nk_bytes suffix = without_prefix(kv_key_bytes(&name), KEYSPACE_PREFIX_BYTES);
-    return err == NK_OK ? keyspace_lease_decode(suffix, nk_buf_bytes(&view->value), out_lease)
-                        : err;
+    return err == NK_OK ? decode_lease(view, suffix, nk_buf_bytes(&view->value), out_lease) : err;
 }
 
 /* ---- Cursors ---- */
@@ -143,11 +161,20 @@ static void open_within_prefix(struct keyspace_cursor *cursor)
     open_up_to(cursor, &limit);
 }
 
-void keyspace_open_names(struct keyspace_cursor *cursor, struct keyspace_view *view)
+void keyspace_open_space(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                         enum kv_space space)
 {
     init_cursor(cursor, view, 1);
-    cursor->start.bytes[0] = KV_SPACE_KEYSPACE_NAME;
+    cursor->start.bytes[0] = (uint8_t)space;
     cursor->start.size = 1;
+    open_within_prefix(cursor);
+}
+
+void keyspace_open_records(struct keyspace_cursor *cursor, struct keyspace_view *view, uint64_t id,
+                           struct nk_bytes start)
+{
+    init_cursor(cursor, view, KEYSPACE_PREFIX_BYTES - 1);
+    keyspace_record_key(&cursor->start, id, start);
     open_within_prefix(cursor);
 }
 
@@ -197,8 +224,8 @@ void keyspace_cursor_close(struct keyspace_cursor *cursor)
     lsm_iter_close(&cursor->iter);
 }
 
-static enum nk_err next_record(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
-                               struct nk_bytes *out_value)
+enum nk_err keyspace_next_record(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
+                                 struct nk_bytes *out_value)
 {
     struct keyspace_view *view = cursor->view;
     struct nk_bytes key = kv_key_bytes(&cursor->start);
@@ -224,14 +251,14 @@ static enum nk_err next_record(struct keyspace_cursor *cursor, struct nk_bytes *
 enum nk_err keyspace_next_key(struct keyspace_cursor *cursor, struct nk_bytes *out_key)
 {
     struct nk_bytes value;
-    return next_record(cursor, out_key, &value);
+    return keyspace_next_record(cursor, out_key, &value);
 }
 
 enum nk_err keyspace_next_head(struct keyspace_cursor *cursor, struct nk_bytes *out_key,
                                struct keyspace_head *out_head)
 {
     struct nk_bytes value;
-    enum nk_err err = next_record(cursor, out_key, &value);
+    enum nk_err err = keyspace_next_record(cursor, out_key, &value);
     return err == NK_OK ? keyspace_head_decode(value, out_head) : err;
 }
 
@@ -239,7 +266,7 @@ enum nk_err keyspace_next_event(struct keyspace_cursor *cursor, struct keyspace_
 {
     struct nk_bytes suffix;
     struct nk_bytes value;
-    enum nk_err err = next_record(cursor, &suffix, &value);
+    enum nk_err err = keyspace_next_record(cursor, &suffix, &value);
     return err == NK_OK ? keyspace_event_decode(value, out_event) : err;
 }
 
@@ -247,6 +274,16 @@ enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor, struct keyspace_
 {
     struct nk_bytes suffix;
     struct nk_bytes value;
-    enum nk_err err = next_record(cursor, &suffix, &value);
-    return err == NK_OK ? keyspace_lease_decode(suffix, value, out_lease) : err;
+    enum nk_err err = keyspace_next_record(cursor, &suffix, &value);
+    return err == NK_OK ? decode_lease(cursor->view, suffix, value, out_lease) : err;
+}
+
+enum nk_err keyspace_select_next(struct keyspace_cursor *cursor, struct nk_bytes *out_name)
+{
+    enum nk_err err;
+    do {
+        err = keyspace_next_key(cursor, out_name);
+        err = err == NK_OK ? keyspace_view_select(cursor->view, *out_name) : err;
+    } while (err == NK_OK && cursor->view->meta.id == 0);
+    return err;
 }

@@ -18,6 +18,9 @@ struct keyspace_view {
     size_t work;
     struct keyspace_meta meta;
 
+    /* Whether the selected keyspace has a record. */
+    bool has_record;
+
     /* The value of the last point lookup. */
     struct nk_buf value;
 };
@@ -25,6 +28,11 @@ struct keyspace_view {
 /* Directs the view to the keyspace `name`, which need not exist, and applies the revision floor. */
 NK_MUST_CHECK enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name);
 void keyspace_view_deinit(struct keyspace_view *view);
+
+/* Reads the record of the keyspace or the copy `name`, depending on `space`. Returns NK_NOT_FOUND
+ * if there is no such record. */
+NK_MUST_CHECK enum nk_err keyspace_get_meta(struct keyspace_view *view, enum kv_space space,
+                                            struct nk_bytes name, struct keyspace_meta *out_meta);
 
 /* Returns the oldest revision whose state and events are still stored. The previous values of that
  * revision's events may have been removed. */
@@ -63,10 +71,13 @@ struct keyspace_cursor {
     struct lsm_entry entry;
 };
 
-/* These functions open a cursor over the names of all keyspaces, over a whole table, over the heads
- * that `key` and `range_end` select as in a RangeRequest, over the events from `start` on, and over
- * the keys of a lease from `start` on. */
-void keyspace_open_names(struct keyspace_cursor *cursor, struct keyspace_view *view);
+/* These functions open a cursor over a key space, over all records of the ID `id` from the suffix
+ * `start` on, over a whole table, over the heads that `key` and `range_end` select as in a
+ * RangeRequest, over the events from `start` on, and over the keys of a lease from `start` on. */
+void keyspace_open_space(struct keyspace_cursor *cursor, struct keyspace_view *view,
+                         enum kv_space space);
+void keyspace_open_records(struct keyspace_cursor *cursor, struct keyspace_view *view, uint64_t id,
+                           struct nk_bytes start);
 void keyspace_open_table(struct keyspace_cursor *cursor, struct keyspace_view *view,
                          enum keyspace_table table);
 void keyspace_open_heads(struct keyspace_cursor *cursor, struct keyspace_view *view,
@@ -81,6 +92,9 @@ void keyspace_cursor_close(struct keyspace_cursor *cursor);
 
 /* These functions return the next live record, or NK_NOT_FOUND at the end. The bytes are valid
  * until the cursor moves. keyspace_next_head also returns the heads of deleted keys. */
+NK_MUST_CHECK enum nk_err keyspace_next_record(struct keyspace_cursor *cursor,
+                                               struct nk_bytes *out_suffix,
+                                               struct nk_bytes *out_value);
 NK_MUST_CHECK enum nk_err keyspace_next_key(struct keyspace_cursor *cursor,
                                             struct nk_bytes *out_key);
 NK_MUST_CHECK enum nk_err keyspace_next_head(struct keyspace_cursor *cursor,
@@ -90,6 +104,11 @@ NK_MUST_CHECK enum nk_err keyspace_next_event(struct keyspace_cursor *cursor,
                                               struct keyspace_event *out_event);
 NK_MUST_CHECK enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor,
                                               struct keyspace_lease *out_lease);
+
+/* Directs the cursor's view to the next keyspace that exists. The cursor must be over
+ * KV_SPACE_KEYSPACE_NAME. */
+NK_MUST_CHECK enum nk_err keyspace_select_next(struct keyspace_cursor *cursor,
+                                               struct nk_bytes *out_name);
 
 /* Closes the cursor after a loop that has ended with `err`, and returns the loop's result. */
 NK_MUST_CHECK static inline enum nk_err keyspace_cursor_finish(struct keyspace_cursor *cursor,

@@ -4,7 +4,7 @@
 #include <criterion/criterion.h>
 
 #include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "services/shardhost/engine/kv/keyspace/records.h"
+#include "services/shardhost/engine/kv/keyspace/commands.h"
 #include "tests/unit/shardhost/test_keyspace.h"
 
 #include "store.h"
@@ -51,7 +51,8 @@ static void expect_invariants(void)
     char problem[128];
     cr_assert_eq(check_invariants(problem), NK_OK, "%s", problem);
     cr_assert_eq(store.kv->keyspaces.record_count,
-                 store_count(&store, 'e') + store_count(&store, 'm'));
+                 store_count(&store, 'c') + store_count(&store, 'e') + store_count(&store, 'g') +
+                     store_count(&store, 'm'));
 }
 
 static void stop_stores(void)
@@ -508,6 +509,7 @@ static void restore_backup(const struct backup *backup, bool replaces)
         expect_invariants();
     }
     store.stamp.time.wall_ms += 1000;
+    store.stamp.time.log_ms += 1000;
     apply_restore(STEP(OPEN), operation, NULL);
 }
 
@@ -526,7 +528,7 @@ KEYSPACE_TEST(a_restore_copies_keys_and_leases_without_history)
     store.stamp.time.log_ms += 5000;
 
     restore_backup(&backup, true);
-    EXPECT_READ(READ({.get = "a"}, {.get = "lost"}), "18000000010000: [a=new@5] []");
+    EXPECT_READ(READ({.get = "a"}, {.get = "lost"}), "22216320100000: [a=new@5] []");
     cr_expect_eq(run_read(READ({.get = "a"}))->results[0]->page->kvs[0]->version, 2);
     cr_expect_eq(run_read(test_read_status())->status->keys, 1501);
     cr_expect_eq(run_read(test_read_lease(1))->lease->n_keys, 1499);
@@ -546,13 +548,13 @@ KEYSPACE_TEST(a_restore_does_not_merge_two_versions_of_a_keyspace)
     cr_expect(kv_reader_has_keys(&reader, &has_keys) == NK_OK && has_keys);
     kv_reader_release(&reader);
     restore_backup(&backup, false);
-    EXPECT_READ(READ_ALL(0), "18000000010000: []");
+    EXPECT_READ(READ_ALL(0), "22216320100000: []");
 }
 
 KEYSPACE_TEST(no_revision_is_reused)
 {
     apply_restore(STEP(RAISE_FLOOR), 0, NULL);
-    EXPECT_READ(READ_ALL(0), "18000000000000: []");
+    EXPECT_READ(READ_ALL(0), "22216320000000: []");
     EXPECT_READ(test_read_events(2, 0), "COMPACTED");
     int64_t revision = put("a", "1");
     struct backup backup = create_backup();
@@ -582,6 +584,139 @@ KEYSPACE_TEST(the_state_image_of_0_10_is_used_until_a_keyspace_needs_more)
     struct nk_bytes image;
     lsm_applied(store.db, &applied, &image);
     cr_expect(image.data[0] == 7 && image.size == 120);
+}
+
+/* ---- Copies and deletions ---- */
+
+static write_message *copy_step(int command, uint64_t copy_id, bool replace, uint64_t key_count)
+{
+    static Norikv__Internal__V1__KeyspaceCopyOptions options;
+    norikv__internal__v1__keyspace_copy_options__init(&options);
+    options.replace = replace;
+    options.key_count = key_count;
+    write_message *request = COMMAND(COMPACT, 0);
+    request->command_case = command;
+    request->copy_id = copy_id;
+    if (command != KEYSPACE_COMMAND(DISCARD_COPY)) {
+        request->start_copy = &options;
+    }
+    return request;
+}
+
+#define START(id, replace)     copy_step(KEYSPACE_COMMAND(START_COPY), id, replace, 0)
+#define FINISH(id, replace, n) copy_step(KEYSPACE_COMMAND(FINISH_COPY), id, replace, n)
+
+static keyspace_error fill_copy(const struct backup *backup, uint64_t copy_id)
+{
+    keyspace_error error = 0;
+    for (size_t i = 0; i < backup->count; i++) {
+        struct nk_bytes packed = backup->chunks[i].value;
+        write_message *request =
+            norikv__internal__v1__keyspace_write__unpack(NULL, packed.size, packed.data);
+        request->copy_id = copy_id;
+        error = apply_write(request)->error;
+        norikv__internal__v1__keyspace_write__free_unpacked(request, NULL);
+        expect_invariants();
+    }
+    return error;
+}
+
+static write_message *drop(void)
+{
+    write_message *request = COMMAND(COMPACT, 0);
+    request->command_case = KEYSPACE_COMMAND(DROP);
+    return request;
+}
+
+KEYSPACE_TEST(a_copy_replaces_the_keyspace_in_one_command)
+{
+    (void)apply_write(test_write_grant(1, 10));
+    (void)apply_write(WRITE({.put = "a", .value = "old", .lease = 1}));
+    struct backup backup = create_backup();
+    put_many(1500, 0);
+    EXPECT_WRITE(START(7, false), "EXISTS");
+    EXPECT_WRITE(START(7, true), "4:");
+    cr_expect_eq(fill_copy(&backup, 7), 0);
+    EXPECT_WRITE(START(7, true), "4:");
+    cr_expect_eq(put("a", "new"), 5);
+    EXPECT_WRITE(FINISH(7, false, 1), "EXISTS");
+
+    store.stamp.time.log_ms += 60000;
+    EXPECT_WRITE(FINISH(7, true, 1), "22216320000000:");
+    EXPECT_READ(READ_ALL(0), "22216320000000: [a=old@2]");
+    EXPECT_READ(test_read_events(6, 0), "COMPACTED");
+    cr_expect_eq(run_read(test_read_lease(1))->lease->remaining_ms, 10000);
+
+    /* Late duplicates change nothing. */
+    (void)put("b", "1");
+    (void)apply_write(START(7, true));
+    cr_expect_eq(fill_copy(&backup, 7), 0);
+    EXPECT_WRITE(FINISH(7, true, 1), "22216320000001:");
+    (void)maintain(9999, 0);
+    cr_expect_eq(store.kv->keyspaces.record_count, 7);
+    (void)maintain(1, 0);
+    cr_expect_eq(run_read(test_read_status())->status->keys, 1);
+}
+
+KEYSPACE_TEST(an_incomplete_or_displaced_copy_is_never_published)
+{
+    put_many(600, 0);
+    struct backup backup = create_backup();
+    uint64_t record_count = store.kv->keyspaces.record_count;
+    (void)apply_write(START(7, true));
+    cr_expect_eq(fill_copy(&(struct backup){{backup.chunks[0]}, 1}, 7), 0);
+    EXPECT_WRITE(FINISH(7, true, 600), "COPY_LOST");
+    (void)apply_write(START(8, true));
+    cr_expect_eq(fill_copy(&backup, 7), KEYSPACE_ERROR(COPY_LOST));
+    (void)apply_write(copy_step(KEYSPACE_COMMAND(DISCARD_COPY), 7, false, 0));
+    (void)maintain(KEYSPACE_COPY_TIMEOUT_MS - 1, 0);
+    cr_expect_eq(fill_copy(&backup, 8), 0);
+    EXPECT_WRITE(FINISH(7, true, 600), "COPY_LOST");
+    cr_expect_eq(create_backup().count, backup.count);
+
+    (void)maintain(KEYSPACE_COPY_TIMEOUT_MS, 0);
+    EXPECT_WRITE(FINISH(8, true, 600), "COPY_LOST");
+    cr_expect_eq(store.kv->keyspaces.record_count, record_count);
+}
+
+KEYSPACE_TEST(a_successor_of_a_deleted_keyspace_starts_at_a_higher_revision)
+{
+    EXPECT_WRITE(drop(), "NOT_FOUND");
+    (void)apply_write(test_write_grant(1, 10));
+    put_many(1500, 1);
+    EXPECT_WRITE(drop(), "5:");
+    EXPECT_WRITE(drop(), "NOT_FOUND");
+    EXPECT_READ(test_read_events(4, 0), "COMPACTED");
+    EXPECT_READ(test_read_lease(1), "LEASE_NOT_FOUND");
+    cr_expect_eq(create_backup().count, 0);
+    bool has_keys;
+    struct kv_reader reader;
+    kv_reader_acquire(store.kv, &reader);
+    cr_expect(kv_reader_has_keys(&reader, &has_keys) == NK_OK && !has_keys);
+    kv_reader_release(&reader);
+    cr_expect_eq(put("a", "1"), 6);
+    cr_expect_gt(maintain(0, 0), 1);
+    EXPECT_READ(READ_ALL(0), "6: [a=1@6]");
+    cr_expect_eq(store.kv->keyspaces.record_count, 3);
+}
+
+/* ---- Costs ---- */
+
+KEYSPACE_TEST(a_transaction_cannot_skip_the_same_deleted_keys_without_limit)
+{
+    put_many(10000, 0);
+    (void)apply_write(WRITE({.remove = "n", .end = "o"}));
+    static struct test_op ops[257];
+    for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+        ops[i] = (struct test_op){.remove = "n", .end = "o"};
+    }
+    cr_expect_eq(apply_write(test_write_txn(ops, 101))->error, KEYSPACE_ERROR(TOO_MANY_KEYS));
+    cr_expect_eq(apply_write(test_write_txn(ops, 3))->error, 0);
+    for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+        ops[i].end = "n0";
+    }
+    cr_expect_eq(apply_write(test_write_txn(ops, 256))->error, 0);
+    cr_expect_eq(apply_write(test_write_txn(ops, 257))->error, KEYSPACE_ERROR(TOO_MANY_KEYS));
 }
 
 /* ---- Invariants ---- */

@@ -136,3 +136,33 @@ Test(lsm_reclaim, ephemeral_records_count_with_their_own_size)
     cr_expect_eq(lsm_reclaim_expired_bytes(&meta, 50000), 10000);
     cr_expect_eq(lsm_reclaim_expired_bytes(&meta, 86400000), meta.size_bytes);
 }
+
+Test(lsm_reclaim, a_few_large_records_among_small_ones_are_reclaimed_if_their_size_is_stated)
+{
+    static const uint8_t value[64 * NK_KIB];
+    struct lsm_options options = rig_options();
+    options.memtable_bytes = 8 * NK_MIB;
+    options.write_buffer_total_bytes = 16 * NK_MIB;
+    options.compression = LSM_COMPRESSION_NONE;
+    rig_init(&rig, 1, &options);
+    rig_must_open(&rig);
+    write_expiring(2000, 0, 0);
+    for (uint64_t index = 2001; index <= 2040; index++) {
+        bool deletes = index > 2020;
+        char key[16];
+        (void)snprintf(key, sizeof key, "k%06u+", (unsigned)(index % 20 * 100));
+        lsm_write(rig.db,
+                  &(struct lsm_record){.key = nk_bytes_of_string(key),
+                                       .value = nk_bytes_of(value, deletes ? 0 : sizeof value),
+                                       .sequence = {1, index},
+                                       .tombstone = deletes,
+                                       .shadowed_bytes = deletes ? sizeof value : 0});
+        commit_at(index, 0);
+        if (index == 2020) {
+            rig_flush(&rig);
+            rig_reopen(&rig);
+        }
+    }
+    cr_expect_lt(table_bytes_after_sweeps(), 400 * NK_KIB);
+    rig_deinit(&rig);
+}

@@ -1,0 +1,162 @@
+"""Tests that tenants are isolated from each other and from native keys, and tests their prefixes
+and quotas. access_matrix_test.py checks which methods and routes a tenant may call."""
+
+import grpc
+
+from support import clients, etcd, harness
+from support.cluster import Cluster
+from support.etcd import ALL_KEYS, prefix
+from support.keys import Keys
+
+DENIED = ("PERMISSION_DENIED", "etcdserver: permission denied")
+
+
+def outcome(client, method, fields):
+    """Returns everything that a caller can observe of a call."""
+    try:
+        response = client.call(method, **fields)
+    except grpc.RpcError as error:
+        return error.code().name, error.details()
+    if method == "Status":
+        # Like Admin.GetLoad, these fields reveal that the shard is busy, but nothing about keys.
+        response.raftIndex = response.raftAppliedIndex = 0
+    return response
+
+
+class Tenants(clients.Assertions):
+    maxDiff = None
+
+    @classmethod
+    def setUpClass(cls):
+        cls.keys = Keys()
+        # All keyspaces share the one shard.
+        cls.cluster = Cluster(cls, size=1, shards=1, credentials=cls.keys).start()
+        cls.node = cls.cluster.nodes[0]
+
+    def connect(self, token):
+        return etcd.Client(self, self.node.endpoint, [("token", token)], self.keys.channel)
+
+    def add_tenant(self, name, *flags, keyspace=None):
+        token = self.cluster.json("user", "add", name, "--keyspace", keyspace or name, *flags)
+        client = self.connect(token["token"])
+        clients.retry(lambda: client.call("Status"), (grpc.StatusCode.UNAUTHENTICATED,))
+        return client
+
+    def watch(self, client, **fields):
+        stream = client.open("Watch")
+        stream.send(create_request=fields)
+        return stream, stream.receive()
+
+    def test_a_tenant_cannot_detect_or_change_other_keys_and_leases(self):
+        owners = (self.add_tenant("victim"), self.connect(self.keys.root))
+        lease = 42
+        compares = [{"key": b"k", "target": target, "result": "NOT_EQUAL", field: value}
+                    for target, field, value in (("VERSION", "version", 0), ("LEASE", "lease", 0),
+                                                 ("VALUE", "value", b""))]
+        probes = (
+            ("Range", ALL_KEYS), ("Range", {"key": b"k"}), ("Range", {"key": b"k", "revision": 3}),
+            ("Range", {**ALL_KEYS, "count_only": True, "serializable": True}),
+            *(("Txn", {"compare": [{**compare, **bounds}]})
+              for compare in compares for bounds in ({}, ALL_KEYS)),
+            ("Txn", {"success": [{"request_range": ALL_KEYS}]}),
+            ("Put", {"key": b"k", "ignore_value": True}), ("Put", {"key": b"k", "lease": lease}),
+            ("DeleteRange", {**ALL_KEYS, "prev_kv": True}), ("Compact", {"revision": 3}),
+            ("LeaseTimeToLive", {"ID": lease, "keys": True}), ("LeaseKeepAlive", {"ID": lease}),
+            ("LeaseRevoke", {"ID": lease}), ("LeaseLeases", {}), ("Status", {}), ("Alarm", {}),
+            ("MemberList", {}), ("Defragment", {}),
+            ("Watch", {"create_request": {**ALL_KEYS, "start_revision": 1}}))
+
+        # The name of this keyspace is a prefix of the other's.
+        spy = self.add_tenant("vic")
+        stream, _ = self.watch(spy, **ALL_KEYS, start_revision=1)
+        before = [outcome(spy, *probe) for probe in probes]
+        self.cluster.put(b"k", b"native")
+        for owner in owners:
+            owner.call("LeaseGrant", ID=lease, TTL=600)
+            for _ in range(3):
+                owner.call("Put", key=b"k", value=b"secret", lease=lease)
+            owner.call("Compact", revision=2)
+        stored = [owner.call("Range", **ALL_KEYS) for owner in owners]
+        self.assertEqual([outcome(spy, *probe) for probe in probes], before)
+
+        # The same lease ID and key can be used, and denote other objects.
+        spy.call("LeaseGrant", ID=lease, TTL=600)
+        self.assertFalse(spy.call("Put", key=b"k", lease=lease, prev_kv=True).HasField("prev_kv"))
+        spy.call("LeaseRevoke", ID=lease)
+        self.assertEqual([(each.kv.mod_revision, each.kv.value)
+                          for each in stream.receive_events(2)], [(2, b""), (3, b"")])
+        self.assertEqual([owner.call("Range", **ALL_KEYS) for owner in owners], stored)
+        self.assertEqual([each.value for each in stored[1].kvs], [b"secret"])
+        self.cluster.expect_acknowledged_writes()
+
+    def test_prefixes_apply_within_the_keyspace(self):
+        owner = self.add_tenant("shared")
+        client = self.add_tenant("limited", "--read", "a/", "--read", "r/", "--write", "a/",
+                                 "--write", "w/", keyspace="shared")
+        foreign = owner.call("LeaseGrant", TTL=600).ID
+        owner.call("Put", key=b"other", lease=foreign)
+        nested = etcd.rpc.TxnRequest(failure=[{"request_range": {"key": b"w/1"}}])
+        for method, fields in (
+                ("Range", ALL_KEYS), ("Range", {"key": b"w/1"}),
+                ("Range", {"key": b"a/", "range_end": b"r0"}), ("Put", {"key": b"r/1"}),
+                ("Put", {"key": b"w/1", "prev_kv": True}), ("DeleteRange", prefix(b"r")),
+                ("DeleteRange", {**prefix(b"w"), "prev_kv": True}),
+                ("DeleteRange", {"key": b"w/", "range_end": b"\0"}),
+                ("Txn", {"compare": [{"key": b"other"}]}),
+                ("Txn", {"failure": [{"request_put": {"key": b"other"}}]}),
+                ("Txn", {"success": [{"request_txn": nested.SerializeToString()}]}),
+                ("Compact", {"revision": 1}), ("LeaseRevoke", {"ID": foreign}),
+                ("LeaseTimeToLive", {"ID": foreign, "keys": True})):
+            self.assertEqual(outcome(client, method, fields), DENIED, (method, fields))
+        self.assertEqual(owner.call("Status").header.revision, 2)
+
+        stream, refused = self.watch(client, **ALL_KEYS)
+        self.assertTrue(refused.canceled and DENIED[1] in refused.cancel_reason, refused)
+        stream.send(create_request=prefix(b"a"))
+        self.assertFalse(stream.receive().canceled)
+        lease = client.call("LeaseGrant", TTL=600).ID
+        for key in (b"a/1", b"w/1"):
+            client.call("Put", key=key, lease=lease)
+        self.assertEqual(client.call("LeaseRevoke", ID=lease).header.revision, 5)
+        self.assertEqual([each.kv.key for each in stream.receive_events(2)], [b"a/1"] * 2)
+
+        # A stream ends when one of its watches is no longer permitted.
+        self.cluster.json("user", "set", "limited", "--keyspace", "shared", "--read", "r/")
+        self.expect_status(*DENIED, stream.receive)
+        self.expect_status(*DENIED, client.call, method="LeaseGrant", TTL=600)
+
+    def test_the_streams_of_a_user_end_when_it_gets_another_keyspace(self):
+        client = self.add_tenant("moved")
+        client.call("Put", key=b"k")
+        stream, _ = self.watch(client, key=b"k")
+        self.cluster.json("user", "set", "moved", "--keyspace", "elsewhere")
+        self.expect_status(*DENIED, stream.receive)
+        self.assertEqual(client.call("Range", key=b"k").count, 0)
+
+    def test_the_smallest_quota_applies_to_all_users_of_a_keyspace(self):
+        client = self.add_tenant("unlimited", keyspace="small")
+        self.add_tenant("small", "--quota", "1MiB")
+        for number in range(11):
+            client.call("Put", key=b"%d" % number, value=bytes(100_000))
+        for method, fields in (("Put", {"key": b"k"}), ("LeaseGrant", {"TTL": 1})):
+            self.assertEqual(outcome(client, method, fields),
+                             ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded"))
+        self.assertEqual(client.call("DeleteRange", key=b"0").deleted, 1)
+        self.assertEqual([self.node.metric("gateway_etcd_quota_writes_total", "gateway", state=state)
+                          for state in ("near", "exceeded")], [2, 4])
+        self.assertRegex(self.cluster.ctl("keyspace", "list").stdout,
+                         r"small +0 +13 +10 +0 +1.0 MiB +1.0 MiB +104%")
+        self.assertRegex(self.cluster.ctl("user", "list").stdout, r"small .* small +1.0 MiB")
+        self.cluster.json("user", "set", "small", "--keyspace", "small", "--quota", "2MiB")
+        harness.wait_for(lambda: not isinstance(outcome(client, "Put", {"key": b"k"}), tuple),
+                         "puts to resume")
+
+    def test_a_tenant_has_no_other_role(self):
+        for words in (("add", "x", "--keyspace", "x", "--admin"), ("add", "x", "--keyspace", "a/b"),
+                      ("add", "x", "--keyspace", "x", "--operator"), ("add", "x", "--quota", "1"),
+                      ("add", "x", "--keyspace", "x", "--quota", "1GB")):
+            self.assertEqual(self.cluster.ctl("user", *words).returncode, 2, words)
+
+
+if __name__ == "__main__":
+    harness.main()
