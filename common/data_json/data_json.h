@@ -47,3 +47,39 @@ ProtobufCMessage *nk_data_json_read(const ProtobufCMessageDescriptor *type, stru
 /* Parses a decimal integer that may start with '-'. Returns false if the text is malformed or the
  * number does not fit. */
 bool nk_data_json_parse_signed(struct nk_bytes text, int64_t *out_number);
+
+/* ---- etcd's mapping ----
+ *
+ * These functions convert the packed messages of proto/etcd/v3 to and from the JSON of etcd's HTTP
+ * interface. That is the standard mapping (https://protobuf.dev/programming-guides/json), with the
+ * field names of the .proto file in the output. */
+
+/* Parses any number of consecutive JSON objects, and appends each of them to `out` as a packed
+ * message in a protobuf field, so that wire_next can iterate over them. As in etcd, unknown members
+ * and null values are ignored. NK_DATA_JSON_ELEMENTS_MAX applies to the whole text.
+ *
+ * If the text is invalid, returns false and appends the position and the cause to `reason`. `out`
+ * may then contain an incomplete message. */
+bool nk_etcd_json_read(const ProtobufCMessageDescriptor *type, struct nk_bytes text,
+                       struct nk_buf *out, struct nk_text *reason);
+
+/* Encodes a response in chunks, so that neither a decoded message nor its whole text has to be in
+ * memory. The fields are private. */
+struct nk_etcd_json_writer {
+    struct nk_json json;
+
+    /* The objects that are open, outermost first. */
+    struct nk_buf objects;
+
+    /* The part of the current bytes value that has not been written. */
+    struct nk_bytes value;
+};
+
+/* `packed` is borrowed until the writer is deinitialized. It must not have repeated numeric fields,
+ * and its strings must be valid UTF-8. Unknown and malformed fields are omitted. */
+void nk_etcd_json_writer_init(struct nk_etcd_json_writer *writer,
+                              const ProtobufCMessageDescriptor *type, struct nk_bytes packed);
+void nk_etcd_json_writer_deinit(struct nk_etcd_json_writer *writer);
+
+/* Appends about 16 KiB of text. Returns true if the text is then complete. */
+bool nk_etcd_json_write_chunk(struct nk_etcd_json_writer *writer, struct nk_buf *out);

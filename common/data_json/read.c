@@ -3,31 +3,16 @@
 
 #include "common/data_json/data_json.h"
 
-#include <jansson.h>
-
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "common/base/utf8.h"
+#include "common/data_json/internal.h"
 #include "common/secret/secret.h"
 
 #define BASE64_SUFFIX    "_base64"
 
 /* The maximum number of bytes of an unknown name that an error message quotes. */
 #define QUOTED_BYTES_MAX ((size_t)32)
-
-/* The position of a value, such as ops[3].put.key. The position of the document itself is NULL. */
-struct position {
-    const struct position *parent;
-
-    /* The member name, or NULL for an array element. */
-    const char *name;
-    size_t index;
-};
-
-struct reader {
-    struct nk_arena *arena;
-    struct nk_text *reason;
-};
 
 static ProtobufCMessage *read_message(const struct reader *reader, const struct position *position,
                                       const ProtobufCMessageDescriptor *type, json_t *object);
@@ -46,8 +31,7 @@ static void add_position(struct nk_text *text, const struct position *position)
     }
 }
 
-/* Appends the position and the problem to the reason, and returns false. */
-static bool reject_value(const struct reader *reader, const struct position *position,
+bool nk_data_json_reject(const struct reader *reader, const struct position *position,
                          const char *problem)
 {
     if (position != NULL) {
@@ -72,7 +56,7 @@ static void add_field_names(struct nk_text *text, const ProtobufCMessageDescript
 static bool reject_unknown_field(const struct reader *reader, const struct position *position,
                                  const ProtobufCMessageDescriptor *type, const char *name)
 {
-    (void)reject_value(reader, position, "unknown field \"");
+    (void)nk_data_json_reject(reader, position, "unknown field \"");
     nk_text_add_escaped(reader->reason, nk_bytes_of(name, strnlen(name, QUOTED_BYTES_MAX)));
     nk_text_add(reader->reason, "\"; the valid fields are ");
     add_field_names(reader->reason, type);
@@ -80,12 +64,6 @@ static bool reject_unknown_field(const struct reader *reader, const struct posit
 }
 
 /* ---- Values ---- */
-
-/* Returns the contents of a string, or no bytes if the value has another type. */
-static struct nk_bytes string_of(const json_t *value)
-{
-    return nk_bytes_of(json_string_value(value), json_string_length(value));
-}
 
 /* Copies the bytes into the arena and terminates them with a NUL. */
 static void *copy_bytes(const struct reader *reader, struct nk_bytes bytes)
@@ -98,20 +76,15 @@ static void *copy_bytes(const struct reader *reader, struct nk_bytes bytes)
     return copy;
 }
 
-static bool is_string_without_nul(const json_t *value)
-{
-    return json_is_string(value) && strlen(json_string_value(value)) == json_string_length(value);
-}
-
 static bool read_bytes(const struct reader *reader, const struct position *position,
                        const json_t *value, bool is_base64, ProtobufCBinaryData *out_bytes)
 {
     if (out_bytes->data != NULL) {
-        return reject_value(reader, position,
-                            "the field must not be given both as text and as base64");
+        return nk_data_json_reject(reader, position,
+                                   "the field must not be given both as text and as base64");
     }
     if (!json_is_string(value)) {
-        return reject_value(reader, position, "expected a string");
+        return nk_data_json_reject(reader, position, "expected a string");
     }
     struct nk_buf decoded = {0};
     bool valid = !is_base64 || (is_string_without_nul(value) &&
@@ -121,14 +94,14 @@ static bool read_bytes(const struct reader *reader, const struct position *posit
         *out_bytes = (ProtobufCBinaryData){bytes.size, copy_bytes(reader, bytes)};
     }
     nk_buf_deinit(&decoded);
-    return valid || reject_value(reader, position, "expected base64 with padding");
+    return valid || nk_data_json_reject(reader, position, "expected base64 with padding");
 }
 
 static bool read_string(const struct reader *reader, const struct position *position,
                         const json_t *value, char **out_string)
 {
     if (!is_string_without_nul(value)) {
-        return reject_value(reader, position, "expected a string without NUL characters");
+        return nk_data_json_reject(reader, position, "expected a string without NUL characters");
     }
     *out_string = copy_bytes(reader, string_of(value));
     return true;
@@ -146,26 +119,26 @@ bool nk_data_json_parse_signed(struct nk_bytes text, int64_t *out_number)
     return true;
 }
 
-static bool read_signed(const struct reader *reader, const struct position *position,
-                        const json_t *value, int64_t *out_number)
+bool nk_data_json_read_signed(const struct reader *reader, const struct position *position,
+                              const json_t *value, int64_t *out_number)
 {
     if (json_is_integer(value)) {
         *out_number = json_integer_value(value);
         return true;
     }
     return nk_data_json_parse_signed(string_of(value), out_number) ||
-           reject_value(reader, position, "expected a signed 64-bit integer");
+           nk_data_json_reject(reader, position, "expected a signed 64-bit integer");
 }
 
-static bool read_unsigned(const struct reader *reader, const struct position *position,
-                          const json_t *value, uint64_t *out_number)
+bool nk_data_json_read_unsigned(const struct reader *reader, const struct position *position,
+                                const json_t *value, uint64_t *out_number)
 {
     if (json_is_integer(value) && json_integer_value(value) >= 0) {
         *out_number = (uint64_t)json_integer_value(value);
         return true;
     }
     return nk_text_parse_u64(string_of(value), out_number) ||
-           reject_value(reader, position, "expected a non-negative integer");
+           nk_data_json_reject(reader, position, "expected a non-negative integer");
 }
 
 /* Parses a version in the form "TERM.INDEX". */
@@ -188,7 +161,7 @@ static bool read_repeated_field(const struct reader *reader, const struct positi
 {
     NK_ASSERT(field->type == PROTOBUF_C_TYPE_MESSAGE);
     if (!json_is_array(array)) {
-        return reject_value(reader, position, "expected an array");
+        return nk_data_json_reject(reader, position, "expected an array");
     }
     size_t count = json_array_size(array);
     ProtobufCMessage **items = nk_arena_alloc(reader->arena, count * sizeof *items);
@@ -245,12 +218,13 @@ static bool read_member(const struct reader *reader, const struct position *pare
     case PROTOBUF_C_TYPE_STRING:
         return read_string(reader, &position, value, member);
     case PROTOBUF_C_TYPE_SINT64:
-        return read_signed(reader, &position, value, member);
+        return nk_data_json_read_signed(reader, &position, value, member);
     case PROTOBUF_C_TYPE_UINT64:
-        return read_unsigned(reader, &position, value, member);
+        return nk_data_json_read_unsigned(reader, &position, value, member);
     case PROTOBUF_C_TYPE_BOOL:
         *(protobuf_c_boolean *)member = json_is_true(value);
-        return json_is_boolean(value) || reject_value(reader, &position, "expected true or false");
+        return json_is_boolean(value) ||
+               nk_data_json_reject(reader, &position, "expected true or false");
     default:
         NK_ASSERT(field->type == PROTOBUF_C_TYPE_MESSAGE);
         *(ProtobufCMessage **)member = read_message(reader, &position, field->descriptor, value);
@@ -264,15 +238,16 @@ static bool read_members(const struct reader *reader, const struct position *pos
     const ProtobufCMessageDescriptor *type = message->descriptor;
     if (type == &norikv__v1__version__descriptor && !json_is_object(object)) {
         return parse_version(string_of(object), (Norikv__V1__Version *)message) ||
-               reject_value(reader, position,
-                            "expected a version such as {\"term\":1,\"index\":42} or \"1.42\", "
-                            "or \"0.0\" for a missing key");
+               nk_data_json_reject(
+                   reader, position,
+                   "expected a version such as {\"term\":1,\"index\":42} or \"1.42\", "
+                   "or \"0.0\" for a missing key");
     }
     if (!json_is_object(object)) {
-        return reject_value(reader, position, "expected an object");
+        return nk_data_json_reject(reader, position, "expected an object");
     }
     if (type == &norikv__v1__op__descriptor && json_object_size(object) != 1) {
-        (void)reject_value(reader, position, "expected exactly one of the fields ");
+        (void)nk_data_json_reject(reader, position, "expected exactly one of the fields ");
         add_field_names(reader->reason, type);
         return false;
     }
@@ -329,6 +304,31 @@ static void report_syntax_error(json_error_t *error, struct nk_text *reason)
     nk_text_printf(reason, "column %d: %s", error->column, error->text);
 }
 
+bool nk_data_json_check_size(struct nk_bytes text, struct nk_text *reason)
+{
+    if (has_too_many_elements(text)) {
+        nk_text_printf(reason,
+                       "the JSON document has more than %zu elements; send fewer operations",
+                       NK_DATA_JSON_ELEMENTS_MAX);
+        return false;
+    }
+    return true;
+}
+
+json_t *nk_data_json_load(struct nk_bytes text, struct nk_text *reason, size_t *out_size)
+{
+    size_t flags =
+        JSON_REJECT_DUPLICATES | JSON_ALLOW_NUL | (out_size != NULL ? JSON_DISABLE_EOF_CHECK : 0);
+    json_error_t error;
+    json_t *root = json_loadb((const char *)text.data, text.size, flags, &error);
+    if (root == NULL) {
+        report_syntax_error(&error, reason);
+    } else if (out_size != NULL) {
+        *out_size = (size_t)error.position;
+    }
+    return root;
+}
+
 ProtobufCMessage *nk_data_json_read(const ProtobufCMessageDescriptor *type, struct nk_bytes text,
                                     struct nk_arena *arena, struct nk_text *reason)
 {
@@ -336,17 +336,9 @@ ProtobufCMessage *nk_data_json_read(const ProtobufCMessageDescriptor *type, stru
         nk_text_add(reason, "the input is empty; expected a JSON object");
         return NULL;
     }
-    if (has_too_many_elements(text)) {
-        nk_text_printf(reason,
-                       "the JSON document has more than %zu elements; send fewer operations",
-                       NK_DATA_JSON_ELEMENTS_MAX);
-        return NULL;
-    }
-    json_error_t error;
-    json_t *root = json_loadb((const char *)text.data, text.size,
-                              JSON_REJECT_DUPLICATES | JSON_ALLOW_NUL, &error);
+    json_t *root =
+        nk_data_json_check_size(text, reason) ? nk_data_json_load(text, reason, NULL) : NULL;
     if (root == NULL) {
-        report_syntax_error(&error, reason);
         return NULL;
     }
     const struct reader reader = {arena, reason};

@@ -5,6 +5,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/utf8.h"
+#include "common/data_json/internal.h"
 #include "common/secret/secret.h"
 
 #define NAME_BYTES_MAX 64
@@ -40,7 +41,7 @@ static void write_bytes_member(struct nk_json *json, const char *name, struct nk
     nk_data_json_write_base64(json, bytes);
 }
 
-static void write_enum(struct nk_json *json, const ProtobufCEnumDescriptor *type, int number)
+void nk_data_json_write_enum(struct nk_json *json, const ProtobufCEnumDescriptor *type, int number)
 {
     const ProtobufCEnumValue *value = protobuf_c_enum_descriptor_get_value(type, number);
     if (value != NULL) {
@@ -117,7 +118,7 @@ static void write_value(struct nk_json *json, const ProtobufCFieldDescriptor *fi
         nk_json_bool(json, *(const protobuf_c_boolean *)member);
         break;
     case PROTOBUF_C_TYPE_ENUM:
-        write_enum(json, field->descriptor, *(const int *)member);
+        nk_data_json_write_enum(json, field->descriptor, *(const int *)member);
         break;
     case PROTOBUF_C_TYPE_INT32:
         nk_json_signed(json, *(const int32_t *)member);

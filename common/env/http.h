@@ -6,6 +6,7 @@
 
 #include "common/base/buf.h"
 #include "common/base/endpoint.h"
+#include "common/base/err.h"
 
 /* See common/accounts/accounts.h. */
 struct nk_account;
@@ -48,6 +49,10 @@ struct nk_http_stream_source {
      * the server is closed. */
     void (*closed)(void *ctx);
     void *ctx;
+
+    /* Set if the body ends by itself. The server then treats it like any other response: the charge
+     * of the exchange stays open, and the client may close its sending direction. */
+    bool is_finite;
 };
 
 /* The handler's reference to a streamed response. It remains valid after the stream has closed. Its
@@ -85,12 +90,17 @@ struct nk_http_exchange {
 
     /* The account of the connection, and the charge of the exchange, which is NULL until identify()
      * has returned. The server charges the body and the response. The handler may add to the
-     * charge, and the server closes it when it has sent the response or started a stream. */
+     * charge. The server closes it when it has sent the response, or when it has started an endless
+     * stream for a request without a body. */
     struct nk_account *account;
     struct nk_charge *charge;
 
     /* begin() may set the number of copies that the handler will make of the body. */
     size_t body_copies;
+
+    /* identify() may set this callback for a route that has its own format of errors. It then sends
+     * the response if the body is too large (NK_TOO_LARGE) or does not fit (NK_BUSY). */
+    void (*reject)(struct nk_http_exchange *exchange, enum nk_err err);
 
     /* request() and wait() may set this callback. The server calls it at most once, on the HTTP
      * thread, if the charge is reclaimed. It may run concurrently with the response or after it.

@@ -102,7 +102,7 @@ static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
     struct nk_http_stream *stream = NULL;
     struct MHD_Response *response =
         stream_create_response(exchange->link, &exchange->all->poller, source, &stream);
-    exchange->is_streamed = true;
+    exchange->is_endless = !source->is_finite;
     send_reply(exchange, reply, response);
     return stream;
 }
@@ -243,6 +243,8 @@ bool exchange_charge(struct exchange *exchange, size_t bytes)
                                                       &exchange->all->reclaimed);
     if (fits) {
         base->charge = &exchange->charge;
+    } else if (base->reject != NULL) {
+        base->reject(base, NK_BUSY);
     } else {
         exchange_respond_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
                                "OVERLOADED: too much request data in flight; retry later");

@@ -87,7 +87,7 @@ struct exchange {
      * defer(). */
     struct MHD_Response *response;
     unsigned status;
-    bool is_streamed;
+    bool is_endless;
 
     /* The callback of defer() until it has been called. */
     void (*build)(struct nk_http_exchange *exchange);

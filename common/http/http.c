@@ -284,7 +284,7 @@ static void disconnect_if_revoked(struct http_server *http, struct exchange *exc
         return;
     }
     bool waits_for_client = exchange_has_response(exchange)
-                                ? client->is_blocked && !exchange->is_streamed
+                                ? client->is_blocked && !exchange->is_endless
                                 : exchange->stage == EXCHANGE_BODY;
     if (waits_for_client && http->handler.is_revoked(http->handler.ctx, &exchange->base)) {
         nk_connection_reject(client, (struct nk_bytes){0}, "the credentials are no longer valid");
@@ -642,7 +642,12 @@ static bool consume_body(struct exchange *exchange, struct nk_bytes chunk)
  * of the handler or do not fit. */
 static bool admit_body(struct exchange *exchange, uint64_t more)
 {
-    if (more > exchange->body_max - exchange->body.size) {
+    bool is_too_large = more > exchange->body_max - exchange->body.size;
+    if (is_too_large && exchange->base.reject != NULL) {
+        exchange->base.reject(&exchange->base, NK_TOO_LARGE);
+        return false;
+    }
+    if (is_too_large) {
         char message[64];
         struct nk_text text;
         nk_text_init(&text, message, sizeof message);
@@ -711,7 +716,7 @@ static enum MHD_Result continue_exchange(struct http_server *http, struct exchan
 static enum MHD_Result queue_response(struct exchange *exchange)
 {
     link_set_need(exchange->link, NK_CONNECTION_NEEDS_NOTHING);
-    if (exchange->is_streamed) {
+    if (exchange->is_endless && exchange->body.size == 0) {
         /* The handler charges the stream itself, so that it can end the stream with an error. */
         nk_charge_close(&exchange->charge);
         exchange->base.charge = NULL;

@@ -78,7 +78,7 @@ static ssize_t read_body(void *ctx, uint64_t position, char *out, size_t capacit
     (void)position;
     struct stream *stream = ctx;
     struct link *link = stream->link;
-    if (link->has_ended || link->client == NULL) {
+    if ((link->has_ended && !stream->source.is_finite) || link->client == NULL) {
         return MHD_CONTENT_READER_END_WITH_ERROR;
     }
     link->stream = &stream->base;

@@ -253,6 +253,11 @@ struct nk_cluster_view_client {
 void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
                             char out_address[NK_ADDRESS_BYTES_MAX + 1]);
 
+/* Writes a gateway's HTTP address by the same rules, or "" if it has no HTTP server. The host in
+ * advertise_rpc_addr takes the place of a wildcard address. */
+void nk_cluster_http_address(const struct nk_cluster_member *gateway,
+                             char out_address[NK_ADDRESS_BYTES_MAX + 1]);
+
 /* Writes one entry per storage node, sorted by node ID, and returns the number written. Each entry
  * has the node's ID, role (leader, follower, suspect or failed) and gRPC address. The address is
  * that of the node's own gateway if it is available, and otherwise that of the first live gateway.

@@ -66,6 +66,16 @@ void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
     write_own_address(gateway, gateway->rpc_address, gateway->rpc_any_host, out_address);
 }
 
+void nk_cluster_http_address(const struct nk_cluster_member *gateway,
+                             char out_address[ADDRESS_BYTES])
+{
+    if (gateway->http_address[0] != '\0' && gateway->http_any_host && gateway->rpc_advertised) {
+        substitute_host(gateway->http_address, gateway->rpc_address, out_address);
+    } else {
+        write_own_address(gateway, gateway->http_address, gateway->http_any_host, out_address);
+    }
+}
+
 /* Returns whether `name` equals `host_name`, optionally followed by a domain suffix. */
 static bool is_name_of_host(const char *name, const char *host_name)
 {

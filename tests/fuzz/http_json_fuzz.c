@@ -1,11 +1,13 @@
-/* Uses the input as the query of GET /kv and as the body of POST /batch and POST /txn. A rejected
- * input must produce a valid message. An accepted body must survive being written as JSON and read
- * again, and its memory must stay within the documented bound. */
+/* Uses the input as the query of GET /kv, and as the body of POST /batch, POST /txn and etcd's
+ * routes. A rejected input must produce a valid message. An accepted body must survive being
+ * written as JSON and read again, and its memory must stay within the documented bound. */
 
 #include "common/base/assert.h"
 #include "common/base/utf8.h"
 #include "common/data_json/data_json.h"
+#include "proto/etcd/v3/rpc.pb-c.h"
 #include "proto/frame.h"
+#include "proto/wire.h"
 #include "services/gateway/http/json_request.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
@@ -63,10 +65,54 @@ static void check_route(const char *path, struct nk_bytes input)
     nk_buf_deinit(&request.message);
 }
 
+/* Checks that protobuf-c accepts a packed request of the etcd API, and appends it as JSON. */
+static void write_etcd_request(const ProtobufCMessageDescriptor *type, struct nk_bytes packed,
+                               struct nk_buf *out)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4096, 0);
+    NK_ASSERT(nk_unpack(type, packed, &arena) != NULL);
+    nk_arena_deinit(&arena);
+    struct nk_etcd_json_writer writer;
+    nk_etcd_json_writer_init(&writer, type, packed);
+    while (!nk_etcd_json_write_chunk(&writer, out)) {
+    }
+    nk_etcd_json_writer_deinit(&writer);
+}
+
+static void check_etcd_body(const ProtobufCMessageDescriptor *type, struct nk_bytes input)
+{
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_buf messages = {0};
+    bool valid = nk_etcd_json_read(type, input, &messages, &reason);
+    NK_ASSERT(valid == (reason.size == 0));
+    NK_ASSERT(messages.size <= input.size + 16 * NK_DATA_JSON_ELEMENTS_MAX);
+    if (valid) {
+        struct nk_buf text = {0};
+        struct wire_field message;
+        for (size_t at = 0; at < messages.size;) {
+            NK_ASSERT(wire_next(nk_buf_bytes(&messages), &at, &message) == NK_OK);
+            write_etcd_request(type, message.bytes, &text);
+        }
+        struct nk_buf again = {0};
+        NK_ASSERT(nk_etcd_json_read(type, nk_buf_bytes(&text), &again, &reason));
+        NK_ASSERT(nk_bytes_equal(nk_buf_bytes(&again), nk_buf_bytes(&messages)));
+        nk_buf_deinit(&again);
+        nk_buf_deinit(&text);
+    }
+    nk_buf_deinit(&messages);
+}
+
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     check_route("/kv", nk_bytes_of(data, size));
     check_route("/batch", nk_bytes_of(data, size));
     check_route("/txn", nk_bytes_of(data, size));
+    check_etcd_body(&etcdserverpb__txn_request__descriptor, nk_bytes_of(data, size));
+    check_etcd_body(&etcdserverpb__watch_request__descriptor, nk_bytes_of(data, size));
+    check_etcd_body(&etcdserverpb__alarm_request__descriptor, nk_bytes_of(data, size));
+    check_etcd_body(&etcdserverpb__authenticate_request__descriptor, nk_bytes_of(data, size));
     return 0;
 }

@@ -32,7 +32,7 @@ endforeach()
 # memory usage, or do not exercise threads.
 set(threaded_subjects backup gossip contract key_commands data_http http malformed_http2
   misconfiguration ops overload replication startup tls users cluster_view key_watch connections
-  lock_queue budget pipeline etcd)
+  lock_queue budget pipeline etcd etcd_json)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})

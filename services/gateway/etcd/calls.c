@@ -6,9 +6,6 @@
 #include "services/gateway/etcd/watches.h"
 #include "services/gateway/request/status.h"
 
-/* Clients such as kube-apiserver select features by this version. */
-#define API_VERSION        "3.5.16"
-
 #define ARENA_CHUNK_BYTES  ((size_t)(2 * NK_KIB))
 
 /* Limits the memory for one decoded request. */
@@ -489,18 +486,18 @@ static void finish_leases(struct call *call, const keyspace_response *result)
 
 /* ---- Cluster, Maintenance and Auth ---- */
 
+/* The header has no term, because the caller's keyspace may not be known yet. Patroni avoids a
+ * server that reports a lower term than an earlier response did. */
 static etcd_header local_header(const struct call *call)
 {
-    const struct keyspace_client *client = call->calls->client;
-    return keyspace_client_header(client, 0,
-                                  keyspace_client_route(client, call->tenant.keyspace)->term);
+    return keyspace_client_header(call->calls->client, 0, 0);
 }
 
 static void list_members(struct call *call)
 {
     etcd_header header = local_header(call);
-    etcd_pack_members(nk_gossip_client_cluster(call->calls->gossip_client), &header,
-                      &call->response);
+    etcd_pack_members(nk_gossip_client_cluster(call->calls->gossip_client), call->request->is_http,
+                      &header, &call->response);
     complete_call(call);
 }
 
@@ -519,7 +516,7 @@ static void finish_status(struct call *call, const keyspace_response *result)
     etcd_header header = header_of(call);
     Etcdserverpb__StatusResponse response = ETCD_PB(STATUS_RESPONSE__INIT);
     response.header = &header;
-    response.version = etcd_string(API_VERSION);
+    response.version = etcd_string(ETCD_API_VERSION);
     response.dbsize = response.dbsizeinuse = (int64_t)result->bytes;
     response.raftindex = response.raftappliedindex = result->status->applied_index;
     response.raftterm = result->raft_term;
@@ -678,7 +675,7 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
 
     const struct method *method = &methods[request->op];
     char reason[GATEWAY_TEXT_BYTES_MAX];
-    enum nk_err err = request->op != GATEWAY_OP_ETCD_AUTHENTICATE
+    enum nk_err err = !etcd_is_public(request->op, request->is_http)
                           ? authorize_caller(call, &request->caller, reason)
                           : NK_OK;
     if (err != NK_OK) {

@@ -7,6 +7,13 @@
 #include "common/view/gossip_client.h"
 #include "services/gateway/etcd/keyspace_client.h"
 
+/* Returns whether a method needs no credentials. Patroni lists the members before it authenticates,
+ * and the HTTP port already shows the nodes to every client in /health. Thread-safe. */
+static inline bool etcd_is_public(enum gateway_op op, bool is_http)
+{
+    return op == GATEWAY_OP_ETCD_AUTHENTICATE || (op == GATEWAY_OP_ETCD_MEMBER_LIST && is_http);
+}
+
 /* The owner sets all fields except for the metrics. The pointers are borrowed. */
 struct etcd_calls {
     struct keyspace_client *client;

@@ -74,25 +74,38 @@ struct etcd_error etcd_error_for_client(struct etcd_error error,
     }
 }
 
+/* Each row has the prefixes of a gRPC path and of a JSON route. The first matching row applies. */
+static const struct {
+    const char *grpc_prefix;
+    const char *route_prefix;
+    const char *text;
+} alternatives[] = {
+    {"/etcdserverpb.Cluster/", "cluster/", "use norikvctl nodes and norikvctl remove"},
+    {"/etcdserverpb.Auth/", "auth/", "use norikvctl user"},
+    {"/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "use norikvctl backup create"},
+    {"/etcdserverpb.Maintenance/Hash", "maintenance/hash", "use norikvctl compare"},
+    {"/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer", "use norikvctl transfer"},
+    {"/v3lockpb.", "lock", "use the locks of the client library, or etcdctl lock"},
+    {"/v3electionpb.", "election/", "use the elections of the client library, or etcdctl elect"},
+    {"/etcdserverpb.", "", "NoriKV serves version 3.5 of the KV, Watch and Lease services"},
+};
+
 const char *etcd_alternative_to(struct nk_bytes path)
 {
-    static const struct {
-        const char *prefix;
-        const char *text;
-    } alternatives[] = {
-        {"/etcdserverpb.Cluster/", "use norikvctl nodes and norikvctl remove"},
-        {"/etcdserverpb.Auth/", "use norikvctl user"},
-        {"/etcdserverpb.Maintenance/Snapshot", "use norikvctl backup create"},
-        {"/etcdserverpb.Maintenance/Hash", "use norikvctl compare"},
-        {"/etcdserverpb.Maintenance/MoveLeader", "use norikvctl transfer"},
-        {"/etcdserverpb.", "NoriKV serves version 3.5 of the KV, Watch and Lease services"},
-        {"/v3lockpb.", "use the locks of the client library, or etcdctl lock"},
-        {"/v3electionpb.", "use the elections of the client library, or etcdctl elect"},
-    };
     for (size_t i = 0; i < NK_COUNT_OF(alternatives); i++) {
-        if (nk_bytes_starts_with(path, nk_bytes_of_string(alternatives[i].prefix))) {
+        if (nk_bytes_starts_with(path, nk_bytes_of_string(alternatives[i].grpc_prefix))) {
             return alternatives[i].text;
         }
     }
     return NULL;
+}
+
+const char *etcd_alternative_to_route(const char *route)
+{
+    size_t i = 0;
+    while (strncmp(route, alternatives[i].route_prefix, strlen(alternatives[i].route_prefix)) !=
+           0) {
+        i++;
+    }
+    return alternatives[i].text;
 }

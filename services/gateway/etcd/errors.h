@@ -37,3 +37,6 @@ struct etcd_error etcd_error_for_client(struct etcd_error error,
 /* Returns what to use instead of an etcd method that is not served, or NULL if the gRPC path does
  * not belong to etcd. */
 const char *etcd_alternative_to(struct nk_bytes path);
+
+/* Returns the same for the part of a JSON route that follows "/v3/". The result is never NULL. */
+const char *etcd_alternative_to_route(const char *route);

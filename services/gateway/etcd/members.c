@@ -10,10 +10,10 @@ uint64_t etcd_member_id(const char *node_id)
 }
 
 /* Appends a response with one member, because protobuf merges concatenated messages. */
-static void pack_member(const struct nk_cluster_member *gateway, struct nk_buf *out)
+static void pack_member(const struct nk_cluster_member *gateway, bool is_http, struct nk_buf *out)
 {
     char address[NK_ADDRESS_BYTES_MAX + 1];
-    nk_cluster_rpc_address(gateway, address);
+    (is_http ? nk_cluster_http_address : nk_cluster_rpc_address)(gateway, address);
     char url[sizeof "https://" + NK_ADDRESS_BYTES_MAX];
     (void)snprintf(url, sizeof url, "%s://%s", gateway->tls ? "https" : "http", address);
 
@@ -21,14 +21,15 @@ static void pack_member(const struct nk_cluster_member *gateway, struct nk_buf *
     member.id = etcd_member_id(gateway->node_id);
     member.name = etcd_string(gateway->node_id);
     member.clienturls = (char *[]){url};
-    member.n_clienturls = 1;
+    member.n_clienturls = address[0] != '\0';
     Etcdserverpb__MemberListResponse response = ETCD_PB(MEMBER_LIST_RESPONSE__INIT);
     response.members = (Etcdserverpb__Member *[]){&member};
     response.n_members = 1;
     nk_pack(&response.base, out);
 }
 
-void etcd_pack_members(const struct nk_cluster *cluster, etcd_header *header, struct nk_buf *out)
+void etcd_pack_members(const struct nk_cluster *cluster, bool is_http, etcd_header *header,
+                       struct nk_buf *out)
 {
     Etcdserverpb__MemberListResponse response = ETCD_PB(MEMBER_LIST_RESPONSE__INIT);
     response.header = header;
@@ -36,7 +37,7 @@ void etcd_pack_members(const struct nk_cluster *cluster, etcd_header *header, st
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (strcmp(member->role, "gateway") == 0) {
-            pack_member(member, out);
+            pack_member(member, is_http, out);
         }
     }
 }

@@ -8,5 +8,6 @@
 /* Returns the member ID of a node, which every gateway derives in the same way. */
 uint64_t etcd_member_id(const char *node_id);
 
-/* Appends a packed MemberListResponse. */
-void etcd_pack_members(const struct nk_cluster *cluster, etcd_header *header, struct nk_buf *out);
+/* Appends a packed MemberListResponse with either the HTTP or the gRPC addresses. */
+void etcd_pack_members(const struct nk_cluster *cluster, bool is_http, etcd_header *header,
+                       struct nk_buf *out);

@@ -7,6 +7,10 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 
+/* Clients such as kube-apiserver and Patroni select features by these versions. */
+#define ETCD_API_VERSION     "3.5.16"
+#define ETCD_CLUSTER_VERSION "3.5.0"
+
 typedef Etcdserverpb__ResponseHeader etcd_header;
 typedef Etcdserverpb__RangeRequest etcd_range_request;
 typedef Etcdserverpb__RequestOp etcd_request_op;

@@ -12,6 +12,7 @@
 #include "common/env/http.h"
 #include "services/gateway/request/status.h"
 
+#include "services/gateway/http/etcd_routes.h"
 #include "services/gateway/http/message.h"
 
 /* Responses must not be cached, because a cache would violate the read consistency guarantees. */
@@ -35,7 +36,11 @@ void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_cal
         .address = exchange->peer, .account = exchange->account, .user = exchange->user};
     size_t count;
     struct nk_bytes value = exchange->ops->header(exchange, "Authorization", &count);
-    if (count > 0) {
+    if (count == 1 && memchr(value.data, ' ', value.size) == NULL &&
+        http_etcd_has_version(exchange->path)) {
+        /* etcd's clients send the token without a scheme. */
+        nk_token_of_text(value, out_caller->token);
+    } else if (count > 0) {
         nk_token_of_header(count == 1 ? value : nk_bytes_of_string(""), out_caller->token);
     }
     if (exchange->certificate_name != NULL) {
@@ -48,12 +53,30 @@ void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_cal
     memcpy(&out_caller->credential, exchange->credential, sizeof out_caller->credential);
 }
 
+/* Sends an error of the gateway, which the routes of etcd report with etcd's message. */
+static void respond_to_caller(struct nk_http_exchange *exchange,
+                              const struct gateway_caller *caller, enum nk_err err,
+                              const char *text)
+{
+    if (http_etcd_has_version(exchange->path)) {
+        http_etcd_respond_error(exchange, etcd_error_for_client(ETCD_ERROR(err, text), caller));
+    } else {
+        http_call_respond_error(exchange, err, text);
+    }
+}
+
+static void reject_etcd_request(struct nk_http_exchange *exchange, enum nk_err err)
+{
+    http_etcd_respond_error(exchange, err == NK_BUSY ? ETCD_OVERLOADED : ETCD_TOO_LARGE);
+}
+
 bool http_call_identify(void *gateway, struct nk_http_exchange *exchange)
 {
+    exchange->reject = http_etcd_has_version(exchange->path) ? reject_etcd_request : NULL;
     struct gateway_caller caller;
     http_call_read_caller(exchange, &caller);
     if (!gateway_identify(gateway, &caller)) {
-        http_call_respond_error(exchange, NK_BUSY, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
+        respond_to_caller(exchange, &caller, NK_BUSY, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
         return false;
     }
     exchange->user = caller.user;
@@ -83,7 +106,7 @@ bool http_call_authorize(struct gateway *gateway, struct nk_http_exchange *excha
     nk_text_init(&text, memory, sizeof memory);
     enum nk_err err = gateway_authorize(gateway, &caller, permission, key, &text);
     if (err != NK_OK) {
-        http_call_respond_error(exchange, err, memory);
+        respond_to_caller(exchange, &caller, err, memory);
     }
     return err == NK_OK;
 }
@@ -104,15 +127,19 @@ static void cancel_call(struct nk_http_exchange *exchange)
     gateway_cancel(call->gateway, &call->request);
 }
 
+bool http_call_charge(struct nk_http_exchange *exchange, size_t message_bytes)
+{
+    /* The server has already charged the copies of the body. */
+    size_t size = message_bytes - nk_min_size(message_bytes, exchange->body.size);
+    return nk_charge_grow(exchange->charge, GATEWAY_REQUEST_BYTES + GATEWAY_REQUEST_COPIES * size);
+}
+
 void http_call_start(struct http_call *call)
 {
     struct gateway_request *request = &call->request;
     struct nk_http_exchange *exchange = call->exchange;
     request->charge = exchange->charge;
-
-    /* The server has already charged the copies of the body. */
-    size_t size = request->message.size - nk_min_size(request->message.size, exchange->body.size);
-    if (nk_charge_grow(request->charge, GATEWAY_REQUEST_BYTES + GATEWAY_REQUEST_COPIES * size)) {
+    if (http_call_charge(exchange, request->message.size)) {
         exchange->cancel = cancel_call;
         gateway_submit(call->gateway, request);
     } else {
@@ -236,6 +263,10 @@ void http_call_respond_message(struct nk_http_exchange *exchange, unsigned statu
 
 void http_call_respond_error(struct nk_http_exchange *exchange, enum nk_err err, const char *text)
 {
+    if (http_etcd_has_version(exchange->path)) {
+        http_etcd_respond_error(exchange, ETCD_ERROR(err, text));
+        return;
+    }
     const struct gateway_status *status = gateway_status_of(err);
     exchange->ops->respond_error(exchange, (unsigned)status->http, status->name, text, &no_store,
                                  1);

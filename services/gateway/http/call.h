@@ -18,6 +18,10 @@ struct http_call {
  * and sets the caller of its request. Must be called on the HTTP thread. */
 void *http_call_new(struct gateway *gateway, struct nk_http_exchange *exchange, size_t size);
 
+/* Charges a request whose packed message has this size to its exchange. Returns false if the
+ * request does not fit. */
+bool http_call_charge(struct nk_http_exchange *exchange, size_t message_bytes);
+
 /* Charges and submits a request, and cancels it if the charge is reclaimed. If the request does not
  * fit, `done` receives NK_BUSY immediately. Must be called on the HTTP thread. */
 void http_call_start(struct http_call *call);
@@ -41,7 +45,7 @@ void http_call_respond_message(struct nk_http_exchange *exchange, unsigned statu
                                const ProtobufCMessage *message, unsigned json_flags,
                                const char *etag);
 
-/* Sends the error response for `err`. Thread-safe. */
+/* Sends the error response for `err`, in the format of the exchange's route. Thread-safe. */
 void http_call_respond_error(struct nk_http_exchange *exchange, enum nk_err err, const char *text);
 
 /* Logs that a successful response could not be decoded, and sends an internal error. Must be called

@@ -3,14 +3,19 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
+#include "services/gateway/etcd/calls.h"
 #include "services/gateway/http/call.h"
+#include "services/gateway/http/etcd_call.h"
 #include "services/gateway/http/json_call.h"
 #include "services/gateway/http/origin.h"
 #include "services/gateway/http/pages.h"
 #include "services/gateway/http/watch.h"
 
-#define KV_PREFIX        "/kv/"
-#define REASON_BYTES_MAX 256
+#define KV_PREFIX             "/kv/"
+#define REASON_BYTES_MAX      256
+
+/* The largest body that is accepted from a client without credentials. */
+#define PUBLIC_BODY_BYTES_MAX ((size_t)NK_KIB)
 
 static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
                              size_t *out_body_max);
@@ -18,6 +23,8 @@ static void begin_json_request(struct gateway *gateway, struct nk_http_exchange 
                                const struct http_json_route *route, size_t *out_body_max);
 static void serve_json_request(struct gateway *gateway, struct nk_http_exchange *exchange,
                                const struct http_json_route *route);
+static void begin_etcd_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                               size_t *out_body_max);
 static bool check_origin(struct nk_http_exchange *exchange);
 static struct http_parts get_parts(struct nk_http_exchange *exchange, enum gateway_op op);
 static bool parse_kv_request(struct gateway *gateway, struct nk_http_exchange *exchange,
@@ -51,10 +58,14 @@ static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *
 {
     struct gateway *gateway = ctx;
     exchange->body_copies = GATEWAY_REQUEST_COPIES;
-    if (http_page_find(exchange->path) != NULL) {
+    bool is_version = strcmp(exchange->path, HTTP_ETCD_VERSION_PATH) == 0;
+    if (is_version || http_page_find(exchange->path) != NULL) {
         if (strcmp(exchange->method, "GET") != 0 && strcmp(exchange->method, "HEAD") != 0) {
             reject_method(exchange, "GET, HEAD");
         }
+
+        /* Patroni sends a body with its request for the version. */
+        *out_body_max = is_version ? PUBLIC_BODY_BYTES_MAX : 0;
         return true;
     }
     if (strcmp(exchange->path, HTTP_WATCH_PATH) == 0) {
@@ -66,6 +77,10 @@ static bool route_request(void *ctx, struct nk_http_exchange *exchange, size_t *
     const struct http_json_route *route = http_json_route_find(exchange->path);
     if (route != NULL) {
         begin_json_request(gateway, exchange, route, out_body_max);
+        return true;
+    }
+    if (http_etcd_has_version(exchange->path)) {
+        begin_etcd_request(gateway, exchange, out_body_max);
         return true;
     }
     if (strncmp(exchange->path, KV_PREFIX, strlen(KV_PREFIX)) == 0) {
@@ -111,6 +126,25 @@ static void begin_json_request(struct gateway *gateway, struct nk_http_exchange 
     }
 }
 
+/* Checks the route, the method and the client. The Content-Type is ignored, as it is in etcd. */
+static void begin_etcd_request(struct gateway *gateway, struct nk_http_exchange *exchange,
+                               size_t *out_body_max)
+{
+    const struct http_etcd_route *route = http_etcd_route_find(exchange->path);
+    if (route == NULL) {
+        http_etcd_respond_unimplemented(exchange);
+    } else if (strcmp(exchange->method, "POST") != 0) {
+        reject_method(exchange, "POST");
+    } else if (!check_origin(exchange)) {
+        return;
+    } else if (etcd_is_public(route->op, true)) {
+        *out_body_max = PUBLIC_BODY_BYTES_MAX;
+    } else if (authorize_before_body(gateway, exchange, gateway_operation_of(route->op)->permission,
+                                     (struct nk_bytes){0})) {
+        *out_body_max = gateway_config(gateway)->limits.request_max_bytes;
+    }
+}
+
 /* Rejects a POST that a page from another origin sent, and returns false in that case. */
 static bool check_origin(struct nk_http_exchange *exchange)
 {
@@ -151,6 +185,15 @@ static void serve_request(void *ctx, struct nk_http_exchange *exchange)
     const struct http_json_route *route = http_json_route_find(exchange->path);
     if (route != NULL) {
         serve_json_request(gateway, exchange, route);
+        return;
+    }
+    const struct http_etcd_route *etcd_route = http_etcd_route_find(exchange->path);
+    if (etcd_route != NULL) {
+        http_etcd_call_start(gateway, exchange, etcd_route);
+        return;
+    }
+    if (strcmp(exchange->path, HTTP_ETCD_VERSION_PATH) == 0) {
+        http_etcd_respond_version(exchange);
         return;
     }
     struct http_request request;

@@ -27,6 +27,7 @@
  *   GET    /meta/cluster, /meta/targets, /meta/backup, /meta/placement, /meta/load   JSON
  *   GET    /meta/problems   JSON
  *   GET    /           the status page
+ *   POST   /v3/...     etcd's JSON interface, which also has GET /version (etcd_routes.c)
  *
  * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and
  * "..". An ETag is the key's version as "term.index", and If-Match accepts exactly one ETag. Reads

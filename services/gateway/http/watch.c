@@ -124,7 +124,8 @@ static void start_event_stream(struct event_stream *events)
                                               .content_type = "text/event-stream",
                                               .fields = fields,
                                               .field_count = NK_COUNT_OF(fields)};
-    const struct nk_http_stream_source source = {read_next_chunk, handle_stream_closed, events};
+    const struct nk_http_stream_source source = {
+        .read = read_next_chunk, .closed = handle_stream_closed, .ctx = events};
     atomic_fetch_add(&events->ref_count, 1);
     events->stream = events->exchange->ops->respond_stream(events->exchange, &response, &source);
     events->exchange = NULL;

@@ -110,6 +110,9 @@ struct gateway_request {
     enum gateway_op op;
     struct gateway_caller caller;
 
+    /* Set for a request of etcd's JSON interface. */
+    bool is_http;
+
     /* The packed request, which the frontend owns. */
     struct nk_bytes message;
 
@@ -258,8 +261,11 @@ struct gateway_watch {
      * status message unless the error is NK_CANCELLED. For a cluster watch, it may be empty. */
     char text[GATEWAY_TEXT_BYTES_MAX];
 
-    /* The remaining fields are private to the gateway. The subscriber must zero them. */
+    /* The subscriber must zero the charge, and may add its unsent responses to it. The gateway
+     * opens it, and closes it before `closed`. */
     struct nk_charge charge;
+
+    /* The remaining fields are private to the gateway. The subscriber must zero them. */
     bool is_accepted;
     bool is_reclaimed;
     struct nk_mpsc_node node;

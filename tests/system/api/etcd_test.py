@@ -1,6 +1,8 @@
 """Tests the parts of the etcd API in which a comparison with etcd says little: large requests and
 responses, flow control, credentials, failures and shutdown."""
 
+import json
+
 import grpc
 
 from support import clients, etcd, harness
@@ -160,16 +162,26 @@ class Failures(clients.Assertions):
             stream.send(create_request={"key": b"k"})
             self.assertTrue(stream.receive().created)
         self.assertEqual(len(client.call("MemberList").members), 3)
+        json_client = etcd.JsonClient(self, survivor.http_address(),
+                                      {"Grpc-Metadata-hasleader": "true"})
+        members = json_client.call("/v3/cluster/member/list")[1]["members"]
+        self.assertEqual({member["name"]: member["clientURLs"] for member in members},
+                         {node.node_id: [f"http://{node.http_address()}"] for node in nodes})
+        strict_json = json_client.open("/v3/watch", {"create_request": {}})
 
         leader.kill()
         self.put(client, b"1")
         for stream in (patient, strict):
             self.expect_value(stream, b"1")
 
+        # This entry informs a follower that the previous one has been committed.
+        clients.retry(lambda: client.call("Put", key=b"other"))
         other.kill()
         with self.assertRaises(grpc.RpcError) as raised:
             self.expect_value(strict, b"never")
         self.assertEqual(raised.exception.details(), "etcdserver: no leader")
+        self.assertEqual(json.loads(strict_json.readlines()[-1])["error"]["message"],
+                         "etcdserver: no leader")
         self.assertEqual(client.call("Range", key=b"k", serializable=True).count, 1)
         self.assertEqual(client.call("Status").errors, ["etcdserver: no leader"])
         self.expect_status("UNAVAILABLE", "etcdserver: no leader", client.call, method="Put",

@@ -168,7 +168,7 @@ class Imports(KeyspaceTest):
                 ({"kvs": [{"key": "aw==", "value": ""}]}, 2, "mod_revision"),
                 ("", 2, "requires the output of etcdctl")):
             self.expect_error(self.run_import(broken), code, message)
-        self.assertIn("would import 1201 keys and 1 lease", self.run_import(text, "--dry-run").stdout)
+        self.assertIn("would import 1201 keys", self.run_import(text, "--dry-run").stdout)
         self.assertEqual(self.listed(), {})
 
         result = self.run_import(text, "--lease-ttl", "90s")

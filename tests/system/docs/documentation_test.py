@@ -107,9 +107,10 @@ class Commands(unittest.TestCase):
 
     def test_each_configuration_example_is_valid(self):
         directory = harness.make_directory("examples")
-        # helm_test.py checks the example of Helm values.
+        # helm_test.py and patroni_test.py check the examples for Helm and Patroni.
         examples = [block for _, text in documents()
-                    for block in re.findall(r"(?s)```yaml\n(?!# Helm values)(.*?)```", text)
+                    for block in re.findall(r"(?s)```yaml\n(?!# Helm values|# patroni)(.*?)```",
+                                            text)
                     if "scrape_configs" not in block]
         self.assertGreater(len(examples), 4)
         for number, example in enumerate(examples):
@@ -183,9 +184,10 @@ class Names(unittest.TestCase):
 
 class RunningNode(harness.NodeTest):
     def test_each_route_responds(self):
+        # etcd_json_test.py checks the routes under /v3.
         routes = {re.sub(r"^/kv/({key})?$", "/kv/greeting", route) for route in named(
             r"(?:^|(?:GET|HEAD|PUT|DELETE) |https?://[\w.]+:8\d+)"
-            r"(/(?!/|etc/|proc|run/|sys/|tmp|usr|var/)[\w/{}]*)")}
+            r"(/(?!/|etc/|proc|run/|sys/|tmp|usr|v3|var/)[\w/{}]*)")}
         self.assertLessEqual({"/", "/health/quick", "/meta/targets", "/kv/greeting"}, routes)
 
         # These routes need a body or parameters, but their errors show that they exist.

@@ -3,6 +3,7 @@ credentials, including streams that were opened before the credentials expired.
 
 Each method and route has a row in GRPC or HTTP. The test fails if a row is missing."""
 
+import base64
 import contextlib
 import hashlib
 import http.client
@@ -31,6 +32,9 @@ USERS = {
     "reader-writer": {"read": [b"k"], "write": [b"k"]},
     "other-prefix": {"read": [b"x"], "write": [b"x"]},
     "no-permissions": {},
+    "tenant": {"keyspace": {"name": "t", "read": [b""], "write": [b""]}},
+    "tenant reader": {"keyspace": {"name": "t", "read": [b"k"]}},
+    "tenant writer": {"keyspace": {"name": "t", "write": [b"k"]}},
 }
 
 # Each set contains the callers that a row admits. "default anonymous" is the anonymous user before
@@ -41,7 +45,11 @@ OPERATORS = ADMINS | {"operator", "operator certificate"}
 READER_WRITERS = ADMINS | {"reader-writer"}
 READERS = READER_WRITERS | {"reader", "overlapping token"}
 WRITERS = READER_WRITERS | {"writer"}
-VIEWERS = OPERATORS | READERS | WRITERS | {"other-prefix", "no-permissions"}
+KEYSPACE_OWNERS = ADMINS | {"tenant", "tenant certificate"}
+KEYSPACE_READERS = KEYSPACE_OWNERS | {"tenant reader"}
+KEYSPACE_WRITERS = KEYSPACE_OWNERS | {"tenant writer"}
+KEYSPACE_USERS = KEYSPACE_READERS | KEYSPACE_WRITERS
+VIEWERS = OPERATORS | READERS | WRITERS | KEYSPACE_USERS | {"other-prefix", "no-permissions"}
 MONITORS = VIEWERS | {"metrics token"}
 
 # The expired credentials belong to administrators.
@@ -49,6 +57,7 @@ EXPIRED_TOKENS = {"expired token", "token after its overlap"}
 EXPIRED_CERTIFICATES = {"expired certificate", "expired certificate with a valid token"}
 EXPIRED = EXPIRED_TOKENS | EXPIRED_CERTIFICATES
 EVERYONE = MONITORS | EXPIRED | {"anonymous", "unknown token"}
+VALID_CONNECTIONS = EVERYONE - EXPIRED_CERTIFICATES
 
 # ---- Methods and routes ----
 
@@ -64,6 +73,30 @@ BACKUP = {"backup_id": "none"}
 USER = {"name": "no such user"}
 OPERATIONS = ((READERS, {"get": KEY}), (WRITERS, {"put": PUT}), (WRITERS, {"delete": KEY}),
               (READER_WRITERS, {"increment": INCREMENT}), (WRITERS, {"touch": KEY}))
+
+# Each row of the etcd API has the gRPC method, the JSON routes, the callers and the fields.
+ETCD = (
+    ("KV/Range", "kv/range", KEYSPACE_READERS, KEY),
+    ("KV/Put", "kv/put", KEYSPACE_WRITERS, KEY),
+    ("KV/Put", "kv/put", KEYSPACE_OWNERS, {**KEY, "prev_kv": True}),
+    ("KV/DeleteRange", "kv/deleterange", KEYSPACE_WRITERS, KEY),
+    ("KV/Txn", "kv/txn", KEYSPACE_READERS, {"compare": [KEY]}),
+    ("KV/Txn", "kv/txn", KEYSPACE_WRITERS, {"failure": [{"request_put": KEY}]}),
+    ("KV/Compact", "kv/compaction", KEYSPACE_OWNERS, {"revision": 1 << 62}),
+    # A watch that is not permitted is canceled within its stream (see tenants_test.py).
+    ("Watch/Watch", "watch", KEYSPACE_USERS, {"create_request": KEY}),
+    ("Lease/LeaseGrant", "lease/grant", KEYSPACE_WRITERS, {}),
+    ("Lease/LeaseRevoke", "lease/revoke kv/lease/revoke", KEYSPACE_WRITERS, {}),
+    ("Lease/LeaseKeepAlive", "lease/keepalive", KEYSPACE_WRITERS, {}),
+    ("Lease/LeaseTimeToLive", "lease/timetolive kv/lease/timetolive", KEYSPACE_USERS, {}),
+    ("Lease/LeaseLeases", "lease/leases kv/lease/leases", KEYSPACE_USERS, {}),
+    ("Cluster/MemberList", "", KEYSPACE_USERS, {}),
+    ("Maintenance/Alarm", "maintenance/alarm", KEYSPACE_USERS, {}),
+    ("Maintenance/Status", "maintenance/status", KEYSPACE_USERS, {}),
+    ("Maintenance/Defragment", "maintenance/defragment", KEYSPACE_USERS, {}),
+    # The password is the caller's token. etcd_test.py covers callers without a token.
+    ("Auth/Authenticate", "auth/authenticate", KEYSPACE_USERS, {}),
+)
 GRPC = (
     ("Kv/Get", READERS, KEY),
     ("Kv/Put", WRITERS, PUT),
@@ -108,6 +141,7 @@ GRPC = (
     ("Admin/ListSchedules", OPERATORS, {}),
     ("Admin/GetOperation", OPERATORS, {"id": 999}),
     ("Admin/ListOperations", OPERATORS, {}),
+    ("Admin/ListKeyspaces", OPERATORS, {}),
 
     ("Admin/SetReplicationFactor", ADMINS, {}),
     ("Admin/SetIdempotencyTtl", ADMINS, {}),
@@ -121,11 +155,14 @@ GRPC = (
     ("Admin/Restore", ADMINS, {**BACKUP, "range": {"prefix": b"x", "new_prefix": b"k"}}),
     ("Admin/Restore", ADMINS, {**BACKUP, "shards": [0]}),
     ("Admin/GetHotKeys", ADMINS, {}),
+    ("Admin/DeleteKeyspace", ADMINS, {"name": "none"}),
+    ("Admin/ImportKeyspace", ADMINS, {}),
     ("Admin/CancelOperation", ADMINS, {"id": 999}),
     ("Admin/PutSchedule", ADMINS, {}),
     ("Admin/DeleteSchedule", ADMINS, {}),
 
     ("Admin/Restore", USER_ADMINS, BACKUP),
+    ("Admin/Restore", USER_ADMINS, {**BACKUP, "keyspace": "t"}),
     # A packed list of shards that is present but empty does not restrict the restore.
     ("Admin/Restore", USER_ADMINS, {**BACKUP, "suffix": b"\x3a\x00"}),
     ("Admin/AddUser", USER_ADMINS, USER),
@@ -134,14 +171,7 @@ GRPC = (
     ("Admin/RemoveUser", USER_ADMINS, USER),
     ("Admin/ListUsers", USER_ADMINS, {}),
 
-    *((f"etcdserverpb.{method}", ADMINS, fields) for method, fields in (
-        ("KV/Range", KEY), ("KV/Put", KEY), ("KV/DeleteRange", KEY), ("KV/Txn", {}),
-        ("KV/Compact", {"revision": 1 << 62}), ("Watch/Watch", {"create_request": KEY}),
-        ("Lease/LeaseGrant", {}), ("Lease/LeaseRevoke", {}), ("Lease/LeaseKeepAlive", {}),
-        ("Lease/LeaseTimeToLive", {}), ("Lease/LeaseLeases", {}), ("Cluster/MemberList", {}),
-        ("Maintenance/Alarm", {}), ("Maintenance/Status", {}), ("Maintenance/Defragment", {}))),
-    # The password is the caller's token. etcd_test.py covers callers without a token.
-    ("etcdserverpb.Auth/Authenticate", ADMINS, {}),
+    *((f"etcdserverpb.{method}", admitted, fields) for method, _, admitted, fields in ETCD),
 
     ("grpc.health.v1.Health/Check", EVERYONE, {}),
     ("grpc.health.v1.Health/Watch", EVERYONE, {}),
@@ -176,6 +206,12 @@ HTTP = (
     ("GET", "/health/quick", EVERYONE, None),
     ("GET", "/healthz", EVERYONE, None),
     ("GET", "/readyz", EVERYONE, None),
+
+    *(("POST", f"/v3/{route}", admitted,
+       json.dumps(fields, default=lambda key: base64.b64encode(key).decode()))
+      for _, routes, admitted, fields in ETCD for route in routes.split()),
+    ("POST", "/v3/cluster/member/list", VALID_CONNECTIONS, None),
+    ("GET", "/version", VALID_CONNECTIONS, None),
 )
 HTTP += tuple(("HEAD", *row[1:]) for row in HTTP if row[0] == "GET" and "/watch" not in row[1])
 
@@ -194,10 +230,14 @@ def outcome_of(code):
     return ADMITTED if code in passed else code
 
 
-def code_of(error):
+def status_of(code, message):
     """Returns the status of a call. etcd reports missing credentials as invalid arguments."""
     rejections = ("etcdserver: user name is empty", "etcdserver: authentication failed")
-    return "UNAUTHENTICATED" if error.details().startswith(rejections) else error.code().name
+    return "UNAUTHENTICATED" if message.startswith(rejections) else code
+
+
+def code_of(error):
+    return status_of(error.code().name, error.details())
 
 
 def grpc_methods():
@@ -267,11 +307,18 @@ class Caller:
                                            timeout=harness.TIMEOUT_S)
 
     def http(self, method, target, body):
+        if target.endswith("authenticate"):
+            body = json.dumps({"password": self.token})
         with contextlib.closing(self.connect_http()) as connection:
             connection.request(method, target, body, self.headers)
             response = connection.getresponse()
             if target == "/batch" and response.status == 200:
                 return outcome_of(CODES[json.load(response)["results"][0].get("code", 0)])
+            if target.startswith("/v3/") and response.status in (400, 404):
+                error = json.load(response)
+                error = error if "code" in error else error["error"]
+                return outcome_of(status_of(CODES[error.get("code") or error["grpc_code"]],
+                                            error["message"]))
         path = target.partition("?")[0]
         if response.status in (200, 204) or (response.status, path) == (404, "/kv/k"):
             return ADMITTED
@@ -335,7 +382,8 @@ class Matrix(UsersTest):
                         for method, admitted, fields in GRPC
                         if caller.token or not method.endswith("Authenticate")]
             outcomes += [("HTTP", (method, path, body), admitted, caller.http(method, path, body))
-                         for method, path, admitted, body in HTTP]
+                         for method, path, admitted, body in HTTP
+                         if caller.token or not path.endswith("authenticate")]
             differences += [(name, row, outcome) for protocol, row, admitted, outcome in outcomes
                             if outcome != expected_outcome(name, admitted, protocol)]
         self.assertEqual(differences, [])
@@ -347,7 +395,7 @@ class Matrix(UsersTest):
         callers["overlapping token"] = callers["reader"]
         callers["reader"] = self.issue_token("RotateUser", "reader", overlap_ms=3_600_000,
                                              token_lifetime_ms=3_600_000)
-        for role in ("admin", "operator"):
+        for role in ("admin", "operator", "tenant"):
             self.administer("AddUser", name=f"{role}-cn", certificate=True, **USERS[role])
             callers[f"{role} certificate"] = Caller(self, keys.issue("client", f"{role}-cn"))
         tokens = {"root": keys.root, "secret": keys.proof(), "anonymous": None,

@@ -142,8 +142,9 @@ class Tenants(clients.Assertions):
             self.assertEqual(outcome(client, method, fields),
                              ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded"))
         self.assertEqual(client.call("DeleteRange", key=b"0").deleted, 1)
-        self.assertEqual([self.node.metric("gateway_etcd_quota_writes_total", "gateway", state=state)
-                          for state in ("near", "exceeded")], [2, 4])
+        for state, count in (("near", 2), ("exceeded", 4)):
+            self.assertEqual(
+                self.node.metric("gateway_etcd_quota_writes_total", "gateway", state=state), count)
         self.assertRegex(self.cluster.ctl("keyspace", "list").stdout,
                          r"small +0 +13 +10 +0 +1.0 MiB +1.0 MiB +104%")
         self.assertRegex(self.cluster.ctl("user", "list").stdout, r"small .* small +1.0 MiB")

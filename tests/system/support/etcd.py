@@ -1,6 +1,9 @@
-"""Provides etcd's own programs, and a client for the etcd API."""
+"""Provides etcd's own programs, and clients for the etcd API."""
 
+import contextlib
 import fcntl
+import http.client
+import json
 import queue
 import shutil
 import subprocess
@@ -164,3 +167,28 @@ class Stream:
         while len(events) < count:
             events += self.receive().events
         return events
+
+
+class JsonClient:
+    """Calls the JSON interface. A request is either bytes or an object to encode."""
+
+    def __init__(self, case, address, headers=()):
+        self.case = case
+        self.address = address
+        self.headers = dict(headers)
+
+    def open(self, path, *requests, method="POST"):
+        """Returns the HTTP response, whose body has not been read yet."""
+        connection = self.case.enterContext(contextlib.closing(
+            http.client.HTTPConnection(self.address, timeout=harness.TIMEOUT_S)))
+        body = b"".join(each if isinstance(each, bytes) else json.dumps(each).encode()
+                        for each in requests)
+        connection.request(method, path, body, self.headers)
+        response = connection.getresponse()
+        response.disconnect = connection.close
+        return response
+
+    def call(self, path, *requests, method="POST"):
+        """Returns the HTTP status, followed by each object of the body."""
+        response = self.open(path, *requests, method=method)
+        return [response.status, *map(json.loads, response.read().splitlines())]

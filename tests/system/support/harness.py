@@ -94,19 +94,20 @@ def concurrently(function, items, threads=16):
 
 @contextlib.contextmanager
 def repeating(action):
-    """Calls `action` repeatedly in a background thread until the `with` block exits."""
+    """Calls `action` repeatedly in a background thread until the `with` block exits. An
+    exception of `action` ends the calls, and is raised at the end of the block."""
     stopping = threading.Event()
 
     def repeat():
         while not stopping.wait(0.01):
             action()
-    thread = threading.Thread(target=repeat)
-    thread.start()
-    try:
-        yield
-    finally:
-        stopping.set()
-        thread.join()
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        calls = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            stopping.set()
+            calls.result()
 
 
 # Abstract Unix sockets that reserve port numbers until this program exits.

@@ -63,7 +63,8 @@ static unsigned start_stream(struct subject *subject, const char *first_chunk)
     fixture_send(subject->fd, "GET /held HTTP/1.1\r\nHost: a\r\n\r\n");
     struct nk_http_exchange *exchange = fixture_take_held(&fixture);
     const struct nk_http_response response = {.status = 200};
-    const struct nk_http_stream_source source = {read_chunk, count_closed, subject};
+    const struct nk_http_stream_source source = {
+        .read = read_chunk, .closed = count_closed, .ctx = subject};
     subject->stream = exchange->ops->respond_stream(exchange, &response, &source);
     struct reply reply;
     fixture_receive_head(subject->fd, &reply);

@@ -368,7 +368,9 @@ KEYSPACE_TEST(collection_leaves_only_the_state_and_the_events_of_its_revision)
     EXPECT_WRITE(COMMAND(COMPACT, 9), "FUTURE_REVISION");
     EXPECT_WRITE(COMMAND(COMPACT, 8), "8:");
     EXPECT_WRITE(COMMAND(COMPACT, 8), "COMPACTED");
-    cr_expect_eq(maintain(KV_COLLECTION_DELAY_MS, 0), 6);
+
+    /* Six commands are needed. After the first, each review proposes four. */
+    cr_expect_eq(maintain(KV_COLLECTION_DELAY_MS, 0), 1 + 4 + 4);
     EXPECT_READ(test_read_events(7, 0), "COMPACTED");
     EXPECT_READ(test_read_events(8, 0), "8: b@8");
     EXPECT_READ(READ_ALL(8), "8: [a=1@6]");
