@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--after-version|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--plan|--prefix|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--after-version|--as|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--keyspace|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--plan|--prefix|--quota|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -43,7 +43,7 @@ _norikvctl_candidates() {
         'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --no-snapshot --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
         'count') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
         'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --lease-ttl --secret-file --server-name --timeout --tls --token-file' ;;
+        'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --keyspace --lease-ttl --replace --secret-file --server-name --timeout --tls --token-file --yes' ;;
         'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
         'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --value --wait' ;;
         'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
@@ -67,9 +67,10 @@ _norikvctl_candidates() {
         'snapshot') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'backup') candidates='--addr --allow-unauthenticated --ca-file --cert-file --help --json --key-file --no-wait --secret-file --server-name --shards --timeout --tls --token-file' ;;
         'backup schedule') candidates='--addr --ca-file --cert-file --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --server-name --timeout --tls --token-file --verify' ;;
-        'restore') candidates='--addr --allow-unauthenticated --assume-anonymous-access --ca-file --cert-file --end --help --json --keep-existing --key-file --no-wait --prefix --replace --restore-users --secret-file --server-name --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
+        'restore') candidates='--addr --allow-unauthenticated --as --assume-anonymous-access --ca-file --cert-file --end --help --json --keep-existing --key-file --keyspace --no-wait --prefix --replace --restore-users --secret-file --server-name --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
         'operations') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --help --json --key-file --lifetime --no-expiry --operator --overlap --read --secret-file --server-name --timeout --tls --token-file --write' ;;
+        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --help --json --key-file --keyspace --lifetime --no-expiry --operator --overlap --quota --read --secret-file --server-name --timeout --tls --token-file --write' ;;
+        'keyspace') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
         'bench') candidates='--addr --batch --ca-file --callers --cert-file --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --server-name --timeout --tls --token-file --value-bytes --warmup' ;;
         'debug-bundle') candidates='--addr --ca-file --cert-file --help --json --key-file --metrics-token-file --output --secret-file --server-name --timeout --tls --token-file' ;;
         'inspect') candidates='--check --entries --full-keys --help --values' ;;
@@ -78,12 +79,13 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user keyspace bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user keyspace bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'cluster-version') candidates='hold release' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove' ;;
+        'keyspace') candidates='list delete' ;;
         'inspect') candidates='sst manifest shard log' ;;
         'backup schedule') candidates='list set pause resume delete' ;;
         esac

@@ -455,6 +455,15 @@ groups:
           action: "Correct the settings that the node's log names."
           runbook: deploy/docs/troubleshooting.md#settings-differ-from-the-cluster
 
+      - alert: NorikvKeyspaceQuota
+        expr: sum by (state) (increase(gateway_etcd_quota_writes_total[5m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the quota of a keyspace is {{ if eq $labels.state \"near\" }}nearly used up{{ else }}exceeded{{ end }}"
+          action: "Find the keyspace with `norikvctl keyspace list`, and raise its quota or compact it."
+          runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
+
       - alert: NorikvTokenExpires
         expr: max by (state) (gateway_user_tokens) > 0
         for: 1m

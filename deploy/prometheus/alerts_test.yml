@@ -760,6 +760,21 @@ tests:
               runbook: deploy/docs/troubleshooting.md#peers-are-rejected
 
   - interval: 1m
+    name: NorikvKeyspaceQuota
+    input_series:
+      - {series: 'gateway_etcd_quota_writes_total{node_id="n0",state="near"}', values: '0+3x20'}
+      - {series: 'gateway_etcd_quota_writes_total{node_id="n0",state="exceeded"}', values: '5x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvKeyspaceQuota
+        exp_alerts:
+          - exp_labels: {severity: warning, state: near}
+            exp_annotations:
+              summary: "the quota of a keyspace is nearly used up"
+              action: "Find the keyspace with `norikvctl keyspace list`, and raise its quota or compact it."
+              runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
+
+  - interval: 1m
     name: NorikvTokenExpires
     input_series:
       - {series: 'gateway_user_tokens{node_id="n0",state="expiring"}', values: '2x20'}

@@ -48,7 +48,8 @@ EXTERNAL_APIS = (
                 # the responses of watches are shared with the threads of the frontends.
                 ("common/env_posix", "common/meta_lmdb", "services/server",
                  "services/gateway/grpc", "services/gateway/node_metrics",
-                 "services/gateway/http/watch.c", "services/gateway/request/watch_response.c",
+                 "services/gateway/http/etcd_call.c", "services/gateway/http/watch.c",
+                 "services/gateway/request/watch_response.c",
                  "services/ctl/guard.c", "common/accounts", "common/http/http.c", "tests")),
 )
 

@@ -643,6 +643,12 @@ static void handle_shard_response(struct keyspace_call *shard, const keyspace_re
     const struct method *method = &methods[call->request->op];
     struct etcd_error error = etcd_error_of_response(response);
 
+    /* The client sees no difference, but the metrics must not report a quota as a full disk. */
+    if (error.err == NK_NO_SPACE && call->tenant.quota_bytes != 0 &&
+        response->bytes > call->tenant.quota_bytes) {
+        error.err = NK_RESPONSE_FULL;
+    }
+
     /* The leader may complete a revocation before the gateway does. */
     bool accepts_missing_lease = method->accepts_missing_lease || call->is_revoking;
     if (error.err != NK_OK && !(error.err == NK_NOT_FOUND && accepts_missing_lease)) {

@@ -300,7 +300,7 @@ void frontend_call_translate(const struct frontend_call *call, enum nk_err *err,
         struct etcd_error error = etcd_error_for_client(ETCD_ERROR(*err, *text), &call->caller);
 
         /* etcd's clients resume a watch only if it was unavailable. */
-        bool is_watch = call->method->handler == &frontend_etcd_watch_handler;
+        bool is_watch = call->method->watch_kind == GATEWAY_WATCH_ETCD;
         *err = is_watch && error.err == NK_BUSY ? NK_UNAVAILABLE : error.err;
         *text = error.text;
     }

@@ -47,7 +47,7 @@ struct frontend_method {
     /* The operation of a unary method of Kv, Admin or the etcd API. */
     enum gateway_op op;
 
-    /* The kind of the watch of a streaming Kv method that has only one. */
+    /* The kind of the watch of a streaming method that has only one. */
     enum gateway_watch_kind watch_kind;
 
     /* gRPC provides the :authority header only for methods that are not registered, so this method

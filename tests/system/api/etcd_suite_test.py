@@ -9,7 +9,6 @@ expression to run only the tests that match it."""
 
 import fnmatch
 import itertools
-import json
 import os
 import pathlib
 import re
@@ -74,16 +73,14 @@ class NodeHandler(socketserver.StreamRequestHandler):
 
 def build_tests():
     """Compiles the packages once, and returns (program, source directory) for each."""
-    source = etcd.go_root() / "usr/share/gocode/src/go.etcd.io/etcd/tests/integration"
+    source = etcd.integration_tests()
     fixture = re.sub(r"(?m)^func \(c \*cluster\) (Launch|WaitLeader)\(",
                      r"func (c *cluster) original\1(", (source / "cluster.go").read_text("utf-8"))
     directory = harness.make_directory("go")
     (directory / "cluster.go").write_text(fixture + FIXTURE, "utf-8")
-    overlay = {"Replace": {str(source / "cluster.go"): str(directory / "cluster.go")}}
-    (directory / "overlay.json").write_text(json.dumps(overlay), "utf-8")
-    etcd.run_go("test", "-c", "-vet=off", "-gcflags=all=-N -l", "-ldflags=-w", "-overlay",
-                directory / "overlay.json", "-o", f"{directory}/",
-                *(f"./{package}" for package in PACKAGES), cwd=source)
+    etcd.run_go("test", {"cluster.go": directory / "cluster.go"}, "-c", "-vet=off",
+                "-gcflags=all=-N -l", "-ldflags=-w", "-o", f"{directory}/",
+                *(f"./{package}" for package in PACKAGES))
     return [(directory / f"{(source / package).name}.test", source / package)
             for package in PACKAGES]
 

@@ -52,7 +52,7 @@ def run(*command, **variables):
 
 def add_user(cluster):
     """Creates Patroni's user, and returns its token."""
-    result = cluster.ctl("user", "add", "patroni", "--admin")
+    result = cluster.ctl("user", "add", "patroni", "--keyspace", "postgres")
     assert result.returncode == 0, result
     return result.stdout.strip()
 

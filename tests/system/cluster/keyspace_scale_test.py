@@ -36,6 +36,13 @@ def idle_costs(*groups):
             for pids, cpu in zip(groups, before)]
 
 
+def report_costs(empty, full, of_etcd):
+    report(f"three nodes without keyspaces: {empty[0]:.0f} MiB, {empty[1]:.2f}% of a core")
+    report(f"each of {TENANTS} keyspaces: {(full[0] - empty[0]) / TENANTS:.2f} MiB, "
+           f"{(full[1] - empty[1]) / TENANTS:.3f}% of a core")
+    report(f"three etcd members: {of_etcd[0]:.0f} MiB, {of_etcd[1]:.2f}% of a core")
+
+
 def put_many(client, keys, size):
     for first in range(0, len(keys), 100):
         client.call("Txn", success=[{"request_put": {"key": key, "value": os.urandom(size)}}
@@ -92,14 +99,14 @@ class ManyKeyspaces(clients.Assertions):
         return client
 
     def keep_alive(self, tenants):
-        """Renews each lease of a growing list three times per TTL."""
+        """Returns a context that renews each lease of a growing list three times per TTL."""
         def renew_all():
             started = time.monotonic()
             for position, tenant in enumerate(list(tenants)):
                 time.sleep(max(0, started + position * TTL_S / 3 / TENANTS - time.monotonic()))
                 tenant.renew()
             time.sleep(max(0, started + TTL_S / 3 - time.monotonic()))
-        self.enterContext(harness.repeating(renew_all))
+        return harness.repeating(renew_all)
 
     def misbehave(self, client):
         for _ in range(20):
@@ -109,11 +116,13 @@ class ManyKeyspaces(clients.Assertions):
         put_many(client, [b"many/%d" % number for number in range(10_000)], 1000)
 
         def fill_quota(number):
-            with self.assertRaises(grpc.RpcError) as raised:
-                while True:
-                    clients.retry(lambda: client.call("Put", key=b"large/%d" % number,
-                                                      value=os.urandom(MIB)))
-            self.assertIn("database space exceeded", raised.exception.details())
+            while True:
+                try:
+                    client.call("Put", key=b"large/%d" % number, value=os.urandom(MIB))
+                except grpc.RpcError as error:
+                    if "database space exceeded" in error.details():
+                        return
+                    self.assertEqual(error.details(), "etcdserver: too many requests")
         harness.concurrently(fill_quota, range(8))
         report("the greedy tenant has filled its quota")
         deletion = client.call("DeleteRange", **prefix(b"many"), prev_kv=True)
@@ -124,6 +133,20 @@ class ManyKeyspaces(clients.Assertions):
         client.call("Put", key=b"k")
         report("the greedy tenant can write again")
 
+    def work_beside(self, greedy, *others):
+        latencies = []
+
+        def work(group):
+            tenant = next(group)
+            started = time.monotonic()
+            tenant.work()
+            latencies.append(time.monotonic() - started)
+        groups = [itertools.cycle(others[first::2]) for first in range(2)]
+        with harness.repeating(lambda: work(groups[0])), harness.repeating(lambda: work(groups[1])):
+            self.misbehave(greedy.client)
+        report(f"update, event and list of the other tenants: {describe(latencies)}")
+        self.assertGreater(len(latencies), 10 * TENANTS)
+
     def test_a_greedy_tenant_fails_no_request_of_another(self):
         self.keys = Keys()
         # Every keyspace shares its shard with the greedy one.
@@ -133,29 +156,12 @@ class ManyKeyspaces(clients.Assertions):
         tokens = [self.add_user(f"tenant-{number}", 256 * MIB) for number in range(TENANTS)]
         addresses, etcd_pids = etcd.start_cluster(self, "etcd")
         tenants = [Tenant(etcd.Client(self, addresses[0]))]
-        self.keep_alive(tenants)
-        empty, of_etcd = idle_costs(pids, etcd_pids)
-        for token in tokens:
-            tenants.append(Tenant(self.connect(token)))
-        full, = idle_costs(pids)
-        report(f"three nodes without keyspaces: {empty[0]:.0f} MiB, {empty[1]:.2f}% of a core")
-        report(f"each of {TENANTS} keyspaces: {(full[0] - empty[0]) / TENANTS:.2f} MiB, "
-               f"{(full[1] - empty[1]) / TENANTS:.3f}% of a core")
-        report(f"three etcd members: {of_etcd[0]:.0f} MiB, {of_etcd[1]:.2f}% of a core")
-
-        latencies = []
-
-        def work(group):
-            tenant = next(group)
-            started = time.monotonic()
-            tenant.work()
-            latencies.append(time.monotonic() - started)
-        greedy, *others = tenants[1:]
-        groups = [itertools.cycle(others[first::2]) for first in range(2)]
-        with harness.repeating(lambda: work(groups[0])), harness.repeating(lambda: work(groups[1])):
-            self.misbehave(greedy.client)
-        report(f"update, event and list of the other tenants: {describe(latencies)}")
-        self.assertGreater(len(latencies), 10 * TENANTS)
+        with self.keep_alive(tenants):
+            empty, of_etcd = idle_costs(pids, etcd_pids)
+            for token in tokens:
+                tenants.append(Tenant(self.connect(token)))
+            report_costs(empty, *idle_costs(pids), of_etcd)
+            self.work_beside(*tenants[1:])
         listed = self.cluster.json("keyspace", "list")["keyspaces"]
         self.assertEqual([each["leases"] for each in listed], [1] * TENANTS)
 

@@ -145,6 +145,7 @@ class Tenants(clients.Assertions):
         for state, count in (("near", 2), ("exceeded", 4)):
             self.assertEqual(
                 self.node.metric("gateway_etcd_quota_writes_total", "gateway", state=state), count)
+        self.assertFalse(any(self.node.series("kv_requests_total", "gateway", status="disk_full")))
         self.assertRegex(self.cluster.ctl("keyspace", "list").stdout,
                          r"small +0 +13 +10 +0 +1.0 MiB +1.0 MiB +104%")
         self.assertRegex(self.cluster.ctl("user", "list").stdout, r"small .* small +1.0 MiB")

@@ -7,6 +7,7 @@ import json
 import queue
 import shutil
 import subprocess
+import tempfile
 import threading
 
 import grpc
@@ -48,17 +49,26 @@ def program(version, name):
     return fetch(version, "etcd-client", "etcd-server") / "usr/bin" / name
 
 
-def go_root():
-    """Returns the directory with Go and with the sources of etcd 3.5 and its dependencies."""
-    return fetch("3.5", "golang-1.24-go", "golang-etcd-server-dev")
+def _go_root():
+    return fetch("3.5", "golang-1.24-go", "golang-etcd-server-dev").resolve()
 
 
-def run_go(*arguments, cwd):
-    """Runs the go command with access to those sources."""
-    root = go_root()
-    golang.run(root / "usr/lib/go-1.24/bin/go", *arguments, cwd=cwd, GO111MODULE="off",
-               CGO_ENABLED="0", GOPATH=str(root / "usr/share/gocode"),
-               GOROOT=str(root / "usr/lib/go-1.24"))
+def integration_tests():
+    """Returns the directory with the sources of the integration tests of etcd 3.5."""
+    return _go_root() / "usr/share/gocode/src/go.etcd.io/etcd/tests/integration"
+
+
+def run_go(command, files, *arguments):
+    """Runs a go command in that directory, where Debian's packages resolve all of etcd's imports.
+    `files` maps the names of files to add or replace there to their real paths."""
+    root = _go_root()
+    with tempfile.NamedTemporaryFile("w") as overlay:
+        json.dump({"Replace": {str(integration_tests() / name): str(path)
+                               for name, path in files.items()}}, overlay)
+        overlay.flush()
+        golang.run(root / "usr/lib/go-1.24/bin/go", command, "-overlay", overlay.name, *arguments,
+                   cwd=integration_tests(), GO111MODULE="off", CGO_ENABLED="0",
+                   GOPATH=str(root / "usr/share/gocode"), GOROOT=str(root / "usr/lib/go-1.24"))
 
 
 def start_cluster(case, name, *flags, size=3):
