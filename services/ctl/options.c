@@ -67,7 +67,9 @@ static void report_unknown_option(const struct ctl_option *options, size_t count
         ctl_suggestion_consider(&suggestion, options[i].name);
     }
     nk_text_printf(reason, "unknown option: %s", name);
-    if (suggestion.best != NULL) {
+    if (strcmp(name, "--endpoints") == 0) {
+        nk_text_add(reason, "; did you mean --addr?");
+    } else if (suggestion.best != NULL) {
         nk_text_printf(reason, "; did you mean %s?", suggestion.best);
     } else {
         nk_text_add(reason, " (see --help; put -- before keys and values that start with -)");

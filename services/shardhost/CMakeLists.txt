@@ -34,7 +34,7 @@ nk_library(shardhost LAYER 8
       replica/clock_command.c replica/copy_space.c replica/release_check.c
       replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
-      replica/step.c replica/table_read.c replica/work_queues.c replica/write_response.c
+      replica/step.c replica/table_read.c replica/turns.c replica/work_queues.c replica/write_response.c
       replica/shard_condition.c replica/comparison.c replica/data_hash.c
       replica/verification.c replica/rebuild.c replica/set_aside.c replica/warming.c
       replica/known_faults.c replica/missed_writes.c replica/scan_snapshots.c

@@ -1390,6 +1390,8 @@ static const struct step steps[] = {
     {"creating a copy of the keyspace", STAGE_CLOSE, count_copies, 1, start_copy, NULL},
     {"verifying files", STAGE_CLOSE, verifier_count_tasks, VERIFIER_PARALLELISM,
      verifier_start_task, report_corruption},
+    /* The copy may have been discarded as idle during a long verification. */
+    {"creating a copy of the keyspace", STAGE_IMPORT, count_copies, 1, start_copy, NULL},
     {"deleting existing keys", STAGE_IMPORT, count_shards_to_clear, SHARDS_PARALLEL, clear_shard,
      NULL},
     {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, NULL},

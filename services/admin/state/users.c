@@ -15,8 +15,9 @@
 /* The limit for the lifetime of a token and for an overlap. */
 #define DURATION_MS_MAX     ((uint64_t)36500 * 24 * 3600 * NK_MS_PER_SEC)
 
-/* The value of token_lifetime_ms in a request that disables expiration. */
+/* The values of token_lifetime_ms and quota_bytes in a request that remove the limit. */
 #define LIFETIME_UNLIMITED  UINT64_MAX
+#define QUOTA_UNLIMITED     UINT64_MAX
 
 typedef Norikv__V1__User user_message;
 typedef Norikv__V1__PreviousToken previous_token;
@@ -245,11 +246,30 @@ static void start_token_lifetime(const struct admin *admin, user_message *user,
         user->token_lifetime_ms != 0 ? nk_wall_ms(&admin->env->clock) + lifetime_ms : 0;
 }
 
+/* Sets the keyspace of `user` to a copy in `storage` of the requested one. A request without a
+ * quota retains that of `existing`, which may be NULL. */
+static void set_keyspace(user_message *user, const user_message *parameters,
+                         const user_message *existing, Norikv__V1__KeyspaceAccess *storage)
+{
+    if (parameters->keyspace == NULL) {
+        return;
+    }
+    *storage = *parameters->keyspace;
+    if (storage->quota_bytes == 0 && existing != NULL && existing->keyspace != NULL) {
+        storage->quota_bytes = existing->keyspace->quota_bytes;
+    } else if (storage->quota_bytes == QUOTA_UNLIMITED) {
+        storage->quota_bytes = 0;
+    }
+    user->keyspace = storage;
+}
+
 enum nk_err users_add(struct admin *admin, const user_message *parameters, struct nk_buf *response,
                       struct nk_text *reason)
 {
     const user_message *existing = find_user(admin, parameters->name);
     user_message user = *parameters;
+    Norikv__V1__KeyspaceAccess access;
+    set_keyspace(&user, parameters, NULL, &access);
     user.overlap_ms = 0;
     user.n_previous_tokens = 0;
     start_token_lifetime(admin, &user, parameters->token_lifetime_ms);
@@ -277,6 +297,11 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     if (existing == NULL && !is_anonymous(parameters)) {
         return no_such_user(reason);
     }
+    if (existing != NULL && existing->keyspace != NULL && parameters->keyspace == NULL) {
+        return reject_request(reason, NK_CONFLICT,
+                              "the user has a keyspace; repeat --keyspace, or remove the user "
+                              "and add it again for the native API");
+    }
     user_message user = existing != NULL ? *existing : anonymous(false);
     user.admin = parameters->admin;
     user.operator_ = parameters->operator_;
@@ -284,7 +309,8 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     user.n_read = parameters->n_read;
     user.write = parameters->write;
     user.n_write = parameters->n_write;
-    user.keyspace = parameters->keyspace;
+    Norikv__V1__KeyspaceAccess access;
+    set_keyspace(&user, parameters, existing, &access);
     return store_user(admin, user, response, reason);
 }
 

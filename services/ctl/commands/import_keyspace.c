@@ -16,6 +16,9 @@
 
 #define TEXT_BYTES_MAX      1024
 
+/* The part of a key that an error message shows. */
+#define QUOTED_BYTES_MAX    ((size_t)80)
+
 /* A request is sent once it has this size. It then has room for one more key of any size. */
 #define BATCH_BYTES         ((size_t)(192 * NK_KIB))
 
@@ -83,7 +86,8 @@ static const char *find_problem(const struct ctl_import_entry *entry)
         return "the key and its value are larger than 1.5 MiB";
     }
     if (entry->version < 1 || entry->create_revision < 1 ||
-        entry->create_revision > entry->mod_revision || entry->version > entry->mod_revision) {
+        entry->create_revision > entry->mod_revision || entry->version > entry->mod_revision ||
+        entry->mod_revision > NK_KEYSPACE_IMPORT_REVISION_MAX) {
         return "create_revision, mod_revision or version is missing or invalid";
     }
     return NULL;
@@ -93,7 +97,13 @@ static bool add_entry(struct import *import, const struct ctl_import_entry *entr
 {
     const char *problem = find_problem(entry);
     if (problem != NULL) {
-        return fail_entry(import, import->input.number, problem);
+        struct nk_buf reason = {0};
+        ctl_append_printable(
+            &reason, nk_bytes_of(entry->key.data, nk_min_size(entry->key.size, QUOTED_BYTES_MAX)));
+        nk_buf_printf(&reason, "%s: %s", entry->key.size > QUOTED_BYTES_MAX ? "..." : "", problem);
+        (void)fail_entry(import, import->input.number, (const char *)reason.data);
+        nk_buf_deinit(&reason);
+        return false;
     }
     Norikv__V1__ImportedKey *key = nk_arena_alloc(&import->arena, sizeof *key);
     norikv__v1__imported_key__init(key);
@@ -186,12 +196,13 @@ static void run_import(struct import *import)
     import->command.waiting = true;
     bool is_complete = add_all_entries(import);
     ctl_progress_clear(&import->progress);
-    if (!is_complete) {
-        /* The cluster would otherwise keep the keys for an hour. */
+    if (is_complete && send_step(import, STEP(FINISH))) {
+        print_result(import);
+    } else {
+        /* The cluster would otherwise keep the keys for an hour. A finished import is not
+         * undone. */
         import->request.n_keys = 0;
         (void)send_step(import, STEP(CANCEL));
-    } else if (send_step(import, STEP(FINISH))) {
-        print_result(import);
     }
 }
 

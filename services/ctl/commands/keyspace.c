@@ -133,7 +133,11 @@ enum ctl_exit ctl_keyspace(int argc, char **argv)
     static const char *const subcommands[] = {"list", "delete", NULL};
     const char *word = command.argument_count > 0 ? argv[0] : "";
     bool is_list = strcmp(word, "list") == 0;
-    if (!ctl_is_subcommand(word, subcommands)) {
+    if (strcmp(word, "create") == 0 || strcmp(word, "add") == 0) {
+        ctl_admin_usage_error(&command,
+                              "the first write creates a keyspace; to give a client access, "
+                              "run norikvctl user add NAME --keyspace KEYSPACE");
+    } else if (!ctl_is_subcommand(word, subcommands)) {
         command.exit = ctl_fail_subcommand(command.name, word, subcommands);
     } else if (command.argument_count != (is_list ? 1 : 2)) {
         ctl_admin_usage_error(&command, "expected list or delete NAME");

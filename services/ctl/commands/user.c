@@ -12,6 +12,8 @@
 #include "services/ctl/client/clock.h"
 #include "services/ctl/user_table.h"
 
+#define QUOTA_NOT_GIVEN UINT64_MAX
+
 static const char help[] =
     "Usage: norikvctl user COMMAND [OPTION...]\n"
     "\n"
@@ -33,7 +35,8 @@ static const char help[] =
     "  --keyspace NAME   give the user the etcd API in this keyspace instead of the native API;\n"
     "                    the user may access all of its keys unless --read or --write is given\n"
     "  --quota SIZE      with --keyspace, reject puts while the keyspace and its history exceed\n"
-    "                    SIZE, such as 8GiB; the smallest quota of its users applies\n"
+    "                    SIZE, such as 8GiB; the smallest quota of its users applies; set keeps\n"
+    "                    the quota by default, and 0 removes it\n"
     "  --operator        allow the user to manage nodes and create backups; this grants no\n"
     "                    access to keys, restores, recoveries or users\n"
     "  --admin           grant all permissions\n"
@@ -317,7 +320,7 @@ enum ctl_exit ctl_user(int argc, char **argv)
     struct ctl_texts read = {0};
     struct ctl_texts write = {0};
     const char *keyspace = NULL;
-    uint64_t quota_bytes = 0;
+    uint64_t quota_bytes = QUOTA_NOT_GIVEN;
     bool admin = false;
     bool is_operator = false;
     bool certificate = false;
@@ -358,7 +361,7 @@ enum ctl_exit ctl_user(int argc, char **argv)
         ctl_admin_usage_error(
             &command,
             "--read, --write, --keyspace, --operator and --admin apply only to add and set");
-    } else if (quota_bytes != 0 && keyspace == NULL) {
+    } else if (quota_bytes != QUOTA_NOT_GIVEN && keyspace == NULL) {
         ctl_admin_usage_error(&command, "--quota requires --keyspace");
     } else if (credential_options > 0 && (verb == NULL || !verb->has_credentials)) {
         ctl_admin_usage_error(
@@ -390,7 +393,9 @@ enum ctl_exit ctl_user(int argc, char **argv)
         request.n_write = write.count;
         Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
         access.name = (char *)keyspace;
-        access.quota_bytes = quota_bytes;
+        access.quota_bytes = quota_bytes == QUOTA_NOT_GIVEN ? 0
+                             : quota_bytes == 0             ? UINT64_MAX
+                                                            : quota_bytes;
         if (keyspace != NULL) {
             bind_to_keyspace(&request, &access);
         }

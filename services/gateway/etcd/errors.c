@@ -64,8 +64,11 @@ struct etcd_error etcd_error_for_client(struct etcd_error error,
     case NK_DENIED:
         return ETCD_ERROR(NK_DENIED, "etcdserver: permission denied");
     case NK_UNAUTHENTICATED:
-        return caller->token[0] != '\0' || caller->certificate_name[0] != '\0'
+        /* Clients retry after this message, which cannot help if they have only a certificate. */
+        return caller->token[0] != '\0'
                    ? ETCD_ERROR(NK_UNAUTHENTICATED, "etcdserver: invalid auth token")
+               : caller->certificate_name[0] != '\0'
+                   ? error
                    : ETCD_ERROR(NK_INVALID, "etcdserver: user name is empty");
     default:
         /* etcd reports a message that it cannot decode as INTERNAL. */
@@ -80,7 +83,8 @@ static const struct {
     const char *route_prefix;
     const char *text;
 } alternatives[] = {
-    {"/etcdserverpb.Cluster/", "cluster/", "use norikvctl nodes and norikvctl remove"},
+    {"/etcdserverpb.Cluster/", "cluster/",
+     "a node joins through its seed nodes; use norikvctl nodes and norikvctl remove"},
     {"/etcdserverpb.Auth/", "auth/", "use norikvctl user"},
     {"/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "use norikvctl backup create"},
     {"/etcdserverpb.Maintenance/Hash", "maintenance/hash", "use norikvctl compare"},

@@ -71,7 +71,9 @@ void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *
     read->keyspace = nk_binary_of(nk_bytes_of_string(call->keyspace));
     call->wait_us = is_poll ? read->events->wait_ms * NK_US_PER_MS : 0;
     call->internal.any_replica = read->any_replica;
-    start_call(client, call, is_poll ? GATEWAY_OP_KEYSPACE_POLL : GATEWAY_OP_KEYSPACE_READ,
+    bool is_listing = read->query_case == KEYSPACE_PB(READ__QUERY_LIST_KEYSPACES);
+    start_call(client, call,
+               is_poll || is_listing ? GATEWAY_OP_KEYSPACE_POLL : GATEWAY_OP_KEYSPACE_READ,
                &read->base);
 }
 

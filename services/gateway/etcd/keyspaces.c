@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/registry/cluster_registry.h"
 #include "common/registry/users.h"
+#include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
 
 #define STEP(name) NORIKV__V1__IMPORT_KEYSPACE_REQUEST__STEP__##name
@@ -56,6 +57,10 @@ static void complete_call(struct call *call, struct etcd_error error,
         nk_pack(response, &packed);
     } else {
         gateway_request_set_error(request, error.err, error.text);
+    }
+    if (error.err == NK_EXISTS) {
+        /* The usual prefix of this error refers to a key. */
+        nk_copy_string(request->text, sizeof request->text, error.text);
     }
     free_call(call);
     request->response = nk_buf_bytes(&packed);
@@ -216,6 +221,10 @@ static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceReques
             /* A TTL of 0 would mark the lease as revoked. The shardhost rejects a negative one. */
             lease_ttls_s[chunk.n_lease_ttl_s++] = key->lease_ttl_s != 0 ? key->lease_ttl_s : -1;
         }
+    }
+    if (chunk.revision > NK_KEYSPACE_IMPORT_REVISION_MAX) {
+        complete_call(call, ETCD_ERROR(NK_INVALID, "a revision may have at most 15 digits"), NULL);
+        return;
     }
     write->command_case = KEYSPACE_PB(WRITE__COMMAND_CHUNK);
     write->chunk = &chunk;

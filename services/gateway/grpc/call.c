@@ -143,8 +143,9 @@ static void reject_unknown_method(struct frontend_call *call, struct nk_bytes me
     nk_text_init(&text, memory, sizeof memory);
     bool admin = nk_bytes_starts_with(method, nk_bytes_of_string("/norikv.v1.Admin/"));
     const char *alternative = etcd_alternative_to(method);
-    nk_text_add(&text, admin || alternative != NULL ? "this version does not support "
-                                                    : "unknown method ");
+    nk_text_add(&text, admin                 ? "this version does not support "
+                       : alternative != NULL ? "NoriKV does not support "
+                                             : "unknown method ");
     nk_text_add_bytes(&text, method);
     if (alternative != NULL) {
         nk_text_printf(&text, "; %s", alternative);

@@ -152,7 +152,7 @@ void http_etcd_respond_unimplemented(struct nk_http_exchange *exchange)
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_printf(&text, "this version does not support %s; %s", exchange->path,
+    nk_text_printf(&text, "NoriKV does not support %s; %s", exchange->path,
                    etcd_alternative_to_route(strip_version(exchange->path)));
     http_etcd_respond_error(exchange, ETCD_ERROR(NK_UNSUPPORTED, memory));
 }

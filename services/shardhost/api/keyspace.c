@@ -16,13 +16,14 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
+#include "services/shardhost/replica/turns.h"
 #include "services/shardhost/replica/write_response.h"
 
 typedef Norikv__Internal__V1__KeyspaceWrite write_message;
 typedef Norikv__Internal__V1__KeyspaceRead read_message;
 
 struct keyspace_api {
-    /* No held poll has to be resumed before this monotonic time. */
+    /* No held poll or waiting request has to be resumed before this monotonic time. */
     uint64_t resume_us;
 };
 
@@ -102,6 +103,40 @@ void keyspace_api_serve_write(const struct request *write)
     }
 }
 
+/* ---- Turns ---- */
+
+/* Must be called when a turn of the replica may have ended. */
+static void schedule_turns(struct replica *replica)
+{
+    if (!nk_list_empty(&replica->requests.awaiting_turn)) {
+        replica->host->keyspace_api->resume_us = 0;
+    }
+}
+
+static struct pending *find_free_turn(struct replica *replica)
+{
+    NK_LIST_FOR_EACH (struct pending, pending, &replica->requests.awaiting_turn, link) {
+        if (turn_is_free(&pending->request, pending->keyspace_bit)) {
+            return pending;
+        }
+    }
+    return NULL;
+}
+
+/* A request need not take its turn, for example if it fails, so the next one is tried too. */
+static void serve_turns(struct replica *replica)
+{
+    struct pending *pending;
+    while ((pending = find_free_turn(replica)) != NULL) {
+        pending_resume(pending);
+        if (pending->request.deadline_us > host_now_us(replica->host)) {
+            (request_is_write(&pending->request) ? write_serve
+                                                 : keyspace_api_serve_read)(&pending->request);
+        }
+        pending_free(&replica->host->pending, &pending);
+    }
+}
+
 /* ---- Polls ---- */
 
 /* Holds a poll that has found no events in the snapshot at `index`. Returns false if the poll must
@@ -133,6 +168,7 @@ static bool hold_poll(const struct request *poll, struct kv_query *query, raft_i
 /* A poll that is held again joins the end of the list, so the polls are marked first. */
 void keyspace_api_observe(struct replica *replica)
 {
+    schedule_turns(replica);
     uint64_t changed = kv_take_changed_keyspaces(replica->kv);
     if (changed == 0) {
         return;
@@ -156,6 +192,7 @@ uint64_t keyspace_api_tick(struct host *host)
     }
     api->resume_us = UINT64_MAX;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_POLLS) {
+        serve_turns(replica);
         NK_LIST_FOR_EACH_SAFE (struct pending, poll, &replica->requests.awaiting_events, link) {
             if (poll->resume_us <= host->tick_us || host->stopping) {
                 replica_resume_read(replica, poll);
@@ -163,7 +200,9 @@ uint64_t keyspace_api_tick(struct host *host)
                 api->resume_us = nk_min_u64(api->resume_us, poll->resume_us);
             }
         }
-        work_queue_set(replica, WORK_POLLS, !nk_list_empty(&replica->requests.awaiting_events));
+        work_queue_set(replica, WORK_POLLS,
+                       !nk_list_empty(&replica->requests.awaiting_events) ||
+                           !nk_list_empty(&replica->requests.awaiting_turn));
     }
     return UINT64_MAX;
 }
@@ -207,6 +246,8 @@ static void query_slice_done(struct nk_job *job)
         nk_worker_submit(worker, NK_LANE_READ, job) == NK_OK) {
         return;
     }
+    read->replica->turns.reading &= ~kv_query_costly_bit(read->query);
+    schedule_turns(read->replica);
     const struct request *request = table_read_request(read);
     if (request != NULL && read->err == NK_WOULD_BLOCK) {
         read_reject(request, NK_BUSY, too_many_reads_text);
@@ -226,7 +267,15 @@ static void run_query(const struct request *read, struct kv_query **query)
     kv_reader_release(&reader);
     if (err != NK_WOULD_BLOCK) {
         complete_query(read, *query, index, err);
-    } else if (table_read_begin_query(read, query, query_slice_run, query_slice_done) != NK_OK) {
+        return;
+    }
+    uint64_t costly_bit = kv_query_costly_bit(*query);
+    if (!turn_await(read, costly_bit)) {
+        return;
+    }
+    if (table_read_begin_query(read, query, query_slice_run, query_slice_done) == NK_OK) {
+        read->replica->turns.reading |= costly_bit;
+    } else {
         read_reject(read, NK_BUSY, too_many_reads_text);
     }
 }

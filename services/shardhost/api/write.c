@@ -18,6 +18,7 @@
 #include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
+#include "services/shardhost/replica/turns.h"
 #include "common/base/alloc.h"
 
 /* How far writes may run ahead of the LSM rate limit. Throttled writes resume at half of this
@@ -75,9 +76,14 @@ static bool host_admits_new_write(const struct request *write)
     return true;
 }
 
+static void reject_write(const struct request *write, enum nk_err err, const char *message)
+{
+    keyspace_review_observe_rejection(write);
+    replies_add(write->replica->host->replies, write->caller, err, message, NULL);
+}
+
 void write_serve(const struct request *write)
 {
-    struct host *host = write->replica->host;
     const char *message;
     enum nk_err err = check_write_admission(write, &message);
     if (err == NK_OK && shard_accepts_write(write->replica) && host_admits_new_write(write)) {
@@ -88,7 +94,7 @@ void write_serve(const struct request *write)
         err = defer_write(write, &message);
     }
     if (err != NK_OK) {
-        replies_add(host->replies, write->caller, err, message, NULL);
+        reject_write(write, err, message);
     }
 }
 
@@ -249,9 +255,6 @@ static enum nk_err check_write_admission(const struct request *write, const char
         *out_message = "OVERLOADED: earlier writes to the shard are taking too long to commit";
         err = NK_BUSY;
     }
-    if (err != NK_OK && op_of(write) == KV_OP_KEYSPACE) {
-        keyspace_review_postpone_revocations(write->replica);
-    }
     return err;
 }
 
@@ -304,7 +307,7 @@ static void reject_inadmissible_writes(struct replica *replica)
         const char *message;
         enum nk_err err = check_write_admission(&pending->request, &message);
         if (err != NK_OK) {
-            replies_add(host->replies, pending->request.caller, err, message, NULL);
+            reject_write(&pending->request, err, message);
             pending_free(&host->pending, &pending);
         }
     }
@@ -324,8 +327,8 @@ static void reject_deferred_writes(struct host *host)
     while ((first = nk_heap_peek(&host->pending.deferred)) != NULL &&
            first->order <= host_now_us(host)) {
         struct pending *pending = NK_CONTAINER_OF(first, struct pending, defer);
-        replies_add(host->replies, pending->request.caller, NK_BUSY,
-                    "OVERLOADED: the disk cannot keep up with the write rate", NULL);
+        reject_write(&pending->request, NK_BUSY,
+                     "OVERLOADED: the disk cannot keep up with the write rate");
         pending_free(&host->pending, &pending);
     }
 }
@@ -355,10 +358,14 @@ static void propose_write(const struct request *write)
         return;
     }
     if (err == NK_OK) {
-        if (!retry_window_admit(write, kv_checked_retry_until_ms(replica->kv), &stamp)) {
+        uint64_t costly_bit = kv_checked_costly_bit(replica->kv);
+        if (!retry_window_admit(write, kv_checked_retry_until_ms(replica->kv), &stamp) ||
+            !turn_await(write, costly_bit)) {
             return;
         }
-        err = replica_propose(write, op, &stamp);
+        raft_index index = 0;
+        err = replica_propose(write, op, &stamp, &index);
+        turn_take_for_write(replica, err == NK_OK ? costly_bit : 0, index);
 
         /* The caller has already checked that the shard has capacity for the entry. */
         NK_ASSERT(err != NK_BUSY);

@@ -7,17 +7,21 @@
 #include "services/shardhost/maintenance/keyspace_review.h"
 
 #include "common/base/alloc.h"
+#include "proto/wire.h"
 #include "services/shardhost/maintenance/expiration.h"
 
 /* A shard revokes no lease for this long after it has become available, so that the clients can
  * renew the leases that have run out during an outage. It also applies after a leader transfer,
  * because the election that ends an outage is often followed by one. */
-#define LEASE_GRACE_US (10 * NK_US_PER_SEC)
+#define LEASE_GRACE_US    (10 * NK_US_PER_SEC)
 
-#define INTERVAL_US    (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
+#define INTERVAL_US       (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
 
 /* Later times are clamped to this delay, so that they do not overflow. */
-#define DELAY_MS_MAX   ((uint64_t)3600000)
+#define DELAY_MS_MAX      ((uint64_t)3600000)
+
+/* The field number of KeyspaceWrite.renew_lease. */
+#define RENEW_LEASE_FIELD 8
 
 struct keyspace_review {
     struct nk_job job;
@@ -93,16 +97,35 @@ void keyspace_review_schedule(struct replica *replica)
         nk_min_u64(host->keyspace_review->due_us, review_time_us(replica, now_us));
 }
 
-void keyspace_review_postpone_revocations(struct replica *replica)
+static bool is_renewal(const struct request *write)
 {
-    replica->keyspaces.lease_not_before_us = host_now_us(replica->host) + LEASE_GRACE_US;
+    size_t position = 0;
+    struct wire_field field = {.number = 0};
+    while (write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE &&
+           field.number != RENEW_LEASE_FIELD &&
+           wire_next(write->bytes, &position, &field) == NK_OK) {
+    }
+    return field.number == RENEW_LEASE_FIELD;
+}
+
+void keyspace_review_observe_rejection(const struct request *write)
+{
+    struct replica *replica = write->replica;
+    if (is_renewal(write)) {
+        replica->keyspaces.lease_not_before_us = host_now_us(replica->host) + LEASE_GRACE_US;
+    }
 }
 
 /* Returns whether clients have been able to renew their leases. A revocation that is proposed
  * during an outage would be applied before their next renewals. */
-static bool may_revoke_leases(const struct replica *replica)
+static bool may_revoke_leases(struct replica *replica)
 {
     uint64_t now_us = host_now_us(replica->host);
+    NK_LIST_FOR_EACH (struct pending, write, &replica->requests.deferred, link) {
+        if (write->request.received_us + INTERVAL_US <= now_us && is_renewal(&write->request)) {
+            return false;
+        }
+    }
     return now_us >= replica->keyspaces.lease_not_before_us &&
            (replica->log.proposed_at_us == 0 || now_us < replica->log.proposed_at_us + INTERVAL_US);
 }
@@ -118,7 +141,9 @@ static void review_keyspaces_run(struct nk_job *job)
 static bool follow_review(struct replica *replica, const struct kv_keyspace_review *review)
 {
     struct replica_keyspaces *state = &replica->keyspaces;
-    size_t first = may_revoke_leases(replica) ? 0 : review->lease_command_count;
+    size_t first = review->lease_command_count == 0 || may_revoke_leases(replica)
+                       ? 0
+                       : review->lease_command_count;
     state->count = review->keyspace_count;
     state->bytes = review->keyspace_bytes;
     state->history_due_ms = nk_min_u64(state->history_due_ms, review->history_due_ms);

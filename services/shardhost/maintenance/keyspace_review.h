@@ -15,9 +15,9 @@ void keyspace_review_close(struct host *host);
  * has applied entries. */
 void keyspace_review_schedule(struct replica *replica);
 
-/* Restarts the time during which the replica revokes no lease. Must be called when it rejects a
- * write to a keyspace because the shard or the disk is unavailable. */
-void keyspace_review_postpone_revocations(struct replica *replica);
+/* Must be called for a write that is rejected because the shard is unavailable or overloaded. If it
+ * is a renewal, this restarts the time during which the replica revokes no lease. */
+void keyspace_review_observe_rejection(const struct request *write);
 
 /* Starts a review if one is due. Returns the monotonic time in microseconds at which the function
  * must be called again, or UINT64_MAX if no timer is needed. */

@@ -14,7 +14,7 @@ static enum nk_err propose_command(struct replica *replica, enum kv_op op,
                                    raft_index *out_index);
 
 enum nk_err replica_propose(const struct request *write, enum kv_op op,
-                            const struct kv_stamp *stamp)
+                            const struct kv_stamp *stamp, raft_index *out_index)
 {
     struct host *host = write->replica->host;
     struct replica_log *log = &write->replica->log;
@@ -38,6 +38,7 @@ enum nk_err replica_propose(const struct request *write, enum kv_op op,
         /* Raft has its own copy of the payload. */
         proposed.bytes = nk_bytes_of(NULL, 0);
         replica_enqueue_by_index(pending_new(&host->pending, &proposed), index);
+        *out_index = index;
     }
     return err;
 }

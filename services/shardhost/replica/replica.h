@@ -50,6 +50,9 @@ struct replica_requests {
 
     /* The polls that a leader holds until a keyspace changes. */
     struct nk_list awaiting_events;
+
+    /* The costly requests to keyspaces that are waiting (turns.h). */
+    struct nk_list awaiting_turn;
 };
 
 /* The follow-up work that the last Raft step requested. The pointers belong to Raft and are valid
@@ -162,6 +165,17 @@ struct replica_keyspaces {
     /* The number and the total size of the keyspaces at the last review. */
     uint64_t count;
     uint64_t bytes;
+};
+
+/* The state of turns.c. */
+struct replica_turns {
+    /* The bits of the keyspaces that have a costly read on a worker. */
+    uint64_t reading;
+
+    /* The bits of those that have proposed a costly write, and the entry of the latest one. */
+    uint64_t writing;
+    raft_term write_term;
+    raft_index write_index;
 };
 
 /* The state of peer_messages.c. */
@@ -483,6 +497,7 @@ struct replica {
     struct replica_readers readers;
     struct replica_scan_snapshots scan_snapshots;
     struct replica_keyspaces keyspaces;
+    struct replica_turns turns;
     struct replica_retention retention;
     struct replica_backup backup;
     struct replica_move_state move;
@@ -611,7 +626,7 @@ uint32_t replica_replication_factor(const struct replica *replica);
  * when the entry has been applied. Returns NK_NOT_LEADER, or NK_BUSY if the shard has too many
  * unapplied entries. A failed call has no effect. */
 NK_MUST_CHECK enum nk_err replica_propose(const struct request *write, enum kv_op op,
-                                          const struct kv_stamp *stamp);
+                                          const struct kv_stamp *stamp, raft_index *out_index);
 
 /* Proposes a command for which no client is waiting. Fails like replica_propose. */
 NK_MUST_CHECK enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,

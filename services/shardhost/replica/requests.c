@@ -15,6 +15,7 @@ void replica_init_requests(struct replica *replica)
     pending_queue_init(&replica->requests.awaiting_read_index);
     nk_list_init(&replica->requests.awaiting_tables);
     nk_list_init(&replica->requests.awaiting_events);
+    nk_list_init(&replica->requests.awaiting_turn);
 }
 
 /* ---- Waiting ---- */
@@ -115,7 +116,8 @@ void replica_redirect_pending(struct replica *replica, struct pending *pending)
 void replica_reject_deferred_writes(struct replica *replica)
 {
     struct pending *pending;
-    while ((pending = pending_first(&replica->requests.deferred)) != NULL) {
+    while ((pending = pending_first(&replica->requests.deferred)) != NULL ||
+           (pending = pending_first(&replica->requests.awaiting_turn)) != NULL) {
         replica_redirect_pending(replica, pending);
     }
 }
@@ -154,6 +156,7 @@ void replica_fail_requests(struct replica *replica)
     fail_requests(replica, &replica->requests.awaiting_read_index.list);
     fail_requests(replica, &replica->requests.awaiting_tables);
     fail_requests(replica, &replica->requests.awaiting_events);
+    fail_requests(replica, &replica->requests.awaiting_turn);
     fail_requests(replica, &replica->requests.awaiting_apply);
 }
 
@@ -194,7 +197,8 @@ void replica_expire_requests(struct replica *replica, uint64_t now_us)
     struct nk_list *lists[] = {
         &replica->requests.deferred,        &replica->requests.awaiting_leader,
         &replica->requests.awaiting_apply,  &replica->requests.awaiting_read_index.list,
-        &replica->requests.awaiting_tables, &replica->requests.awaiting_events};
+        &replica->requests.awaiting_tables, &replica->requests.awaiting_events,
+        &replica->requests.awaiting_turn};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);
     }

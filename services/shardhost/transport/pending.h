@@ -69,7 +69,8 @@ struct pending {
     raft_term term;
 
     /* For a held poll, the monotonic time at which it is resumed, and kv_keyspace_bit of its
-     * keyspace. The bit is cleared when the keyspace changes. */
+     * keyspace. The bit is cleared when the keyspace changes. A request that awaits its turn also
+     * has a bit. */
     uint64_t resume_us;
     uint64_t keyspace_bit;
 

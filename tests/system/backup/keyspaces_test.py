@@ -54,6 +54,8 @@ class KeyspaceTest(backups.Test, clients.Assertions):
 class Administration(KeyspaceTest):
     def test_list_top_and_delete(self):
         self.start_tenants(shards=64)
+        self.assertEqual(self.listed(), {})
+        self.assertEqual([each["id"] for each in self.cluster.json("top")["busiest_shards"]], [])
         names = ["b", "a", "c"]
         first, *_ = tenants = [self.tenant(name) for name in names]
         for client in tenants:
@@ -166,6 +168,7 @@ class Imports(KeyspaceTest):
                 ({"kvs": [*export["kvs"], {**last, "key": "AAAA" * 400}]}, 2, "1,000 bytes"),
                 ({"kvs": [*export["kvs"], last]}, 1, "a key occurs twice"),
                 ({"kvs": [{"key": "aw==", "value": ""}]}, 2, "mod_revision"),
+                ({"kvs": [{**last, "mod_revision": 1 << 60}]}, 2, "mod_revision"),
                 ("", 2, "requires the output of etcdctl")):
             self.expect_error(self.run_import(broken), code, message)
         self.assertIn("would import 1201 keys", self.run_import(text, "--dry-run").stdout)
@@ -180,7 +183,7 @@ class Imports(KeyspaceTest):
                            revision=export["header"]["revision"])
 
         client.call("LeaseRevoke", ID=lease)
-        self.expect_error(self.run_import(text), 1, "already exists")
+        self.expect_error(self.run_import(text), 1, "import: the keyspace already exists")
         self.assertEqual(self.listed(), {"a": 1101})
         self.assertEqual(self.run_import(text, "--replace").returncode, 0)
         self.assertEqual(contents(client), contents(source))

@@ -127,6 +127,16 @@ class ManyKeyspaces(clients.Assertions):
         report("the greedy tenant has filled its quota")
         deletion = client.call("DeleteRange", **prefix(b"many"), prev_kv=True)
         self.assertEqual(len(deletion.prev_kvs), 10_000)
+
+        # Each of these small requests scans 900,000 deleted keys.
+        def scan_deleted_keys(number):
+            scans = {"compare": [prefix(b"many")] * 90} if number % 2 else {
+                "success": [{"request_delete_range": prefix(b"many")}] * 90}
+            try:
+                client.call("Txn", **scans)
+            except grpc.RpcError as error:
+                self.assertEqual(error.details(), "etcdserver: request timed out")
+        harness.concurrently(scan_deleted_keys, range(200), 200)
         client.call("Compact", revision=deletion.header.revision)
         harness.wait_for(lambda: client.call("Status").dbSize < 10 * MIB, "the collection",
                          timeout_s=180, interval_s=1)

@@ -18,6 +18,7 @@ OTHER_PROGRAMS = r"\b(apt-get|ccache|cmake|cpack|ctest|curl|docker|etcd|etcdctl|
     r"kubectl|norikv-sim|podman|python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
+ETCDCTL_FLAGS = {"--cacert", "--cert", "--endpoints", "--key"}
 # The changelog and the migration guide mention these settings.
 REMOVED_SETTINGS = {"cluster.hash_tags"}
 
@@ -91,7 +92,7 @@ class Commands(unittest.TestCase):
                               output(harness.CTL, "--help"))
         manuals = "".join((server_help(), (harness.SOURCE / "deploy/quickstart").read_text("utf-8"),
                            *map(manual_of, commands)))
-        known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS
+        known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS | ETCDCTL_FLAGS
         for path, snippet in code():
             # For third-party commands, check only the arguments that follow a NoriKV program.
             if re.search(OTHER_PROGRAMS, snippet):

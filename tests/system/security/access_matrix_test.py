@@ -33,8 +33,8 @@ USERS = {
     "other-prefix": {"read": [b"x"], "write": [b"x"]},
     "no-permissions": {},
     "tenant": {"keyspace": {"name": "t", "read": [b""], "write": [b""]}},
-    "tenant reader": {"keyspace": {"name": "t", "read": [b"k"]}},
-    "tenant writer": {"keyspace": {"name": "t", "write": [b"k"]}},
+    "tenant-reader": {"keyspace": {"name": "t", "read": [b"k"]}},
+    "tenant-writer": {"keyspace": {"name": "t", "write": [b"k"]}},
 }
 
 # Each set contains the callers that a row admits. "default anonymous" is the anonymous user before
@@ -46,8 +46,8 @@ READER_WRITERS = ADMINS | {"reader-writer"}
 READERS = READER_WRITERS | {"reader", "overlapping token"}
 WRITERS = READER_WRITERS | {"writer"}
 KEYSPACE_OWNERS = ADMINS | {"tenant", "tenant certificate"}
-KEYSPACE_READERS = KEYSPACE_OWNERS | {"tenant reader"}
-KEYSPACE_WRITERS = KEYSPACE_OWNERS | {"tenant writer"}
+KEYSPACE_READERS = KEYSPACE_OWNERS | {"tenant-reader"}
+KEYSPACE_WRITERS = KEYSPACE_OWNERS | {"tenant-writer"}
 KEYSPACE_USERS = KEYSPACE_READERS | KEYSPACE_WRITERS
 VIEWERS = OPERATORS | READERS | WRITERS | KEYSPACE_USERS | {"other-prefix", "no-permissions"}
 MONITORS = VIEWERS | {"metrics token"}

@@ -149,7 +149,12 @@ class Tenants(clients.Assertions):
         self.assertRegex(self.cluster.ctl("keyspace", "list").stdout,
                          r"small +0 +13 +10 +0 +1.0 MiB +1.0 MiB +104%")
         self.assertRegex(self.cluster.ctl("user", "list").stdout, r"small .* small +1.0 MiB")
-        self.cluster.json("user", "set", "small", "--keyspace", "small", "--quota", "2MiB")
+
+        # Changing the permissions neither drops the keyspace nor the quota by accident.
+        self.assertIn("repeat --keyspace", self.cluster.ctl("user", "set", "small").stderr)
+        for flags, mib in (((), 1), (("--quota", "0"), 0), (("--quota", "2MiB"), 2)):
+            user = self.cluster.json("user", "set", "small", "--keyspace", "small", *flags)
+            self.assertEqual(user["keyspace"]["quota_bytes"], mib << 20)
         harness.wait_for(lambda: not isinstance(outcome(client, "Put", {"key": b"k"}), tuple),
                          "puts to resume")
 

@@ -404,9 +404,7 @@ void kv_remember_checked(struct kv *kv, const struct kv_command *command)
     kv->checked_ops = command->ops;
     kv->checked_op_count = command->op_count;
     kv->checked_retry_until_ms = command->retry_until_ms;
-    kv->checked_keyspace = command->keyspace != NULL
-                               ? nk_bytes_of_binary(command->keyspace->keyspace)
-                               : (struct nk_bytes){0};
+    kv->checked_keyspace = command->keyspace;
 }
 
 bool kv_request_within_limits(const struct kv_command *command)

@@ -99,8 +99,9 @@ enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes reque
 
 size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX])
 {
-    if (kv->checked_keyspace.size > 0) {
-        out_keys[0] = kv->checked_keyspace;
+    if (kv->checked_keyspace != NULL) {
+        out_keys[0] =
+            nk_bytes_of(kv->checked_keyspace->keyspace.data, kv->checked_keyspace->keyspace.len);
         return 1;
     }
     NK_ASSERT(kv->checked_op_count <= NK_TXN_OPS_MAX);

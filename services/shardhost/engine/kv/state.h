@@ -64,7 +64,7 @@ struct kv {
     const struct kv_key_op *checked_ops;
     size_t checked_op_count;
     uint64_t checked_retry_until_ms;
-    struct nk_bytes checked_keyspace;
+    const Norikv__Internal__V1__KeyspaceWrite *checked_keyspace;
 
     /* A buffer for the record that is being read or encoded. */
     struct nk_buf scratch;

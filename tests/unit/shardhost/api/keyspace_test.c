@@ -6,6 +6,7 @@
 #include "common/service/version.h"
 #include "services/shardhost/engine/kv/kv.h"
 #include "services/shardhost/host/host.h"
+#include "services/shardhost/replica/replica.h"
 #include "tests/unit/shardhost/test_cluster.h"
 #include "tests/unit/shardhost/test_keyspace.h"
 
@@ -54,22 +55,32 @@ static void run_for(struct test_host *node, uint64_t span_ms)
     }
 }
 
+/* Stores a=1 and b=2 at revision 3. The review of keyspaces reads their first records after a
+ * restart, so large values separate these two from the cached blocks. */
+static void open_cold_keyspace(struct test_host *node)
+{
+    test_host_open_cold(node);
+    const char *large = test_host_long_value();
+    (void)send_write(node, WRITE({.put = "0", .value = large}, {.put = "1", .value = large}));
+    (void)send_write(node, WRITE({.put = "a", .value = "1"}, {.put = "b", .value = "2"}));
+    (void)send_write(node, WRITE({.put = "0", .value = large}, {.put = "1", .value = large}));
+    (void)test_host_put_many(node, 8);
+    test_host_restart_cold(node);
+}
+
 Test(shardhost_keyspace, a_cold_keyspace_is_read_and_written_without_blocking_the_event_loop)
 {
     struct test_host node;
-    test_host_open_cold(&node);
-    (void)send_write(&node, WRITE({.put = "a", .value = "1"}, {.put = "b", .value = "2"}));
-    (void)test_host_put_many(&node, 8);
-    test_host_restart_cold(&node);
-    node.tables.loop_calls = node.tables.worker_calls = 0;
+    open_cold_keyspace(&node);
     cr_expect_str_eq(await_result(&node, send_read(&node, READ({.get = "a", .end = ""}))),
-                     "2: [a=1@2 b=2@2]");
+                     "4: [a=1@3 b=2@3]");
     cr_expect_eq(node.tables.loop_calls, 0);
+    cr_expect_gt(node.tables.worker_calls, 0);
     test_host_restart_cold(&node);
-    node.tables.loop_calls = node.tables.worker_calls = 0;
-    cr_expect_str_eq(await_result(&node, send_write(&node, WRITE({.remove = "a", .end = ""}))),
-                     "3: -2");
+    write_message *write = WRITE({.put = "a"}, {.remove = "b", .end = ""});
+    cr_expect_str_eq(await_result(&node, send_write(&node, write)), "5: -1");
     cr_expect_eq(node.tables.loop_calls, 0);
+    cr_expect_gt(node.tables.worker_calls, 0);
     test_host_close(&node);
 }
 
@@ -198,6 +209,41 @@ Test(shardhost_keyspace, live_clients_keep_their_leases_while_the_leader_cannot_
     cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
     cr_expect_eq(count_leases(&cluster), 1);
     test_cluster_close(&cluster);
+}
+
+Test(shardhost_keyspace, costly_writes_take_turns_without_delaying_other_writes)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *leader = &cluster.hosts[0];
+    (void)cluster_response(&cluster, 0, send_write(leader, WRITE({.put = "a", .value = "1"})));
+    uint64_t ids[4];
+    for (size_t i = 0; i < 3; i++) {
+        ids[i] = send_write(leader, WRITE({.put = "a"}));
+    }
+    ids[3] = send_write(leader, WRITE({.put = "b", .value = "1"}));
+    test_cluster_run(&cluster, 500);
+    const char *results[] = {"3:", "5:", "6:", "4:"};
+    for (size_t i = 0; i < NK_COUNT_OF(ids); i++) {
+        cr_expect_str_eq(result_of(leader, ids[i]), results[i]);
+    }
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_keyspace, costly_reads_occupy_one_worker)
+{
+    struct test_host node;
+    open_cold_keyspace(&node);
+    uint64_t ids[3];
+    for (size_t i = 0; i < NK_COUNT_OF(ids); i++) {
+        ids[i] = send_read(&node, READ({.compare = "a", .end = "b", .value = "1"}));
+    }
+    test_host_tick(&node);
+    cr_expect_eq(fake_env_run_jobs(&node.fake), 1);
+    for (size_t i = 0; i < NK_COUNT_OF(ids); i++) {
+        cr_expect_str_eq(await_result(&node, ids[i]), "4: then");
+    }
+    test_host_close(&node);
 }
 
 Test(shardhost_keyspace, a_follower_serves_only_the_revisions_that_it_has)

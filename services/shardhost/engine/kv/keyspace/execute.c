@@ -50,8 +50,11 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
 
     /* Any other command that changes something creates the keyspace. */
     meta->id = meta->id != 0 ? meta->id : plan->outcome.shard.last_id + 1;
-    plan->is_full =
-        request->disk_full || (request->quota_bytes != 0 && meta->bytes > request->quota_bytes);
+
+    /* The deletions of the last revision can be collected only after another revision. */
+    bool can_shrink = meta->key_count > 0 || meta->collected < meta->revision;
+    plan->is_full = request->disk_full ||
+                    (request->quota_bytes != 0 && meta->bytes > request->quota_bytes && can_shrink);
     enum nk_err err = plan_update(plan, request);
     plan->changes_meta |= plan->batch.size > 0;
     return err;
@@ -205,6 +208,14 @@ uint64_t kv_keyspace_bit(struct nk_bytes name)
 {
     /* The seed differs from that of the routing hash, which is similar within one shard. */
     return (uint64_t)1 << (nk_xxh64(name, 1) % 64);
+}
+
+uint64_t kv_checked_costly_bit(const struct kv *kv)
+{
+    const write_message *request = kv->checked_keyspace;
+    bool is_costly = request != NULL && request->command_case == KEYSPACE_COMMAND(TXN) &&
+                     keyspace_txn_is_costly(request->txn);
+    return is_costly ? kv_keyspace_bit(nk_bytes_of_binary(request->keyspace)) : 0;
 }
 
 uint64_t kv_take_changed_keyspaces(struct kv *kv)

@@ -64,8 +64,11 @@ void keyspace_plan_meta(struct keyspace_plan *plan, enum kv_space space,
     keyspace_plan_write(plan, &key, is_new);
     struct kv_keyspaces *shard = &plan->outcome.shard;
     shard->last_id = nk_max_u64(shard->last_id, meta->id);
-    if (meta->revision > shard->highest_revision) {
-        shard->highest_revision = meta->revision;
+
+    /* A copy may never be published, so it must not affect the floor of the other keyspaces. */
+    int64_t revision = space == KV_SPACE_KEYSPACE_NAME ? meta->revision : 1;
+    if (revision > shard->highest_revision) {
+        shard->highest_revision = revision;
     }
 }
 

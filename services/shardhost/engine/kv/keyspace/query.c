@@ -88,6 +88,15 @@ const read_message *kv_query_request(const struct kv_query *query)
     return query->request;
 }
 
+uint64_t kv_query_costly_bit(const struct kv_query *query)
+{
+    const read_message *request = query->request;
+    bool is_costly =
+        request->query_case == KEYSPACE_QUERY(LIST_LEASES) ||
+        (request->query_case == KEYSPACE_QUERY(TXN) && keyspace_txn_is_costly(request->txn));
+    return is_costly ? kv_keyspace_bit(nk_bytes_of_binary(request->keyspace)) : 0;
+}
+
 response_message *kv_query_response(struct kv_query *query)
 {
     return &query->response;

@@ -704,6 +704,18 @@ KEYSPACE_TEST(a_successor_of_a_deleted_keyspace_starts_at_a_higher_revision)
 
 /* ---- Costs ---- */
 
+KEYSPACE_TEST(a_keyspace_that_cannot_shrink_is_not_above_its_quota)
+{
+    put_many(100, 0);
+    (void)apply_write(COMMAND(COMPACT, apply_write(WRITE({.remove = "n", .end = ""}))->revision));
+    write_message *request = WRITE({.put = "a", .value = "1"});
+    request->quota_bytes = 1000;
+    EXPECT_WRITE(request, "NO_SPACE");
+    (void)maintain(KV_COLLECTION_DELAY_MS, 0);
+    EXPECT_WRITE(request, "4:");
+    EXPECT_WRITE(request, "NO_SPACE");
+}
+
 KEYSPACE_TEST(a_transaction_cannot_skip_the_same_deleted_keys_without_limit)
 {
     put_many(10000, 0);
