@@ -18,7 +18,7 @@ OTHER_PROGRAMS = r"\b(apt-get|ccache|cmake|cpack|ctest|curl|docker|etcd|etcdctl|
     r"kubectl|norikv-sim|podman|python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
-ETCDCTL_FLAGS = {"--cacert", "--cert", "--endpoints", "--key"}
+ETCDCTL_FLAGS = {"--cacert", "--cert", "--endpoints", "--key", "--user"}
 # The changelog and the migration guide mention these settings.
 REMOVED_SETTINGS = {"cluster.hash_tags"}
 
