@@ -68,10 +68,6 @@ class Tenant:
         self.watch.send(create_request={"key": b"k"})
         assert self.watch.receive().created
 
-    def renew(self):
-        self.renewals.send(ID=self.lease)
-        assert self.renewals.receive().TTL == TTL_S
-
     def work(self):
         """Makes a conditional update, awaits its event, and lists the other keys."""
         response = self.client.call(
@@ -99,12 +95,16 @@ class ManyKeyspaces(clients.Assertions):
         return client
 
     def keep_alive(self, tenants):
-        """Returns a context that renews each lease of a growing list three times per TTL."""
+        """Returns a context that renews each lease of a growing list three times per TTL. Tenants
+        are independent, so a renewal does not wait for the response to the previous tenant."""
         def renew_all():
             started = time.monotonic()
-            for position, tenant in enumerate(list(tenants)):
+            present = list(tenants)
+            for position, tenant in enumerate(present):
                 time.sleep(max(0, started + position * TTL_S / 3 / TENANTS - time.monotonic()))
-                tenant.renew()
+                tenant.renewals.send(ID=tenant.lease)
+            for tenant in present:
+                self.assertEqual(tenant.renewals.receive().TTL, TTL_S)
             time.sleep(max(0, started + TTL_S / 3 - time.monotonic()))
         return harness.repeating(renew_all)
 
@@ -137,6 +137,7 @@ class ManyKeyspaces(clients.Assertions):
             except grpc.RpcError as error:
                 self.assertEqual(error.details(), "etcdserver: request timed out")
         harness.concurrently(scan_deleted_keys, range(200), 200)
+        report("the greedy tenant has ended its flood of scans")
         client.call("Compact", revision=deletion.header.revision)
         harness.wait_for(lambda: client.call("Status").dbSize < 10 * MIB, "the collection",
                          timeout_s=180, interval_s=1)
