@@ -18,9 +18,10 @@ import tarfile
 import time
 import unittest
 
+import grpc
 from google.protobuf import json_format
 
-from support import clients, harness, keys, network, sharding
+from support import clients, etcd, harness, keys, network, sharding
 from support.cluster import Cluster
 
 VERSION = harness.version()
@@ -164,7 +165,33 @@ class Capture(unittest.TestCase):
         for key in names:
             self.put(key, "overwritten")
 
+    def write_touched_keys(self, phase):
+        """A touch changes the TTL, but not the version."""
+        for key, ttl_ms in zip(key_names(f"{phase}/touched/", 2), (DAY_MS, 0)):
+            self.put(key, "touched", ttl_ms=10 * MINUTE_MS)
+            self.client.touch(key=key.encode(), ttl_ms=ttl_ms)
+            self.entries[key]["ttl_ms"] = ttl_ms
+
+    def write_keyspace(self, phase):
+        """Leaves compacted and retained history, a deleted key and a lease with one key."""
+        client = etcd.Client(self, self.nodes[0].rpc_address, [("token", self.tenant_token)])
+        clients.retry(lambda: client.call("Status"), (grpc.StatusCode.UNAUTHENTICATED,))
+        overwritten, deleted, leased = (f"{phase}/{name}".encode()
+                                        for name in ("overwritten", "deleted", "leased"))
+        for value in (b"compacted", b"retained"):
+            compacted = client.call("Put", key=overwritten, value=value).header.revision
+        client.call("Compact", revision=compacted)
+        client.call("Put", key=deleted, value=b"deleted")
+        client.call("DeleteRange", key=deleted)
+        client.call("Put", key=leased, lease=client.call("LeaseGrant", TTL=DAY_MS // 1000).ID)
+        revision = client.call("Put", key=overwritten, value=b"current").header.revision
+        return {"compacted": compacted, "revision": revision, "keys": [
+            [json_format.MessageToDict(each)
+             for each in client.call("Range", **etcd.ALL_KEYS, revision=number).kvs]
+            for number in range(compacted, revision + 1)]}
+
     def write_every_kind(self, phase):
+        self.write_touched_keys(phase)
         self.write_plain_keys(phase)
         self.write_expiring_keys(phase)
         self.write_counters(phase)
@@ -184,6 +211,8 @@ class Capture(unittest.TestCase):
         tokens["overlapping"] = self.ctl("user", "add", "rotated", "--operator", "--read", "app/",
                                          "--lifetime", "36500d")["token"]
         tokens["rotated"] = self.ctl("user", "rotate", "rotated", "--overlap", "36000d")["token"]
+        self.tenant_token = tokens["tenant"] = self.ctl(
+            "user", "add", "tenant", "--keyspace", "tenant", "--quota", "1GiB")["token"]
         return tokens
 
     def create_encrypted_backup(self):
@@ -225,11 +254,13 @@ class Capture(unittest.TestCase):
         self.ctl("backup", "schedule", "set", "weekly", "@weekly", "--keep-last", "3")
         self.ctl("backup", "schedule", "pause", "weekly")
         self.write_every_kind("flushed")
+        manifest["backup_keyspace"] = self.write_keyspace("flushed")
         manifest["backup_id"] = self.ctl("backup", "create")["backup_id"]
         manifest["encrypted_backup"] = {"id": self.create_encrypted_backup(), "key": BACKUP_KEY}
         manifest["backup_keys"] = dict(self.entries)
         manifest["backup_calls"] = len(self.idempotent_calls)
         self.write_every_kind("logged")
+        manifest["keyspace"] = self.write_keyspace("logged")
         manifest.update(keys=self.entries, idempotent_calls=self.idempotent_calls)
         self.cluster.wait_healthy()
 

@@ -7,9 +7,10 @@ import tarfile
 import time
 import unittest
 
+import grpc
 from google.protobuf import json_format
 
-from support import clients, harness, keys, network
+from support import clients, etcd, harness, keys, network
 from support.cluster import Cluster
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
@@ -43,7 +44,8 @@ class Fixture(unittest.TestCase):
         with tarfile.open(GOLDEN / f"{version}.tar.xz") as archive:
             archive.extractall(self.recorded)
         self.keys = keys.Keys()
-        self.flags = (*self.keys.secret, *keys.settings(backup__target=self.recorded / "backups"))
+        self.flags = (*self.keys.secret, *keys.settings(backup__target=self.recorded / "backups",
+                                                        etcd__history_ms=0))
 
     def shift_clock(self, node):
         """Sets the clock of the node's shardhost to one hour after the capture."""
@@ -59,14 +61,14 @@ class Fixture(unittest.TestCase):
         cluster.start().wait_healthy()
         status = cluster.json("status")
         self.assertEqual((status["version"], status["version_held"]), (self.version, True))
-        self.expect_touch(cluster, is_supported=False)
+        self.expect_touch(cluster, is_supported=self.version != "0.10.0")
         self.ctl(cluster, "cluster-version", "release", "--yes")
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
         self.expect_touch(cluster, is_supported=True)
         return cluster
 
     def expect_touch(self, cluster, is_supported):
-        """Checks that a touch is rejected by a held cluster, and that norikvctl then falls back."""
+        """Checks that cluster version 0.10.0 rejects a touch, and that norikvctl falls back."""
         written = self.ctl(cluster, "put", "touched", "value")
         touched = self.ctl(cluster, "touch", "--ttl", "1h", "touched")
         self.assertEqual(touched == written, is_supported)
@@ -174,6 +176,29 @@ class RecordedReleases(Fixture):
         schedule, = self.ctl(cluster, "backup", "schedule")["schedules"]
         self.assertEqual((schedule["name"], schedule["paused"]), ("weekly", True))
 
+    def expect_keyspace(self, node, restored=False):
+        """A restore keeps the keys and leases, but not the history."""
+        if self.version in ("0.9.0", "0.10.0"):
+            return
+        recorded = self.manifest["backup_keyspace" if restored else "keyspace"]
+        client = etcd.Client(self, node.rpc_address, [("token", self.manifest["tokens"]["tenant"])])
+
+        def read(revision):
+            response = clients.retry(
+                lambda: client.call("Range", **etcd.ALL_KEYS, revision=revision))
+            return [json_format.MessageToDict(each) for each in response.kvs]
+        self.assertEqual(read(0), recorded["keys"][-1])
+        if not restored:
+            revisions = range(recorded["compacted"], recorded["revision"] + 1)
+            self.assertEqual([*map(read, revisions)], recorded["keys"])
+        with self.assertRaisesRegex(grpc.RpcError, "has been compacted"):
+            read(recorded["revision" if restored else "compacted"] - 1)
+        for each in client.call("Range", **etcd.ALL_KEYS).kvs:
+            if each.key.endswith(b"/leased"):
+                lease = client.call("LeaseTimeToLive", ID=each.lease, keys=True)
+                self.assertEqual((lease.grantedTTL, lease.keys), (24 * HOUR_MS // 1000, [each.key]))
+        self.assertGreater(client.call("Put", key=b"new").header.revision, recorded["revision"])
+
     def check_recorded_nodes(self):
         cluster = self.start_recorded_nodes()
         node, entries = cluster.nodes[0], self.manifest["keys"]
@@ -190,6 +215,7 @@ class RecordedReleases(Fixture):
         self.assertEqual([item.key.decode() for item in page.items],
                          live_keys(entries, self.ELAPSED_MS))
         self.expect_users_and_schedules(cluster)
+        self.expect_keyspace(node)
         self.assertEqual(self.ctl(cluster, "idempotency"), self.manifest["idempotency"])
         plan = self.ctl(cluster, "placement", "plan", "--only-nodes", "n0,n1,n2")
         self.assertTrue(plan["paused"], plan)
@@ -207,6 +233,7 @@ class RecordedReleases(Fixture):
         self.expect_retries_to_be_detected(
             cluster.nodes[0], self.manifest["idempotent_calls"][:self.manifest["backup_calls"]])
         self.expect_users_and_schedules(cluster, restored=True)
+        self.expect_keyspace(cluster.nodes[0], restored=True)
 
     def test_all_state_survives(self):
         # unsupported_version_test.py checks that the data directories of 0.9.0 are rejected.
