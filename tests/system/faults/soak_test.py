@@ -1,6 +1,6 @@
 """Runs five secured nodes under every data API operation, the workloads of the mixed benchmark,
-backups, changes of credentials and random faults. Checks the results, and checks that memory, file
-descriptors and disk usage level off.
+two keyspaces, backups, changes of credentials and random faults. Checks the results, and checks
+that memory, file descriptors and disk usage level off.
 
 The amount of live data is constant, and the caches and logs are small enough to fill up within the
 first minutes, so continued growth indicates a leak. Because a restart would hide a leak, two of the
@@ -32,6 +32,7 @@ import grpc
 
 from support import clients, faults, harness, keys, leveling, network, slow_disk
 from support.bank import Bank
+from support.keyspace_load import KeyspaceLoad
 from support.mixed_load import MixedLoad
 from support.records import Records
 from support.watch_workload import Watcher, WatchWorkload
@@ -407,6 +408,7 @@ class Soak(WatchWorkload):
         watchers = [Watcher(self, driver.gateways, b"data/"),
                     Watcher(self, driver.gateways, b"data/", reconnects=True)]
         mixed = MixedLoad(self, driver, driver.long_lived)
+        keyspaces = [KeyspaceLoad(self, driver, name) for name in ("east", "west")]
         usage = Usage()
         self.addCleanup(usage.print_trends)
         samples = csv.writer(self.enterContext(open(SAMPLES_FILE, "w", 1, "utf-8", newline="")))
@@ -426,7 +428,8 @@ class Soak(WatchWorkload):
 
         with faults.Workers(*bank.workers(), records.step, self.increment, self.write_other_keys,
                             self.use_temporary_keys, self.use_multi_watch, self.use_new_connection,
-                            *mixed.workers(), interval_s=0.05) as workers:
+                            *mixed.workers(), *(each.step for each in keyspaces),
+                            interval_s=0.05) as workers:
             while time.monotonic() - started < DURATION_S or usage.sample_count < FAULTS_MIN:
                 driver.run_round(measure_after_recovery)
                 operator.check_backups()
@@ -439,6 +442,8 @@ class Soak(WatchWorkload):
         records.expect_scan(Records.KEYS)
         self.expect_copies_to_converge(watchers)
         mixed.verify()
+        for keyspace in keyspaces:
+            keyspace.verify()
         harness.wait_for(lambda: not driver.call(
             lambda client: client.scan(range={"prefix": b"temporary-"})).items,
                          "the temporary keys to expire")
