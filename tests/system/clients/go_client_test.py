@@ -4,7 +4,6 @@ documents. The conformance suite covers its behavior during failures."""
 import re
 import shutil
 import subprocess
-import zipfile
 
 from support import golang, harness
 from support.golang import CLIENT, MODULE
@@ -34,30 +33,6 @@ func main() {
 
 def code_blocks(page, language):
     return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", page.read_text("utf-8"))
-
-
-def write_module_proxy(directory, packages):
-    """Serves Debian's copies of the packages under the module versions that go.mod requires."""
-    versions = dict(re.findall(r"(?m)^\t(\S+) (v\S+)", (CLIENT / "go.mod").read_text("utf-8")))
-    # The gRPC of Debian 12 has one more dependency.
-    legacy = "github.com/golang/protobuf"
-    versions[legacy] = "v1.5.4"
-    # `go mod tidy` follows the imports for Windows, but Debian lacks golang.org/x/sys/windows.
-    omitted = ("_test.go", "_windows.go", "go.mod")
-    language = re.search(r"go(\d+\.\d+)", golang.run("go", "version", cwd=directory))[1]
-    for module, version in versions.items():
-        base = directory / module / "@v"
-        base.mkdir(parents=True)
-        requirement = f"require {legacy} {versions[legacy]}\n" if module.endswith("grpc") else ""
-        (base / f"{version}.mod").write_text(f"module {module}\ngo {language}\n{requirement}")
-        (base / f"{version}.info").write_text(f'{{"Version": "{version}"}}')
-        with zipfile.ZipFile(base / f"{version}.zip", "w", strict_timestamps=False) as archive:
-            archive.write(base / f"{version}.mod", f"{module}@{version}/go.mod")
-            for package in (name for name in packages if f"{name}/".startswith(f"{module}/")):
-                for file in (golang.LIBRARIES / "src" / package).iterdir():
-                    if file.is_file() and not file.name.endswith(omitted):
-                        name = f"{package}/{file.name}".replace(module, f"{module}@{version}", 1)
-                        archive.write(file, name)
 
 
 class GoClient(harness.NodeTest):
@@ -107,18 +82,13 @@ class GoClient(harness.NodeTest):
                          "true\norders: 1\n2500\n2500 2500\nmap[]\n")
 
     def test_the_readme_leads_from_the_archive_to_a_running_module(self):
-        project, proxy = self.directory / "project", self.directory / "proxy"
+        project = self.directory / "project"
         subprocess.run([harness.SOURCE / "deploy/release", "clients", project, "go"], check=True)
-        proxy.mkdir()
-        write_module_proxy(proxy, self.workspace.go("list", "-deps", ".").split())
         readme = CLIENT / "README.md"
         (project / "main.go").write_text(
             code_blocks(readme, "go")[0].replace("127.0.0.1:7447", self.node.endpoint), "utf-8")
-        # Go's package index assumes that the contents of a module version never change.
         output = golang.run("sh", "-ec", "".join(code_blocks(readme, "sh")), cwd=project,
-                            GO111MODULE="on", GOPROXY=proxy.as_uri(), GOSUMDB="off",
-                            GODEBUG="goindex=0",
-                            GOFLAGS="-modcacherw", GOMODCACHE=str(self.directory / "modules"))
+                            **self.workspace.serve_modules())
         self.assertTrue(output.endswith(code_blocks(readme, "text")[0]), output)
 
 

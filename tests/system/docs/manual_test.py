@@ -9,6 +9,8 @@ A comment of the form <!-- test: DIRECTIVE --> adds a step that the reader does 
   run COMMAND          Run the command.
   until COMMAND        Repeat the command until it succeeds.
   include PAGE#ANCHOR  Run one section of another page.
+  provide NAME         Provide software that the reader downloads: etcdctl, the dependencies of the
+                       Go client (go), or the TypeScript or Python client (node, python).
 
 These directives apply to the next block:
 
@@ -29,7 +31,7 @@ import shlex
 import subprocess
 import unittest
 
-from support import harness, namespaces
+from support import etcd, golang, harness, namespaces, node_client
 
 DOCS = harness.SOURCE / "deploy/docs"
 PAGES = (harness.SOURCE / "README.md", DOCS / "reference/http.md",
@@ -93,6 +95,34 @@ def included_steps(page, link):
     return setup + [dataclasses.replace(step, span=None) for step in parse_steps(other, section)]
 
 
+def provide_etcdctl():
+    return f"ln -s {shlex.quote(str(etcd.program('3.5', 'etcdctl')))} build/release/etcdctl"
+
+
+def provide_go():
+    # Go's build cache is effective only if the paths are the same in every run.
+    workspace = golang.Workspace(harness.BUILD / "tests/system/manual-go")
+    variables = {**workspace.serve_modules(), "GOCACHE": workspace.go("env", "GOCACHE").strip()}
+    # The first build of gRPC can take longer than one command of a page may take.
+    golang.run("go", "build", "-mod=mod", ".", cwd=workspace.client, **variables)
+    return shlex.join(("export", *(f"{name}={value}" for name, value in variables.items())))
+
+
+def provide_node():
+    client = shlex.quote(str(node_client.build()))
+    return (f"mkdir node_modules && ln -s {client} node_modules/norikv-client && "
+            f"ln -s {client}/node_modules/{{.bin,@types}} node_modules")
+
+
+def provide_python():
+    return "export PYTHONPATH=$PWD/proto/clients/python"
+
+
+# Each function prepares a program or a library, and returns the command that makes it available.
+PROVIDERS = {"etcdctl": provide_etcdctl, "go": provide_go, "node": provide_node,
+             "python": provide_python}
+
+
 def parse_steps(page, text):
     steps, options = [], {}
     for item in ITEM.finditer(text):
@@ -102,6 +132,8 @@ def parse_steps(page, text):
             options = {}
         elif directive == "include":
             steps += included_steps(page, item["argument"])
+        elif directive == "provide":
+            steps.append(Step(PROVIDERS[item["argument"]]()))
         elif directive in ("run", "until"):
             steps.append(Step(item["argument"], poll=directive == "until"))
         else:
