@@ -1,7 +1,7 @@
 #pragma once
 
 /* A synchronous gRPC client for the public API (proto/norikv/v1), which follows
- * deploy/docs/reference/client-specification.md. Until the timeout expires, it retries after
+ * proto/clients/SPECIFICATION.md. Until the timeout expires, it retries after
  * transient failures such as a node restart, a missing leader or overload. A request that modifies
  * data must therefore be idempotent, have an idempotency key, or be marked `at_most_once`. */
 

@@ -15,7 +15,7 @@ DOCS = harness.SOURCE / "deploy/docs"
 DOCUMENTS = ("README.md", ".github/*.md", "deploy/**/*.md", "deploy/prometheus/alerts.yml",
              "common/config/README.md", "services/ctl/README.md")
 OTHER_PROGRAMS = r"\b(apt-get|ccache|cmake|cpack|ctest|curl|docker|etcd|etcdctl|helm|"\
-    r"kubectl|norikv-sim|podman|python3|systemctl)\b"
+    r"kubectl|norikv-sim|npx|podman|protoc|python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
 ETCDCTL_FLAGS = {"--cacert", "--cert", "--endpoints", "--key", "--user"}
