@@ -182,6 +182,16 @@ class Names(unittest.TestCase):
         published = {port.rsplit(":", 1)[0] for each in services.values() for port in each}
         self.assertLessEqual(set(re.findall(r"https?://(127.0.0.1:\d+)", guide)), published)
 
+    def test_the_container_in_the_readme_serves_plain_http_only_on_loopback(self):
+        """compose_test.py runs the commands, but it is a long test."""
+        clients, name = re.search(r"(?m)^(?:CLIENTS=(\w+) )?docker compose -f (\S+) up",
+                                  (harness.SOURCE / "README.md").read_text("utf-8")).groups()
+        path = harness.SOURCE / name
+        settings = (path.parent / f"{clients or 'secure'}.env").read_text("utf-8")
+        self.assertNotRegex(settings, "NORIKV_TLS_|NORIKV_AUTH_REQUIRED")
+        self.assertEqual(yaml.safe_load(path.read_text("utf-8"))["services"]["norikv"]["ports"],
+                         ["127.0.0.1:7447:7447", "127.0.0.1:8080:8080"])
+
 
 class RunningNode(harness.NodeTest):
     def test_each_route_responds(self):

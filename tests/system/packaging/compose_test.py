@@ -1,5 +1,5 @@
-"""Runs the commands in deploy/docs/how-to/containers.md with Docker Compose, which connects to the
-Docker API of `podman system service`.
+"""Runs the commands in the README and in deploy/docs/how-to/containers.md with Docker Compose,
+which connects to the Docker API of `podman system service`.
 
 The commands run unchanged in a copy of deploy/. Because the test has no access to a registry, the
 copy's Dockerfile takes the programs from the current build instead of compiling them, and the
@@ -17,7 +17,7 @@ import unittest
 
 import yaml
 
-from support import harness, podman
+from support import etcd, harness, podman
 
 GUIDE = (podman.DEPLOY / "docs/how-to/containers.md").read_text("utf-8")
 THREE_NODES = "docker compose -f deploy/compose/three-nodes.yaml"
@@ -206,6 +206,21 @@ class DockerCompose(podman.Test):
         self.shell(f"CLIENTS=open {THREE_NODES} exec gateway1 norikvctl put greeting hello")
         self.assertEqual(podman.http_get("127.0.0.1", 8080, "/kv/greeting", 30), (200, "hello"))
 
+    def test_the_quick_start_of_the_readme_works_in_a_container(self):
+        readme = (harness.SOURCE / "README.md").read_text("utf-8")
+        start = re.search(r"(?s)### Run in a container\n.*?```sh\n(.*?)```", readme)[1]
+        session = re.search(r"(?s)```console\n(.*?)```", readme)[1].splitlines(keepends=True)
+        commands = "".join(line[2:] for line in session if line.startswith("$ "))
+        expected = "".join(line for line in session if not line.startswith("$ "))
+        programs = etcd.program("3.5", "etcdctl").parent
+        self.shell(f"{start}PATH={programs}:$PATH\n{{\n{commands}}} >output")
+        # A value is printed without a final newline.
+        self.assertEqual((self.clone / "output").read_text("utf-8").replace("\n", ""),
+                         expected.replace("\n", ""))
+        ports = running_containers()["norikv"]["HostConfig"]["PortBindings"]
+        self.assertEqual({binding["HostIp"] for each in ports.values() for binding in each or ()},
+                         {"127.0.0.1"})
+
     def test_one_node(self):
         self.shell(f"{ONE_NODE} up --build --detach --wait")
         self.shell(f"{ONE_NODE} cp norikv:{SECRETS} .")
@@ -218,4 +233,7 @@ class DockerCompose(podman.Test):
 
 
 if __name__ == "__main__":
+    if harness.LONG:
+        # The tests run without a network, so etcdctl must be downloaded first.
+        etcd.program("3.5", "etcdctl")
     podman.main()
