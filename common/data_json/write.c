@@ -123,6 +123,7 @@ static void write_value(struct nk_json *json, const ProtobufCFieldDescriptor *fi
     case PROTOBUF_C_TYPE_INT32:
         nk_json_signed(json, *(const int32_t *)member);
         break;
+    case PROTOBUF_C_TYPE_INT64:
     case PROTOBUF_C_TYPE_SINT64:
         nk_json_signed(json, *(const int64_t *)member);
         break;

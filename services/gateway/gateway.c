@@ -356,6 +356,12 @@ void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch
                                     : key_watches_consumed(gateway->key_watches, watch, size));
 }
 
+enum nk_err gateway_caller_json(struct gateway *gateway, const struct gateway_caller *caller,
+                                struct nk_buf *out, struct nk_text *text)
+{
+    return gateway_authorizer_caller_json(gateway->authorizer, caller, out, text);
+}
+
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
                        struct nk_buf *out)
 {

@@ -114,6 +114,12 @@ void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch
  * gateway_cancel apply. */
 void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch);
 
+/* Appends the JSON body of /meta/user to `out`. Fails like gateway_authorize if the caller lacks
+ * the view permission, and then appends nothing. Thread-safe. */
+NK_MUST_CHECK enum nk_err gateway_caller_json(struct gateway *gateway,
+                                              const struct gateway_caller *caller,
+                                              struct nk_buf *out, struct nk_text *text);
+
 /* These functions append the JSON body of /meta/cluster and /meta/targets, respectively, to `out`.
  * Thread-safe. */
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,

@@ -467,19 +467,65 @@ paths:
       summary: Report the load and the size of each shard
       responses:
         "200":
-          description: The Load message of admin.proto. The list `hot_keys` is always empty.
+          description: The Load message of admin.proto. The lists `hot_keys` and `hot_keyspaces` are always empty.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Load"}
         default: {$ref: "#/components/responses/Error"}
 
-  /:
+  /meta/hotkeys:
     get:
-      operationId: getStatusPage
-      summary: Show the status page
+      operationId: getHotKeys
+      summary: Report the load of each shard, and the busiest keys and keyspaces
+      description: Requires an administrator.
       responses:
         "200":
-          description: The status page.
+          description: The Load message of admin.proto.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Load"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /meta/keyspaces:
+    get:
+      operationId: listKeyspaces
+      summary: List the keyspaces of the etcd API
+      description: Requires an operator or an administrator, and cluster version 0.11.0.
+      responses:
+        "200":
+          description: The ListKeyspacesResponse message of admin.proto.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [keyspaces, unavailable_shards]
+                properties:
+                  keyspaces: {type: array, items: {$ref: "#/components/schemas/Keyspace"}}
+                  unavailable_shards:
+                    description: The shards whose keyspaces are not listed, because they could not be read.
+                    type: array
+                    items: {type: integer}
+        default: {$ref: "#/components/responses/Error"}
+
+  /meta/user:
+    get:
+      operationId: getUser
+      summary: Describe the user as whom the request was authenticated
+      responses:
+        "200":
+          description: The name and the permissions of the user.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/User"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /:
+    get:
+      operationId: getConsole
+      summary: Show the console
+      responses:
+        "200":
+          description: The console, as one self-contained document.
           content:
             text/html: {}
         default: {$ref: "#/components/responses/Error"}
@@ -948,8 +994,53 @@ components:
             properties:
               node_id: {type: string}
               reason: {type: string}
-        hot_keys: {type: array, maxItems: 0}
-        hot_keys_permitted: {type: boolean, description: Whether the caller may call Admin.GetHotKeys.}
+        hot_keys: {type: array, maxItems: 20, items: {$ref: "#/components/schemas/HotKey"}}
+        hot_keys_permitted: {type: boolean, description: Whether the caller may request /meta/hotkeys.}
+        hot_keyspaces:
+          description: Each key is the name of a keyspace.
+          type: array
+          maxItems: 20
+          items: {$ref: "#/components/schemas/HotKey"}
+    HotKey:
+      type: object
+      required: [shard, reads_per_s, writes_per_s]
+      properties:
+        key: {type: string}
+        key_base64: {type: string, description: Replaces key if the key is not valid UTF-8.}
+        shard: {type: integer}
+        reads_per_s: {type: number}
+        writes_per_s: {type: number}
+    Keyspace:
+      type: object
+      required: [name, shard, revision, keys, leases, bytes, quota_bytes]
+      properties:
+        name: {type: string}
+        shard: {type: integer}
+        revision: {type: integer}
+        keys: {type: integer}
+        leases: {type: integer}
+        bytes: {type: integer, description: "The size of the keys and values, including the history."}
+        quota_bytes: {type: integer, description: "The limit on bytes, or 0 if there is no limit."}
+    User:
+      type: object
+      required: [name, role, read_base64, write_base64]
+      properties:
+        name: {type: string}
+        role: {enum: [admin, operator, user]}
+        read_base64: {$ref: "#/components/schemas/Prefixes"}
+        write_base64: {$ref: "#/components/schemas/Prefixes"}
+        keyspace:
+          description: The keyspace that serves the user's etcd requests. Absent if the user has no keyspace.
+          type: object
+          required: [name, read_base64, write_base64]
+          properties:
+            name: {type: string}
+            read_base64: {$ref: "#/components/schemas/Prefixes"}
+            write_base64: {$ref: "#/components/schemas/Prefixes"}
+    Prefixes:
+      description: Key prefixes in base64. The empty prefix includes all keys.
+      type: array
+      items: {type: string}
     Placement:
       type: object
       required: [replication_factor, paused, nodes, step_count, blocked_count, shards_at_zone_risk]

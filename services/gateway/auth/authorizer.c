@@ -305,11 +305,6 @@ static enum nk_err deny_access(const struct gateway_authorizer *authorizer,
     return err;
 }
 
-static const char *keyspace_of(const struct gateway_user *user)
-{
-    return user->admin ? GATEWAY_DEFAULT_KEYSPACE : user->keyspace;
-}
-
 static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                                   struct access_check *check, const struct gateway_user *user,
                                   struct nk_text *text)
@@ -319,7 +314,7 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                             ? gateway_user_may_access_range(user, check->permission, *check->range)
                             : gateway_user_has_permission(user, check->permission, check->key);
     if (is_permitted &&
-        (check->keyspace == NULL || strcmp(check->keyspace, keyspace_of(user)) == 0)) {
+        (check->keyspace == NULL || strcmp(check->keyspace, gateway_user_keyspace(user)) == 0)) {
         return NK_OK;
     }
     if (check->permission == GATEWAY_PERMISSION_MANAGE_USERS &&
@@ -524,6 +519,19 @@ enum nk_err gateway_authorizer_identify(struct gateway_authorizer *authorizer,
     return err;
 }
 
+enum nk_err gateway_authorizer_caller_json(struct gateway_authorizer *authorizer,
+                                           const struct gateway_caller *caller, struct nk_buf *out,
+                                           struct nk_text *text)
+{
+    struct gateway_identity identity = {0};
+    enum nk_err err = gateway_authorizer_identify(authorizer, caller, &identity, text);
+    if (err == NK_OK) {
+        gateway_user_json(identity.user, out);
+        gateway_identity_release(&identity);
+    }
+    return err;
+}
+
 enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
                                      const struct gateway_caller *caller,
                                      enum gateway_permission permission, struct nk_bytes key,
@@ -581,7 +589,8 @@ enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *author
     err = err == NK_OK ? authorize_user(authorizer, &check, identity.user, text) : err;
     if (err == NK_OK) {
         const struct gateway_user *user = identity.user;
-        nk_copy_string(out_tenant->keyspace, sizeof out_tenant->keyspace, keyspace_of(user));
+        nk_copy_string(out_tenant->keyspace, sizeof out_tenant->keyspace,
+                       gateway_user_keyspace(user));
         out_tenant->quota_bytes =
             user->admin ? gateway_authorizer_quota_bytes(authorizer, GATEWAY_DEFAULT_KEYSPACE)
                         : user->quota_bytes;

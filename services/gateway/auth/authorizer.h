@@ -145,6 +145,12 @@ NK_MUST_CHECK enum nk_err gateway_authorizer_identify(struct gateway_authorizer 
                                                       struct nk_text *text);
 void gateway_identity_release(struct gateway_identity *identity);
 
+/* Appends the name and the permissions of the caller's user to `out` as JSON. Fails like
+ * gateway_authorizer_identify. Thread-safe. */
+NK_MUST_CHECK enum nk_err gateway_authorizer_caller_json(struct gateway_authorizer *authorizer,
+                                                         const struct gateway_caller *caller,
+                                                         struct nk_buf *out, struct nk_text *text);
+
 /* Works like gateway_authorizer_check_key_value, but ignores request->caller. */
 NK_MUST_CHECK enum nk_err
 gateway_authorizer_check_key_value_as(struct gateway_authorizer *authorizer,

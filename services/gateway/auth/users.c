@@ -6,6 +6,8 @@
 #include "common/base/hash.h"
 #include "common/base/codec.h"
 #include "common/registry/users.h"
+#include "common/secret/secret.h"
+#include "common/service/json.h"
 
 /* A token is reported as expiring for this long, but for at most a fraction of its lifetime, so
  * that short-lived tokens are not reported permanently. */
@@ -214,19 +216,33 @@ uint64_t gateway_users_quota_bytes(struct nk_bytes bytes, const char *keyspace)
     return 0;
 }
 
-/* Finds a grant that includes `key`, or any grant if `key` is NULL. The returned prefix points into
- * the table. */
-static bool find_grant(const struct gateway_user *user, enum gateway_permission permission,
-                       const struct nk_bytes *key, struct nk_bytes *out_prefix)
+/* Finds the first grant of a permission at or after the offset `*at`, and advances the offset past
+ * that grant. The returned prefix points into the table. */
+static bool next_grant(const struct gateway_user *user, enum gateway_permission permission,
+                       size_t *at, struct nk_bytes *out_prefix)
 {
-    const uint8_t *grants = (const uint8_t *)user + user->grants_offset;
-    for (size_t at = 0; at < user->grants_bytes;) {
-        struct nk_bytes prefix = nk_bytes_of(grants + at + 3, nk_get_u16(grants + at + 1));
-        if (grants[at] == permission && (key == NULL || nk_bytes_starts_with(*key, prefix))) {
+    while (*at < user->grants_bytes) {
+        const uint8_t *grant = (const uint8_t *)user + user->grants_offset + *at;
+        struct nk_bytes prefix = nk_bytes_of(grant + 3, nk_get_u16(grant + 1));
+        *at += 3 + prefix.size;
+        if (grant[0] == permission) {
             *out_prefix = prefix;
             return true;
         }
-        at += 3 + prefix.size;
+    }
+    return false;
+}
+
+/* Finds a grant that includes `key`, or any grant if `key` is NULL. */
+static bool find_grant(const struct gateway_user *user, enum gateway_permission permission,
+                       const struct nk_bytes *key, struct nk_bytes *out_prefix)
+{
+    struct nk_bytes prefix;
+    for (size_t at = 0; next_grant(user, permission, &at, &prefix);) {
+        if (key == NULL || nk_bytes_starts_with(*key, prefix)) {
+            *out_prefix = prefix;
+            return true;
+        }
     }
     return false;
 }
@@ -277,6 +293,54 @@ bool gateway_user_may_access_range(const struct gateway_user *user,
         }
     }
     return false;
+}
+
+const char *gateway_user_keyspace(const struct gateway_user *user)
+{
+    return user->admin ? GATEWAY_DEFAULT_KEYSPACE : user->keyspace;
+}
+
+/* Writes the prefixes for which the user has a permission, as an array of base64 strings. */
+static void write_prefixes(struct nk_json *json, const char *name, const struct gateway_user *user,
+                           enum gateway_permission permission)
+{
+    nk_json_name(json, name);
+    nk_json_open(json, '[');
+    if (user->admin) {
+        nk_json_text(json, "");
+    }
+    struct nk_bytes prefix;
+    for (size_t at = 0; !user->admin && next_grant(user, permission, &at, &prefix);) {
+        struct nk_buf *out = nk_json_raw(json);
+        nk_buf_append_u8(out, '"');
+        nk_base64_encode(prefix, out);
+        nk_buf_append_u8(out, '"');
+    }
+    nk_json_close(json, ']');
+}
+
+void gateway_user_json(const struct gateway_user *user, struct nk_buf *out)
+{
+    struct nk_json json;
+    nk_json_init(&json, out);
+    nk_json_open(&json, '{');
+    nk_json_name(&json, "name");
+    nk_json_text(&json, user->name);
+    nk_json_name(&json, "role");
+    nk_json_text(&json, user->admin ? "admin" : user->is_operator ? "operator" : "user");
+    write_prefixes(&json, "read_base64", user, GATEWAY_PERMISSION_READ);
+    write_prefixes(&json, "write_base64", user, GATEWAY_PERMISSION_WRITE);
+    if (gateway_user_keyspace(user)[0] != '\0') {
+        nk_json_name(&json, "keyspace");
+        nk_json_open(&json, '{');
+        nk_json_name(&json, "name");
+        nk_json_text(&json, gateway_user_keyspace(user));
+        write_prefixes(&json, "read_base64", user, GATEWAY_PERMISSION_KEYSPACE_READ);
+        write_prefixes(&json, "write_base64", user, GATEWAY_PERMISSION_KEYSPACE_WRITE);
+        nk_json_close(&json, '}');
+    }
+    nk_json_close(&json, '}');
+    nk_buf_append_u8(out, '\n');
 }
 
 /* The highest bit marks an administrator. The next bit is always set, so that the ID differs from

@@ -73,6 +73,12 @@ struct gateway_token_counts gateway_users_count_tokens(struct nk_bytes table, ui
 bool gateway_user_has_permission(const struct gateway_user *user,
                                  enum gateway_permission permission, struct nk_bytes key);
 
+/* Returns the keyspace that serves the user's etcd requests, or "" if there is no such keyspace. */
+const char *gateway_user_keyspace(const struct gateway_user *user);
+
+/* Appends the user's name, role and prefixes to `out`, in the format of /meta/user. */
+void gateway_user_json(const struct gateway_user *user, struct nk_buf *out);
+
 /* Returns the quota of a keyspace, or 0 if it has none. */
 uint64_t gateway_users_quota_bytes(struct nk_bytes table, const char *keyspace);
 

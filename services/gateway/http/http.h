@@ -25,8 +25,8 @@
  *   GET    /watch      ?key= or ?prefix=&start=&end=; Last-Event-ID
  *                      200, server-sent events
  *   GET    /meta/cluster, /meta/targets, /meta/backup, /meta/placement, /meta/load   JSON
- *   GET    /meta/problems   JSON
- *   GET    /           the status page
+ *   GET    /meta/problems, /meta/hotkeys, /meta/keyspaces, /meta/user   JSON
+ *   GET    /           the console
  *   POST   /v3/...     etcd's JSON interface, which also has GET /version (etcd_routes.c)
  *
  * {key} is the path after "/kv/", percent-decoded once. It may contain any bytes, including '/' and

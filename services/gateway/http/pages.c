@@ -57,6 +57,21 @@ static void respond_with_status_page(struct page_call *call)
     call->base.exchange->ops->respond(call->base.exchange, &response);
 }
 
+static void respond_with_user(struct page_call *call)
+{
+    char reason[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, reason, sizeof reason);
+    struct nk_buf body = {0};
+    enum nk_err err =
+        gateway_caller_json(call->base.gateway, &call->base.request.caller, &body, &text);
+    if (err == NK_OK) {
+        respond_with_json(call, &body);
+    } else {
+        http_call_respond_error(call->base.exchange, err, reason);
+    }
+}
+
 static void respond_with_cluster_view(struct page_call *call)
 {
     struct nk_buf body = {0};
@@ -157,6 +172,7 @@ const struct http_page *http_page_find(const char *path)
         {"/meta/placement", GATEWAY_OP_GET_PLACEMENT, respond_with_placement},
         {"/meta/problems", GATEWAY_OP_GET_PROBLEMS, respond_with_problems},
         {"/meta/targets", GATEWAY_OP_NONE, respond_with_targets},
+        {"/meta/user", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_user},
     };
     for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {
         if (strcmp(pages[i].path, path) == 0) {

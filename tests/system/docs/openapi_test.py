@@ -141,7 +141,10 @@ class Responses(harness.NodeTest):
         self.check(414, "GET", "/kv/" + "k" * 1025)
 
     def test_monitoring_routes(self):
-        self.check(200, "PUT", "/kv/monitored", b"1")
+        for _ in range(20):
+            self.check(200, "PUT", "/kv/monitored", b"1")
+        self.assertEqual(self.node.http("gateway", "POST", "/v3/kv/put", '{"key":"YQ=="}').status,
+                         200)
         for path in PATHS.keys() - {"/kv/{key}", "/batch", "/txn", "/watch"}:
             with self.subTest(path):
                 harness.wait_for(lambda p=path: self.node.http("gateway", "GET", p).status == 200,
