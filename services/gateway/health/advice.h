@@ -1,7 +1,7 @@
 #pragma once
 
 /* The text and the remedies of every problem. This is the only source of the advice that
- * "norikvctl status" and the status page show, and that the simulated operator follows. The
+ * "norikvctl status" and the console show, and that the simulated operator follows. The
  * module is pure. */
 
 #include "common/registry/problem_list.h"

@@ -6,10 +6,7 @@
 #include "common/service/json.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/http/call.h"
-
-/* The build embeds status.html under these names. */
-extern const uint8_t http_status_html[];
-extern const size_t http_status_html_size;
+#include "services/gateway/http/console.h"
 
 struct page_call {
     struct http_call base;
@@ -37,24 +34,9 @@ static void respond_with_json(struct page_call *call, struct nk_buf *body)
     nk_buf_deinit(body);
 }
 
-/* The status page is self-contained, so its security policy forbids external resources. The
- * policy also prevents other sites from embedding the page. Because the page displays keys and
- * values, the policy disables the DOM functions that parse a string as HTML. */
-static void respond_with_status_page(struct page_call *call)
+static void respond_with_console(struct page_call *call)
 {
-    static const struct nk_http_field policy = {
-        "Content-Security-Policy", "default-src 'none'; img-src data:; connect-src 'self'; "
-                                   "script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
-                                   "base-uri 'none'; form-action 'none'; "
-                                   "require-trusted-types-for 'script'; frame-ancestors 'none'"};
-    const struct nk_http_response response = {
-        .status = 200,
-        .content_type = "text/html; charset=utf-8",
-        .fields = &policy,
-        .field_count = 1,
-        .body = nk_bytes_of(http_status_html, http_status_html_size),
-    };
-    call->base.exchange->ops->respond(call->base.exchange, &response);
+    http_console_respond(call->base.exchange);
 }
 
 static void respond_with_user(struct page_call *call)
@@ -166,7 +148,7 @@ static void respond_with_problems(struct page_call *call)
 const struct http_page *http_page_find(const char *path)
 {
     static const struct http_page pages[] = {
-        {"/", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_status_page},
+        {"/", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_console},
         {"/meta/backup", GATEWAY_OP_GET_BACKUP_STATUS, respond_with_backup_status},
         {"/meta/cluster", GATEWAY_OP_AUTHORIZE_VIEW, respond_with_cluster_view},
         {"/meta/placement", GATEWAY_OP_GET_PLACEMENT, respond_with_placement},
@@ -202,7 +184,7 @@ void http_page_serve(struct gateway *gateway, struct nk_http_exchange *exchange,
     call->page = page;
     struct gateway_request *request = &call->base.request;
 
-    /* Authorize on this thread if possible, so that the status page remains available while the
+    /* Authorize on this thread if possible, so that the console remains available while the
      * event loop is stalled or shutting down. */
     if (page->op == GATEWAY_OP_AUTHORIZE_VIEW && !gateway_must_wait(gateway, &request->caller)) {
         struct nk_text text;

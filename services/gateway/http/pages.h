@@ -1,6 +1,6 @@
 #pragma once
 
-/* Serves the status page and the JSON documents under /meta/. */
+/* Serves the console and the JSON documents under /meta/. */
 
 #include "common/env/http.h"
 #include "services/gateway/gateway.h"

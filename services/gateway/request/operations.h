@@ -11,7 +11,7 @@
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 enum gateway_permission {
-    /* Allows reading the cluster view and the status page. */
+    /* Allows reading the cluster view and the console. */
     GATEWAY_PERMISSION_VIEW,
     GATEWAY_PERMISSION_READ,
     GATEWAY_PERMISSION_WRITE,

@@ -178,12 +178,15 @@ class Routes(harness.NodeTest):
             expect_nodes(self.node, role, "id", "node0")
             expect_targets(self.node, role, {self.node.http_address(): {"node_id": "node0"}})
 
-    def test_the_status_page_is_self_contained(self):
+    def test_the_console_is_self_contained(self):
         response = self.node.http("gateway", "GET", "/")
         self.assertEqual((response.status, response.headers["Content-Type"]),
                          (200, "text/html; charset=utf-8"))
         self.assertLess(len(response.body), 100 * 1024)
-        self.assertNotRegex(response.body, rb"(?i)https?://|@import|src=")
+        self.assertNotRegex(response.body.replace(b"http://www.w3.org/2000/svg", b""),
+                            rb"(?i)https?://|@import|src=")
+        self.assertEqual(response.headers["Cache-Control"], "no-store")
+        self.assertNotIn("unsafe", response.headers["Content-Security-Policy"])
 
     def test_a_browser_shows_the_state_of_the_cluster(self):
         browser = shutil.which("chromium")
@@ -200,7 +203,7 @@ class Routes(harness.NodeTest):
         self.assertNotIn("CONSOLE", run.stderr)
         self.assertRegex(run.stdout, r'id="state"[^>]*>healthy<')
         self.assertRegex(run.stdout, r'node0</th><td[^>]*><span class="badge healthy">up</span>')
-        self.assertRegex(run.stdout, r'>put</th><td class="number ?">[\d.]+</td>')
+        self.assertRegex(run.stdout, r'id="write-rate">[\d.,]+/s<')
 
     # Metrics.
 

@@ -289,7 +289,7 @@ Test(gateway_http, serves_cluster_metadata, .init = open_joined, .fini = close_f
                     "\"labels\":{\"role\":\"shardhost\",\"node_id\":\"n1\"}}]\n");
 }
 
-Test(gateway_http, serves_the_status_page, .init = open_unjoined, .fini = close_fixture)
+Test(gateway_http, serves_the_console, .init = open_unjoined, .fini = close_fixture)
 {
     send_request("GET", "/", NULL, "");
     cr_expect_eq(test_call.status, 200);

@@ -1,0 +1,38 @@
+/* Keeps the view, the prefix and the selected key in the fragment of the URL, as in
+ * #/keys?prefix=users/&key=users/alice. Browsers do not send the fragment, so keys do not appear in
+ * the logs of a proxy because of a shared link. */
+
+const VIEWS = {overview: "Overview", keys: "Keys", keyspaces: "Keyspaces"};
+
+/* The parameters of a route are byte strings. An empty `keyspace` selects the native keys. */
+const ROUTE_DEFAULTS = {keyspace: "", prefix: "", separator: "/", key: ""};
+
+function parseRoute() {
+  const [, view, query] = location.hash.match(/^#?\/?(\w*)\??(.*)/);
+  const parsed = {view: Object.hasOwn(VIEWS, view) ? view : "overview", ...ROUTE_DEFAULTS};
+  for (const [, name, value] of query.matchAll(/(\w+)=([^&]*)/g)) {
+    if (Object.hasOwn(ROUTE_DEFAULTS, name)) parsed[name] = percentDecode(value);
+  }
+  if (!["", ":"].includes(parsed.separator)) parsed.separator = "/";
+  return parsed;
+}
+
+let route = parseRoute();
+
+/* Returns the URL of the Keys view. Omitted parameters have their default values. */
+function keysUrl(parameters) {
+  const query = Object.entries(ROUTE_DEFAULTS)
+    .filter(([name, byDefault]) => (parameters[name] ?? byDefault) !== byDefault)
+    .map(([name]) => `${name}=${percentEncode(parameters[name])}`).join("&");
+  return query ? `#/keys?${query}` : "#/keys";
+}
+
+/* Returns the part of a key up to and including its last separator. */
+const folderOf = (key, separator) => separator ? key.slice(0, key.lastIndexOf(separator) + 1) : "";
+
+/* Adds a history entry like a link does, but shows the new route before it returns. */
+function navigate(url) {
+  if (url !== location.hash) history.pushState(null, "", url);
+  dispatchEvent(new HashChangeEvent("hashchange"));
+}
+
