@@ -855,7 +855,7 @@ class Screenshots(ConsoleTest):
             self.open()
             self.find("#coloring [value=load]").click()
             time.sleep(62)
-            for name, scheme in (("status-page", "light"), ("status-page-dark", "dark")):
+            for name, scheme in (("console", "light"), ("console-dark", "dark")):
                 self.emulate(scheme=scheme, scale=1.5)
                 self.screenshot(name)
         self.emulate(scale=1.5)
