@@ -29,8 +29,9 @@
     "  --timeout TIME    timeout for each request, not for the whole command; default 30s\n"       \
     "  --json            print one line of JSON for each operation\n" CTL_CREDENTIALS_HELP "\n"    \
     "The command prints a line for each operation, and stops at the first failure. With --all,\n"  \
-    "it skips the shards that have a replica on a node that is reported as down. It does not\n"    \
-    "wait for a new replica that is still receiving its data.\n"                                   \
+    "it skips the shards that have a replica on a node that is down, and continues if such a\n"    \
+    "node has made an operation fail. It does not wait for a new replica that is still\n"          \
+    "receiving its data.\n"                                                                        \
     "\n"                                                                                           \
     "Exit status: 0 on success; 1 if an operation failed or a shard was skipped; 2 on any other\n" \
     "error.\n"
@@ -69,6 +70,12 @@ static const char compact_help[] =
     "  norikvctl compact 7\n"
     "  norikvctl compact --all\n";
 
+/* Shards that are flushed or compacted concurrently. */
+struct round {
+    const Norikv__V1__ShardInfo *shards[NK_COMPACT_SHARDS_MAX];
+    size_t count;
+};
+
 struct maintenance {
     const char *name;
     const char *help;
@@ -76,15 +83,18 @@ struct maintenance {
     /* The Admin method for one shard. */
     void (*process_one)(struct ctl_admin *command, uint32_t shard);
 
-    /* Implements --all. Takes the shards from the end of `pending`, and may modify the array. */
-    void (*process_all)(struct ctl_admin *command, uint32_t cluster_version,
-                        const Norikv__V1__ShardInfo **pending, size_t pending_count);
+    /* Removes the next round of --all from `pending`, runs it and returns it. */
+    struct round (*process_round)(struct ctl_admin *command, uint32_t cluster_version,
+                                  const Norikv__V1__ShardInfo **pending, size_t *pending_count);
 };
 
-/* Shards that are flushed or compacted concurrently. */
-struct round {
-    const Norikv__V1__ShardInfo *shards[NK_COMPACT_SHARDS_MAX];
-    size_t count;
+/* The progress of --all. */
+struct sweep {
+    uint32_t total_shards;
+
+    /* For each shard, whether it has been processed or skipped. */
+    bool *finished;
+    size_t skipped_count;
 };
 
 static void run_round(struct ctl_admin *command, const struct round *round, bool flush_only)
@@ -111,20 +121,20 @@ static void flush_shard(struct ctl_admin *command, uint32_t shard)
 
 /* An operation costs far more than the flush of a small memtable, so each round is as large as
  * possible. A node of version 0.10.0 would compact the shards of a round instead. */
-static void flush_all(struct ctl_admin *command, uint32_t cluster_version,
-                      const Norikv__V1__ShardInfo **pending, size_t pending_count)
+static struct round flush_round(struct ctl_admin *command, uint32_t cluster_version,
+                                const Norikv__V1__ShardInfo **pending, size_t *pending_count)
 {
-    while (pending_count > 0 && command->exit == CTL_OK) {
-        if (cluster_version < NK_VERSION_0_11) {
-            flush_shard(command, pending[--pending_count]->id);
-            continue;
-        }
-        struct round round = {0};
-        while (pending_count > 0 && round.count < NK_COMPACT_SHARDS_MAX) {
-            round.shards[round.count++] = pending[--pending_count];
-        }
+    struct round round = {0};
+    size_t limit = cluster_version < NK_VERSION_0_11 ? 1 : NK_COMPACT_SHARDS_MAX;
+    do {
+        round.shards[round.count++] = pending[--*pending_count];
+    } while (*pending_count > 0 && round.count < limit);
+    if (cluster_version < NK_VERSION_0_11) {
+        flush_shard(command, round.shards[0]->id);
+    } else {
         run_round(command, &round, true);
     }
+    return round;
 }
 
 static bool has_replica_on(const Norikv__V1__ShardInfo *shard, const char *node_id)
@@ -185,23 +195,23 @@ static void compact_shard(struct ctl_admin *command, uint32_t shard)
     run_round(command, &(struct round){.shards = {&info}, .count = 1}, false);
 }
 
-static void compact_all(struct ctl_admin *command, uint32_t cluster_version,
-                        const Norikv__V1__ShardInfo **pending, size_t pending_count)
+static struct round compact_round(struct ctl_admin *command, uint32_t cluster_version,
+                                  const Norikv__V1__ShardInfo **pending, size_t *pending_count)
 {
     (void)cluster_version;
-    while (pending_count > 0 && command->exit == CTL_OK) {
-        struct round round = take_round(pending, &pending_count);
-        run_round(command, &round, false);
-    }
+    struct round round = take_round(pending, pending_count);
+    run_round(command, &round, false);
+    return round;
 }
 
 /* Returns the ID of a node that is down and may have a replica of the shard, or NULL. The replicas
  * of a shard are unknown if it has had no leader since the cluster was restarted. */
 static const char *find_down_replica(const Norikv__V1__ClusterView *view,
-                                     const Norikv__V1__ShardInfo *shard)
+                                     const Norikv__V1__ShardInfo *shard, bool includes_suspects)
 {
     for (size_t i = 0; i < view->n_nodes; i++) {
-        if (strcmp(ctl_view_node_state(view->nodes[i]), "down") == 0 &&
+        const char *state = ctl_view_node_state(view->nodes[i]);
+        if ((includes_suspects ? strcmp(state, "up") != 0 : strcmp(state, "down") == 0) &&
             (shard->n_replicas == 0 || has_replica_on(shard, view->nodes[i]->id))) {
             return view->nodes[i]->id;
         }
@@ -233,13 +243,17 @@ static void print_skipped_shard(const struct ctl_admin *command, const Norikv__V
     ctl_json_end(&json);
 }
 
-/* Processes the shards whose nodes are running, so that one node that is down does not prevent the
- * maintenance of a large cluster. */
-static void process_available_shards(struct ctl_admin *command,
+/* Processes the unfinished shards whose nodes are running, so that one node that is down does not
+ * prevent the maintenance of a large cluster. Returns true if an operation has failed.
+ *
+ * The cause may be a node that `status` does not report as down yet, so the caller repeats the call
+ * with a newer view. That call continues only if it finds further shards to skip. */
+static bool process_available_shards(struct ctl_admin *command,
                                      const struct maintenance *maintenance,
-                                     const struct ctl_view *status, uint32_t total_shards)
+                                     const struct ctl_view *status, struct sweep *sweep)
 {
     const Norikv__V1__ClusterView *view = &status->cluster;
+    uint32_t total_shards = sweep->total_shards;
     Norikv__V1__ShardInfo *shards = nk_alloc_zero(total_shards, sizeof *shards);
     const Norikv__V1__ShardInfo **pending = nk_alloc_zero(total_shards, sizeof *pending);
     for (size_t i = 0; i < view->n_shards; i++) {
@@ -247,50 +261,70 @@ static void process_available_shards(struct ctl_admin *command,
             shards[view->shards[i]->id] = *view->shards[i];
         }
     }
+    bool follows_failure = command->exit != CTL_OK;
     size_t first = total_shards;
     for (uint32_t id = 0; id < total_shards; id++) {
+        if (sweep->finished[id]) {
+            continue;
+        }
         shards[id].id = id;
-        const char *down = find_down_replica(view, &shards[id]);
+        const char *down = find_down_replica(view, &shards[id], follows_failure);
         if (down != NULL) {
             print_skipped_shard(command, &shards[id], down);
+            sweep->finished[id] = true;
+            sweep->skipped_count++;
+            command->exit = CTL_OK;
         } else {
             pending[--first] = &shards[id];
         }
     }
-    maintenance->process_all(command, nk_version_parse(status->health->cluster_version),
-                             pending + first, total_shards - first);
-
-    /* Each skipped shard has left one element of `pending` unused. */
-    if (first > 0 && command->exit == CTL_OK) {
-        char line[TEXT_BYTES_MAX];
-        (void)snprintf(line, sizeof line,
-                       "skipped %zu of %u shards; repeat the command when all nodes are up", first,
-                       total_shards);
-        (void)ctl_fail(command->name, line);
-        command->exit = CTL_BAD;
+    bool has_failed = false;
+    uint32_t cluster_version = nk_version_parse(status->health->cluster_version);
+    for (size_t count = total_shards - first; count > 0 && command->exit == CTL_OK;) {
+        struct round round =
+            maintenance->process_round(command, cluster_version, pending + first, &count);
+        for (size_t i = 0; i < round.count; i++) {
+            sweep->finished[round.shards[i]->id] = command->exit == CTL_OK;
+        }
+        has_failed = command->exit == CTL_BAD;
     }
     nk_free(pending);
     nk_free(shards);
+    return has_failed;
 }
 
 static void process_all_shards(struct ctl_admin *command, const struct maintenance *maintenance)
 {
     char line[TEXT_BYTES_MAX];
-    struct nk_text reason;
-    nk_text_init(&reason, line, sizeof line);
     const struct client client = ctl_client(&command->common, NULL);
-    struct ctl_view view;
-    if (!ctl_view_fetch(&client, NULL, &view, &reason)) {
-        command->exit = ctl_fail(command->name, line);
-    } else {
-        uint32_t total_shards = ctl_view_total_shards(&view);
-        if (total_shards == 0) {
+    struct sweep sweep = {0};
+    bool has_failed;
+    do {
+        has_failed = false;
+        struct nk_text reason;
+        nk_text_init(&reason, line, sizeof line);
+        struct ctl_view view;
+        if (!ctl_view_fetch(&client, NULL, &view, &reason)) {
+            command->exit = ctl_fail(command->name, line);
+        } else if (ctl_view_total_shards(&view) == 0) {
             command->exit = ctl_fail(command->name, "the cluster has not reported its shards yet");
         } else {
-            process_available_shards(command, maintenance, &view, total_shards);
+            if (sweep.finished == NULL) {
+                sweep.total_shards = ctl_view_total_shards(&view);
+                sweep.finished = nk_alloc_zero(sweep.total_shards, sizeof *sweep.finished);
+            }
+            has_failed = process_available_shards(command, maintenance, &view, &sweep);
         }
+        ctl_view_deinit(&view);
+    } while (has_failed);
+    if (sweep.skipped_count > 0 && command->exit == CTL_OK) {
+        (void)snprintf(line, sizeof line,
+                       "skipped %zu of %u shards; repeat the command when all nodes are up",
+                       sweep.skipped_count, sweep.total_shards);
+        (void)ctl_fail(command->name, line);
+        command->exit = CTL_BAD;
     }
-    ctl_view_deinit(&view);
+    nk_free(sweep.finished);
 }
 
 static bool parse_shard_id(const char *text, uint32_t *out_shard)
@@ -337,12 +371,13 @@ static enum ctl_exit run_maintenance(const struct maintenance *maintenance, int 
 
 enum ctl_exit ctl_flush(int argc, char **argv)
 {
-    static const struct maintenance flush = {"flush", flush_help, flush_shard, flush_all};
+    static const struct maintenance flush = {"flush", flush_help, flush_shard, flush_round};
     return run_maintenance(&flush, argc, argv);
 }
 
 enum ctl_exit ctl_compact(int argc, char **argv)
 {
-    static const struct maintenance compact = {"compact", compact_help, compact_shard, compact_all};
+    static const struct maintenance compact = {"compact", compact_help, compact_shard,
+                                               compact_round};
     return run_maintenance(&compact, argc, argv);
 }

@@ -194,13 +194,15 @@ class CompactAll(unittest.TestCase):
         replicas = cluster.replicas()
         skipped = [shard for shard in range(8) if last.node_id in replicas[shard]]
         self.assertLess(len(skipped), 8)
-        cluster.stop(last)
-        self.wait_until_a_node_is_down(first)
         compactions = [f"shard {shard} was compacted on all replicas"
                        for shard in range(8) if shard not in skipped]
-        for command, results in (("flush", [self.flush_message(skipped)]),
-                                 ("compact", compactions)):
+
+        # The node is not yet reported as down when the first command starts.
+        last.kill()
+        for command, results in (("compact", compactions),
+                                 ("flush", [self.flush_message(skipped)])):
             result = first.ctl(command, "--all")
+            self.wait_until_a_node_is_down(first)
             self.assertEqual(result.returncode, 1, result.stderr)
             self.assertIn(f"skipped {len(skipped)} of 8 shards", result.stderr)
             self.assertCountEqual(result.stdout.splitlines(), results + [
