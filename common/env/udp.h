@@ -15,15 +15,16 @@ struct nk_udp_ops {
     bool (*receive)(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data, size_t capacity,
                     size_t *out_size);
 
-    /* Starts resolving a list of "host:port" addresses, which may take many seconds. The strings
-     * are copied. Returns NK_BUSY if another lookup is in progress. */
-    enum nk_err (*start_lookup)(void *ctx, const char *const *addresses, size_t count);
+    /* Starts resolving a "host:port" address, which may take many seconds. Lookups of different
+     * addresses run concurrently. The call has no effect if a lookup of the address has not been
+     * collected yet, or if resources are exhausted, so the caller must repeat it while it waits. */
+    void (*start_lookup)(void *ctx, const char *address);
 
-    /* Collects up to `capacity` results of a completed lookup, omitting names that could not be
-     * resolved. Returns true once per lookup, and false if the lookup is still running or none was
-     * started. */
-    bool (*collect_lookup)(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                           size_t *out_count);
+    /* Collects up to `capacity` results of the completed lookup of `address`. There is no result if
+     * the name could not be resolved. Returns true once per lookup, and false if the lookup is
+     * still running or none was started. */
+    bool (*collect_lookup)(void *ctx, const char *address, struct nk_endpoint *out_endpoints,
+                           size_t capacity, size_t *out_count);
 
     /* Returns the bound port. */
     uint16_t (*port)(void *ctx);

@@ -12,13 +12,12 @@
 #include <unistd.h>
 
 #include "common/base/alloc.h"
+#include "common/base/map.h"
 #include "common/base/units.h"
 #include "common/config/config.h"
 
-/* The maximum number of addresses that one lookup returns for all of its names. */
+/* The maximum number of addresses that one lookup returns. */
 #define LOOKUP_MAX 256
-
-struct lookup;
 
 struct env_posix_udp {
     struct env_posix_listener sockets;
@@ -29,8 +28,8 @@ struct env_posix_udp {
     /* The next socket to read. Sockets are read round-robin to prevent starvation. */
     size_t next;
 
-    /* The lookup that is running or whose results have not been collected, or NULL. */
-    struct lookup *lookup;
+    /* Maps an address to the lookup that is running or whose results have not been collected. */
+    struct nk_map lookups;
 };
 
 union address {
@@ -54,20 +53,14 @@ enum lookup_state {
 
 struct lookup {
     _Atomic enum lookup_state state;
-    size_t address_count;
-    struct nk_config_address *addresses;
+    struct nk_config_address address;
     size_t count;
     struct nk_endpoint found[LOOKUP_MAX];
 };
 
-static void free_lookup(struct lookup *lookup)
+static void resolve_name(struct lookup *lookup)
 {
-    nk_free(lookup->addresses);
-    nk_free(lookup);
-}
-
-static void resolve_name(struct lookup *lookup, const struct nk_config_address *address)
-{
+    const struct nk_config_address *address = &lookup->address;
     struct addrinfo *candidates = NULL;
     const struct addrinfo hints = {.ai_socktype = SOCK_DGRAM};
     if (getaddrinfo(address->host, NULL, &hints, &candidates) != 0) {
@@ -89,57 +82,55 @@ static void resolve_name(struct lookup *lookup, const struct nk_config_address *
 static void *run_lookup(void *argument)
 {
     struct lookup *lookup = argument;
-    for (size_t i = 0; i < lookup->address_count; i++) {
-        resolve_name(lookup, &lookup->addresses[i]);
-    }
+    resolve_name(lookup);
     if (atomic_exchange(&lookup->state, LOOKUP_DONE) == LOOKUP_ABANDONED) {
-        free_lookup(lookup);
+        nk_free(lookup);
     }
     return NULL;
 }
 
-static void abandon_lookup(struct lookup *lookup)
+static void abandon_lookups(struct env_posix_udp *udp)
 {
-    if (lookup != NULL && atomic_exchange(&lookup->state, LOOKUP_ABANDONED) == LOOKUP_DONE) {
-        free_lookup(lookup);
-    }
-}
-
-static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, size_t count)
-{
-    struct env_posix_udp *udp = ctx;
-    if (udp->lookup != NULL) {
-        return NK_BUSY;
-    }
-    struct lookup *lookup = nk_alloc_zero(1, sizeof *lookup);
-    lookup->addresses = nk_alloc_zero(count, sizeof *lookup->addresses);
-    for (size_t i = 0; i < count; i++) {
-        if (nk_config_address_parse(addresses[i], &lookup->addresses[lookup->address_count]) ==
-            NK_OK) {
-            lookup->address_count++;
+    const struct nk_map_entry *entry;
+    for (size_t position = 0; (entry = nk_map_next(&udp->lookups, &position)) != NULL;) {
+        struct lookup *lookup = entry->value;
+        if (atomic_exchange(&lookup->state, LOOKUP_ABANDONED) == LOOKUP_DONE) {
+            nk_free(lookup);
         }
     }
-    pthread_t thread;
-    if (pthread_create(&thread, NULL, run_lookup, lookup) != 0) {
-        free_lookup(lookup);
-        return NK_BUSY;
-    }
-    (void)pthread_detach(thread);
-    udp->lookup = lookup;
-    return NK_OK;
+    nk_map_deinit(&udp->lookups);
 }
 
-static bool udp_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                               size_t *out_count)
+static void udp_start_lookup(void *ctx, const char *address)
 {
     struct env_posix_udp *udp = ctx;
-    if (udp->lookup == NULL || atomic_load(&udp->lookup->state) != LOOKUP_DONE) {
+    if (nk_map_get(&udp->lookups, nk_bytes_of_string(address)) != NULL) {
+        return;
+    }
+    struct lookup *lookup = nk_alloc_zero(1, sizeof *lookup);
+    pthread_t thread;
+    if (nk_config_address_parse(address, &lookup->address) != NK_OK) {
+        atomic_store(&lookup->state, LOOKUP_DONE);
+    } else if (pthread_create(&thread, NULL, run_lookup, lookup) == 0) {
+        (void)pthread_detach(thread);
+    } else {
+        nk_free(lookup);
+        return;
+    }
+    (void)nk_map_put(&udp->lookups, nk_bytes_of_string(address), lookup);
+}
+
+static bool udp_collect_lookup(void *ctx, const char *address, struct nk_endpoint *out_endpoints,
+                               size_t capacity, size_t *out_count)
+{
+    struct env_posix_udp *udp = ctx;
+    const struct lookup *lookup = nk_map_get(&udp->lookups, nk_bytes_of_string(address));
+    if (lookup == NULL || atomic_load(&lookup->state) != LOOKUP_DONE) {
         return false;
     }
-    *out_count = nk_min_size(udp->lookup->count, capacity);
-    memcpy(out_endpoints, udp->lookup->found, *out_count * sizeof *out_endpoints);
-    free_lookup(udp->lookup);
-    udp->lookup = NULL;
+    *out_count = nk_min_size(lookup->count, capacity);
+    memcpy(out_endpoints, lookup->found, *out_count * sizeof *out_endpoints);
+    nk_free(nk_map_remove(&udp->lookups, nk_bytes_of_string(address)));
     return true;
 }
 
@@ -149,6 +140,7 @@ enum nk_err env_posix_udp_open(const char *address, struct env_posix_udp **out_u
                                struct nk_text *reason)
 {
     struct env_posix_udp *udp = nk_alloc_zero(1, sizeof *udp);
+    nk_map_init(&udp->lookups);
     udp->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     enum nk_err err = env_posix_bind_udp(address, &udp->sockets, reason);
     for (size_t i = 0; i < udp->sockets.count; i++) {
@@ -177,7 +169,7 @@ void env_posix_udp_close(struct env_posix_udp **udp)
     if (udp == NULL || *udp == NULL) {
         return;
     }
-    abandon_lookup((*udp)->lookup);
+    abandon_lookups(*udp);
     env_posix_unbind(&(*udp)->sockets);
     if ((*udp)->epoll_fd >= 0) {
         (void)close((*udp)->epoll_fd);

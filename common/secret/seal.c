@@ -345,17 +345,17 @@ static bool seal_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_d
 
 /* ---- Operations that are passed through ---- */
 
-static enum nk_err seal_start_lookup(void *ctx, const char *const *addresses, size_t count)
+static void seal_start_lookup(void *ctx, const char *address)
 {
     const struct nk_udp *udp = &((struct nk_seal *)ctx)->options.udp;
-    return udp->ops->start_lookup(udp->ctx, addresses, count);
+    udp->ops->start_lookup(udp->ctx, address);
 }
 
-static bool seal_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                                size_t *out_count)
+static bool seal_collect_lookup(void *ctx, const char *address, struct nk_endpoint *out_endpoints,
+                                size_t capacity, size_t *out_count)
 {
     const struct nk_udp *udp = &((struct nk_seal *)ctx)->options.udp;
-    return udp->ops->collect_lookup(udp->ctx, out_endpoints, capacity, out_count);
+    return udp->ops->collect_lookup(udp->ctx, address, out_endpoints, capacity, out_count);
 }
 
 static uint16_t seal_port(void *ctx)

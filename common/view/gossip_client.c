@@ -606,7 +606,8 @@ static uint64_t round_trips_us(const struct nk_gossip_client *client, uint64_t c
 /* Reports a search that has failed because this process listens only on loopback. */
 static void report_loopback_only(struct nk_gossip_client *client)
 {
-    if (client->searching && client->context->loopback_only && client->search.seeds_are_remote) {
+    if (client->searching && client->context->loopback_only && client->search.found_seed &&
+        !client->search.found_loopback_seed) {
         nk_health_set_loopback_only(client->context->health, true);
         if (!client->loopback_logged) {
             client->loopback_logged = true;
@@ -628,7 +629,7 @@ static void report_failing_search(struct nk_gossip_client *client, uint64_t now)
         client->search_warning_us = now + WARNING_REPEAT_US;
         nk_log_warn(&context->env->log, client->self.role, "no gossip process is reachable",
                     NK_LOG_TEXT("first_seed", context->config->cluster.seed_nodes.items[0]),
-                    NK_LOG_TEXT("reason", client->search.seed_address_count == 0
+                    NK_LOG_TEXT("reason", !client->search.found_seed
                                               ? "no seed name resolves to an address"
                                               : "no seed responds"));
     }

@@ -6,7 +6,7 @@
 
 #define POLL_US       (5 * NK_US_PER_MS)
 
-/* The maximum number of seed addresses that are queried. */
+/* The maximum number of addresses that are queried for one seed. */
 #define ADDRESSES_MAX ((size_t)64)
 
 void nk_gossip_search_begin(struct nk_gossip_search *search,
@@ -51,40 +51,51 @@ static bool receive_response(struct nk_gossip_search *search, struct nk_endpoint
     return false;
 }
 
+/* Queries each seed whose lookup has completed. */
+static void query_resolved_seeds(struct nk_gossip_search *search, uint64_t now_us)
+{
+    const struct nk_udp *udp = search->udp;
+    for (size_t i = 0; i < search->seeds->count; i++) {
+        struct nk_endpoint addresses[ADDRESSES_MAX];
+        size_t count;
+        if (!udp->ops->collect_lookup(udp->ctx, search->seeds->items[i], addresses, ADDRESSES_MAX,
+                                      &count)) {
+            continue;
+        }
+        for (size_t j = 0; j < count; j++) {
+            search->found_seed = true;
+            search->found_loopback_seed |= nk_endpoint_is_loopback(&addresses[j]);
+        }
+        send_queries(search, addresses, count, false, now_us);
+    }
+}
+
 bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
                           struct nk_endpoint *out_bus, struct nk_endpoint *out_self,
                           uint64_t *out_next_us)
 {
     const struct nk_udp *udp = search->udp;
-    struct nk_endpoint addresses[ADDRESSES_MAX];
-    size_t count;
     *out_next_us = UINT64_MAX;
     if (udp->ops == NULL || search->seeds->count == 0) {
         return false;
     }
     if (receive_response(search, out_bus, out_self)) {
         search->response_us = search->first_query_us != 0 ? now_us - search->first_query_us : 0;
+        search->found_seed = false;
+        search->found_loopback_seed = false;
         return true;
     }
-    if (search->resolving && udp->ops->collect_lookup(udp->ctx, addresses, ADDRESSES_MAX, &count)) {
-        search->resolving = false;
-        search->seed_address_count = count;
-        search->seeds_are_remote = count > 0;
-        for (size_t i = 0; i < count; i++) {
-            search->seeds_are_remote &= !nk_endpoint_is_loopback(&addresses[i]);
-        }
-        send_queries(search, addresses, count, false, now_us);
-    }
+    query_resolved_seeds(search, now_us);
     if (now_us >= search->retry_us) {
         /* A remembered address may have been reassigned to another machine, so these queries
          * request a response only from members of this cluster. They are sent without waiting for
          * the name lookup, which can take many seconds. */
         const struct nk_endpoint *remembered;
-        count = nk_bus_remembered_gossip(search->bus, &remembered);
+        size_t count = nk_bus_remembered_gossip(search->bus, &remembered);
         send_queries(search, remembered, count, true, now_us);
-        search->resolving =
-            search->resolving ||
-            udp->ops->start_lookup(udp->ctx, search->seeds->items, search->seeds->count) == NK_OK;
+        for (size_t i = 0; i < search->seeds->count; i++) {
+            udp->ops->start_lookup(udp->ctx, search->seeds->items[i]);
+        }
         search->retry_us = now_us + NK_GOSSIP_SEARCH_RETRY_US;
     }
     *out_next_us = now_us + POLL_US;

@@ -15,9 +15,6 @@ struct nk_gossip_search {
     const struct nk_udp *udp;
     const struct nk_config_list *seeds;
 
-    /* Set while the seed names are being resolved. */
-    bool resolving;
-
     /* Identifies the current search in queries and responses. */
     uint32_t number;
     uint64_t retry_us;
@@ -30,11 +27,10 @@ struct nk_gossip_search {
     /* The time from the first query to the last response. It is at least one round trip. */
     uint64_t response_us;
 
-    /* The number of addresses that the last name lookup found. */
-    size_t seed_address_count;
-
-    /* Set if the last name lookup found seeds, and none of them is on a loopback address. */
-    bool seeds_are_remote;
+    /* Whether the lookups since the last response have found any address of a seed, and a loopback
+     * address. */
+    bool found_seed;
+    bool found_loopback_seed;
 };
 
 void nk_gossip_search_begin(struct nk_gossip_search *search,

@@ -67,8 +67,9 @@ struct gossip_resolver {
     size_t count;
     size_t capacity;
 
-    /* Set while the name with `lookup_hash` is being looked up. */
-    bool looking_up;
+    /* The "host:0" that is being looked up and the hash of its name, or an empty string. Names are
+     * looked up one at a time, because they come from the network and each lookup has a thread. */
+    char lookup_address[NAME_BYTES + 8];
     uint64_t lookup_hash;
     bool changed;
 };
@@ -352,10 +353,11 @@ static void finish_lookup(struct gossip_resolver *resolver, uint64_t now_us)
 {
     struct nk_endpoint found[ADDRESSES_MAX];
     size_t count;
-    if (!resolver->udp->ops->collect_lookup(resolver->udp->ctx, found, ADDRESSES_MAX, &count)) {
+    if (!resolver->udp->ops->collect_lookup(resolver->udp->ctx, resolver->lookup_address, found,
+                                            ADDRESSES_MAX, &count)) {
         return;
     }
-    resolver->looking_up = false;
+    resolver->lookup_address[0] = '\0';
     struct name *name = find_name(resolver, resolver->lookup_hash);
     if (name == NULL) {
         return;
@@ -387,23 +389,22 @@ static const struct name *next_due_name(const struct gossip_resolver *resolver)
 
 uint64_t gossip_resolver_tick(struct gossip_resolver *resolver, uint64_t now_us)
 {
-    if (resolver->looking_up) {
+    char *address = resolver->lookup_address;
+    if (address[0] != '\0') {
         finish_lookup(resolver, now_us);
     }
-    const struct name *name = resolver->looking_up ? NULL : next_due_name(resolver);
+    const struct name *name = address[0] != '\0' ? NULL : next_due_name(resolver);
     if (name != NULL) {
-        char address[NAME_BYTES + 8];
-        const char *const addresses[] = {address};
         bool ipv6 = strchr(name->host, ':') != NULL;
-        (void)snprintf(address, sizeof address, ipv6 ? "[%s]:0" : "%s:0", name->host);
-
-        /* The lookup cannot start while a seed is being resolved. In that case, it is retried
-         * later. */
-        resolver->looking_up =
-            resolver->udp->ops->start_lookup(resolver->udp->ctx, addresses, 1) == NK_OK;
+        (void)snprintf(address, sizeof resolver->lookup_address, ipv6 ? "[%s]:0" : "%s:0",
+                       name->host);
         resolver->lookup_hash = name->hash;
     }
-    return resolver->looking_up || name != NULL ? now_us + POLL_US : UINT64_MAX;
+    if (address[0] == '\0') {
+        return UINT64_MAX;
+    }
+    resolver->udp->ops->start_lookup(resolver->udp->ctx, address);
+    return now_us + POLL_US;
 }
 
 bool gossip_resolver_next_waiting(struct gossip_resolver *resolver, struct nk_endpoint *out_source)

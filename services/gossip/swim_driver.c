@@ -9,8 +9,8 @@
  * the bus. */
 #define DATAGRAMS_PER_TICK         64
 
-/* The intervals between DNS lookups of the seeds, which are resolved one at a time. The shorter
- * interval applies until every seed has been resolved and another node has responded. */
+/* The intervals between the DNS lookups of a seed. The shorter interval applies until the seed has
+ * been resolved and another node has responded. */
 #define LOOKUP_INITIAL_INTERVAL_US NK_US_PER_SEC
 #define LOOKUP_INTERVAL_US         (30 * NK_US_PER_SEC)
 
@@ -46,6 +46,9 @@ static const char target[] = "gossip";
 struct seed {
     struct nk_endpoint addresses[SEED_ADDRESSES_MAX];
     size_t address_count;
+
+    /* The time of the next lookup. It is in the past while a lookup is running. */
+    uint64_t lookup_due_us;
 };
 
 struct gossip_swim_driver {
@@ -56,15 +59,11 @@ struct gossip_swim_driver {
     struct swim *swim;
     uint64_t swim_due_us;
 
-    /* The time of the next lookup, or UINT64_MAX if there are no seeds. */
+    /* When a lookup must be started or polled, or UINT64_MAX if there are no seeds. */
     uint64_t lookup_due_us;
-    bool looking_up;
 
     /* One element per entry in cluster.seed_nodes. */
     struct seed *seeds;
-
-    /* The index of the seed that is being resolved or will be resolved next. */
-    size_t seed_next;
 
     /* When the newly resolved seeds must be passed to SWIM, or UINT64_MAX if there are none. */
     uint64_t seeds_due_us;
@@ -372,15 +371,13 @@ static size_t count_alive(const struct gossip_swim_driver *driver)
     return alive;
 }
 
-/* Passes all resolved seed addresses to SWIM. Returns false if any seed has no address. */
-static bool set_seeds(struct gossip_swim_driver *driver)
+/* Passes all resolved seed addresses to SWIM. */
+static void set_seeds(struct gossip_swim_driver *driver)
 {
     struct nk_endpoint addresses[SWIM_SEEDS_MAX];
     size_t count = 0;
-    bool all = true;
     for (size_t i = 0; i < driver->context->config->cluster.seed_nodes.count; i++) {
         const struct seed *seed = &driver->seeds[i];
-        all &= seed->address_count > 0;
         for (size_t j = 0; j < seed->address_count && count < SWIM_SEEDS_MAX; j++) {
             addresses[count++] = seed->addresses[j];
         }
@@ -388,41 +385,43 @@ static bool set_seeds(struct gossip_swim_driver *driver)
     swim_set_seeds(driver->swim, addresses, count);
     driver->seeds_due_us = UINT64_MAX;
     driver->swim_due_us = 0;
-    return all;
 }
 
+/* Starts or polls the lookup of seed `i`. Returns true if the lookup has completed. */
+static bool look_up_seed(struct gossip_swim_driver *driver, size_t i, uint64_t now_us)
+{
+    const char *name = driver->context->config->cluster.seed_nodes.items[i];
+    const struct nk_udp *udp = driver->udp;
+    struct seed *seed = &driver->seeds[i];
+    bool had_address = seed->address_count > 0;
+    udp->ops->start_lookup(udp->ctx, name);
+    if (!udp->ops->collect_lookup(udp->ctx, name, seed->addresses, SEED_ADDRESSES_MAX,
+                                  &seed->address_count)) {
+        return false;
+    }
+    if (had_address || seed->address_count > 0) {
+        driver->seeds_due_us = nk_min_u64(driver->seeds_due_us, now_us + SEED_BATCH_US);
+    }
+    bool found = seed->address_count > 0 && count_alive(driver) > 1;
+    seed->lookup_due_us = now_us + (found ? LOOKUP_INTERVAL_US : LOOKUP_INITIAL_INTERVAL_US);
+    return true;
+}
+
+/* Looks up the seeds independently of each other, so that a slow name delays no other seed. */
 static void resolve_seeds(struct gossip_swim_driver *driver, uint64_t now_us)
 {
-    const struct nk_config_list *names = &driver->context->config->cluster.seed_nodes;
-    const struct nk_udp *udp = driver->udp;
-    struct seed *seed = &driver->seeds[driver->seed_next];
-    if (driver->looking_up && udp->ops->collect_lookup(udp->ctx, seed->addresses,
-                                                       SEED_ADDRESSES_MAX, &seed->address_count)) {
-        driver->looking_up = false;
-        driver->seed_next++;
-        driver->lookup_due_us = now_us;
-        if (driver->seed_next == names->count) {
-            driver->seed_next = 0;
-            bool found = set_seeds(driver) && count_alive(driver) > 1;
-            driver->lookup_due_us += found ? LOOKUP_INTERVAL_US : LOOKUP_INITIAL_INTERVAL_US;
-        } else if (seed->address_count > 0) {
-            driver->seeds_due_us = nk_min_u64(driver->seeds_due_us, now_us + SEED_BATCH_US);
+    bool is_waiting = false;
+    uint64_t next_us = UINT64_MAX;
+    for (size_t i = 0; i < driver->context->config->cluster.seed_nodes.count; i++) {
+        if (now_us >= driver->seeds[i].lookup_due_us && !look_up_seed(driver, i, now_us)) {
+            is_waiting = true;
         }
+        next_us = nk_min_u64(next_us, driver->seeds[i].lookup_due_us);
     }
-    if (now_us >= driver->seeds_due_us) {
-        (void)set_seeds(driver);
+    if (driver->seeds_due_us != UINT64_MAX && (!is_waiting || now_us >= driver->seeds_due_us)) {
+        set_seeds(driver);
     }
-    if (!driver->looking_up && now_us >= driver->lookup_due_us) {
-        const char *const *name = &names->items[driver->seed_next];
-        driver->looking_up = udp->ops->start_lookup(udp->ctx, name, 1) == NK_OK;
-
-        /* The lookup cannot start while the resolver has another lookup in progress, so retry
-         * shortly. */
-        driver->lookup_due_us = now_us + LOOKUP_POLL_US;
-    }
-    if (driver->looking_up) {
-        driver->lookup_due_us = now_us + LOOKUP_POLL_US;
-    }
+    driver->lookup_due_us = is_waiting ? now_us + LOOKUP_POLL_US : next_us;
 }
 
 struct gossip_seed gossip_swim_driver_seed(const struct gossip_swim_driver *driver, size_t i)
@@ -675,7 +674,7 @@ uint64_t gossip_swim_driver_tick(struct gossip_swim_driver *driver, uint64_t now
     driver->ctx = ctx;
     receive_datagrams(driver, now_us);
     contact_resolved_senders(driver, now_us);
-    if (driver->lookup_due_us != UINT64_MAX) {
+    if (now_us >= driver->lookup_due_us) {
         resolve_seeds(driver, now_us);
     }
     if (now_us >= driver->swim_due_us) {

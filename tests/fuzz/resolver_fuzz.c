@@ -14,11 +14,10 @@ static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes da
     *sent_bytes += datagram.size;
 }
 
-static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, size_t count)
+static void udp_start_lookup(void *ctx, const char *address)
 {
     (void)ctx;
-    NK_ASSERT(count == 1 && strcmp(addresses[0], "db:0") == 0);
-    return NK_OK;
+    NK_ASSERT(strcmp(address, "db:0") == 0);
 }
 
 static uint16_t udp_port(void *ctx)

@@ -103,40 +103,38 @@ static bool udp_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_da
     return true;
 }
 
-static enum nk_err udp_start_lookup(void *ctx, const char *const *names, size_t count)
+/* Returns the host number of a name such as "node2:7447". */
+static uint8_t host_of_name(const char *name)
+{
+    unsigned long number = strtoul(name + strlen("node"), NULL, 10);
+    NK_ASSERT(number < UINT8_MAX);
+    return (uint8_t)(number + 1);
+}
+
+static void udp_start_lookup(void *ctx, const char *name)
 {
     struct sim_process *process = ctx;
     struct sim_world *world = process->world;
-    if (process->udp.lookup_pending) {
-        return NK_BUSY;
+    uint64_t *resolved_us = &process->udp.resolved_us[host_of_name(name)];
+    if (*resolved_us == 0) {
+        *resolved_us =
+            world->now_us + 1 + nk_prng_below(&world->prng, world->profile.slow_frame_us_max);
     }
-    process->udp.lookup_pending = true;
-    process->udp.lookup_count = count;
-    for (size_t i = 0; i < count; i++) {
-        /* Names have the form "node2:7447". */
-        unsigned long number = strtoul(names[i] + strlen("node"), NULL, 10);
-        NK_ASSERT(i < SIM_NODES_MAX && number < UINT8_MAX);
-        process->udp.lookup_hosts[i] = (uint8_t)(number + 1);
-    }
-    process->udp.resolved_us =
-        world->now_us + nk_prng_below(&world->prng, world->profile.slow_frame_us_max);
-    return NK_OK;
 }
 
-static bool udp_poll_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                            size_t *out_count)
+static bool udp_poll_lookup(void *ctx, const char *name, struct nk_endpoint *out_endpoints,
+                            size_t capacity, size_t *out_count)
 {
     struct sim_process *process = ctx;
     const struct sim_world *world = process->world;
-    if (!process->udp.lookup_pending || world->now_us < process->udp.resolved_us) {
+    uint64_t *resolved_us = &process->udp.resolved_us[host_of_name(name)];
+    if (*resolved_us == 0 || world->now_us < *resolved_us) {
         return false;
     }
-    process->udp.lookup_pending = false;
-    bool known = world->now_us >= world->profile.dns_ready_us;
-    *out_count = known ? nk_min_size(process->udp.lookup_count, capacity) : 0;
-    for (size_t i = 0; i < *out_count; i++) {
-        out_endpoints[i] = endpoint_at(process->udp.lookup_hosts[i], SIM_GOSSIP);
-    }
+    NK_ASSERT(capacity > 0);
+    *resolved_us = 0;
+    *out_count = world->now_us >= world->profile.dns_ready_us;
+    out_endpoints[0] = endpoint_at(host_of_name(name), SIM_GOSSIP);
     return true;
 }
 
@@ -160,5 +158,5 @@ void sim_udp_detach(struct sim_process *process)
         nk_list_remove(&datagram->link);
         nk_free(datagram);
     }
-    process->udp.lookup_pending = false;
+    memset(process->udp.resolved_us, 0, sizeof process->udp.resolved_us);
 }

@@ -143,14 +143,10 @@ struct sim_meta_fault {
 struct sim_udp {
     /* The received datagrams that have not been read, oldest first. */
     struct nk_list inbox;
-    bool lookup_pending;
 
-    /* The time at which the name lookup completes. */
-    uint64_t resolved_us;
-
-    /* The host numbers that are being looked up. */
-    uint8_t lookup_hosts[SIM_NODES_MAX];
-    size_t lookup_count;
+    /* For each host number, the time at which the lookup of its name completes, or 0 if no lookup
+     * is pending. */
+    uint64_t resolved_us[UINT8_MAX + 1];
 };
 
 struct sim_process {

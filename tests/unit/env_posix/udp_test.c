@@ -5,6 +5,7 @@
 #include <poll.h>
 #include <stdio.h>
 
+#include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
 #include "temp_dir.h"
@@ -96,34 +97,39 @@ Test(env_posix_udp, icmp_error_does_not_hide_datagram)
     env_posix_udp_close(&b);
 }
 
-static size_t look_up(const struct nk_udp *udp, const char *const *addresses, size_t count,
-                      struct nk_endpoint *out_found, size_t capacity)
+static size_t await_lookup(const struct nk_udp *udp, const char *address,
+                           struct nk_endpoint *out_found, size_t capacity)
 {
     size_t found;
-    cr_assert_eq(udp->ops->start_lookup(udp->ctx, addresses, count), NK_OK);
-    cr_expect_eq(udp->ops->start_lookup(udp->ctx, addresses, count), NK_BUSY);
-    while (!udp->ops->collect_lookup(udp->ctx, out_found, capacity, &found)) {
+    while (!udp->ops->collect_lookup(udp->ctx, address, out_found, capacity, &found)) {
         (void)poll(NULL, 0, 1);
     }
-    cr_expect_not(udp->ops->collect_lookup(udp->ctx, out_found, capacity, &found));
+    cr_expect_not(udp->ops->collect_lookup(udp->ctx, address, out_found, capacity, &found));
     return found;
 }
 
-Test(env_posix_udp, resolves_names_and_literals)
+Test(env_posix_udp, resolves_names_and_literals_concurrently)
 {
     static const char *const addresses[] = {"10.1.2.3:7", "no-such-host.invalid:8",
-                                            "[2001:db8::1]:9"};
+                                            "[2001:db8::1]:9", "10.1.2.4:7"};
     static const struct nk_endpoint expected[] = {
         {{[10] = 0xff, 0xff, 10, 1, 2, 3}, 7},
         {{0x20, 0x01, 0x0d, 0xb8, [15] = 1}, 9},
     };
     struct env_posix_udp *udp = open_udp("127.0.0.1:0");
     struct nk_udp interface = env_posix_udp(udp);
+
+    /* The second call for each address has no effect. */
+    for (size_t i = 0; i < 2 * NK_COUNT_OF(addresses); i++) {
+        interface.ops->start_lookup(interface.ctx, addresses[i / 2]);
+    }
     struct nk_endpoint found[8];
-    cr_assert_eq(look_up(&interface, addresses, 3, found, 8), 2);
+    cr_assert_eq(await_lookup(&interface, addresses[2], found, 8), 1);
+    cr_expect(nk_endpoint_equal(&found[0], &expected[1]));
+    cr_assert_eq(await_lookup(&interface, addresses[0], found, 8), 1);
     cr_expect(nk_endpoint_equal(&found[0], &expected[0]));
-    cr_expect(nk_endpoint_equal(&found[1], &expected[1]));
-    cr_expect_eq(look_up(&interface, addresses, 3, found, 1), 1);
+    cr_expect_eq(await_lookup(&interface, addresses[1], found, 8), 0);
+    cr_expect_eq(await_lookup(&interface, addresses[3], found, 0), 0);
     env_posix_udp_close(&udp);
 }
 
@@ -142,11 +148,10 @@ static size_t thread_count(void)
 Test(env_posix_udp, close_does_not_wait_for_lookup)
 {
     size_t threads = thread_count();
-    static const char *const addresses[] = {"no-such-host.invalid:8"};
     for (size_t i = 0; i < 20; i++) {
         struct env_posix_udp *udp = open_udp("127.0.0.1:0");
         struct nk_udp interface = env_posix_udp(udp);
-        cr_assert_eq(interface.ops->start_lookup(interface.ctx, addresses, 1), NK_OK);
+        interface.ops->start_lookup(interface.ctx, "no-such-host.invalid:8");
         env_posix_udp_close(&udp);
     }
 

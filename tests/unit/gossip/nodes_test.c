@@ -132,23 +132,23 @@ static bool udp_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_da
     return true;
 }
 
-static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, size_t count)
+static void udp_start_lookup(void *ctx, const char *address)
 {
     struct node *node = ctx;
-    cr_assert_eq(count, 1);
-    node->lookup_hangs = strcmp(addresses[0], HANGING_SEED) == 0;
-    cr_assert(node->lookup_hangs || strcmp(addresses[0], node->cluster->seed) == 0);
-    cr_assert_not(node->looking_up);
-    node->looking_up = true;
-    return NK_OK;
+    if (strcmp(address, HANGING_SEED) == 0) {
+        node->lookup_hangs = true;
+    } else {
+        cr_assert_str_eq(address, node->cluster->seed);
+        node->looking_up = true;
+    }
 }
 
-static bool udp_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                               size_t *out_count)
+static bool udp_collect_lookup(void *ctx, const char *address, struct nk_endpoint *out_endpoints,
+                               size_t capacity, size_t *out_count)
 {
     struct node *node = ctx;
     cr_assert_geq(capacity, 1);
-    if (node->lookup_hangs) {
+    if (strcmp(address, HANGING_SEED) == 0 || !node->looking_up) {
         return false;
     }
     *out_count = node->cluster->seed_known;
@@ -431,7 +431,7 @@ Test(gossip_nodes, contacts_a_seed_while_the_lookup_of_another_seed_hangs)
 {
     struct cluster *cluster = open_cluster();
     struct node *node = &cluster->nodes[1];
-    const char *seeds[] = {cluster->seed, HANGING_SEED};
+    const char *seeds[] = {HANGING_SEED, cluster->seed};
     stop(node);
     node->fake.config.cluster.seed_nodes = (struct nk_config_list){seeds, NK_COUNT_OF(seeds)};
     start(node);

@@ -42,18 +42,17 @@ static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes da
     nk_buf_append(&process->sent, datagram);
 }
 
-static enum nk_err udp_start_lookup(void *ctx, const char *const *addresses, size_t count)
+static void udp_start_lookup(void *ctx, const char *address)
 {
     (void)ctx;
-    cr_assert_eq(count, 1);
-    cr_expect_str_eq(addresses[0], "db.example:0");
-    return NK_OK;
+    cr_expect_str_eq(address, "db.example:0");
 }
 
-static bool udp_collect_lookup(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
-                               size_t *out_count)
+static bool udp_collect_lookup(void *ctx, const char *address, struct nk_endpoint *out_endpoints,
+                               size_t capacity, size_t *out_count)
 {
     const struct process *process = ctx;
+    cr_expect_str_eq(address, "db.example:0");
     size_t count = 0;
     for (; process->dns != NULL && process->dns[count] != NULL && count < capacity; count++) {
         out_endpoints[count] = endpoint_of(process->dns[count], 0);

@@ -232,6 +232,9 @@ Test(gossip_client, registers_again_when_the_lease_expires)
 
 #define REMOTE_GOSSIP "tcp://10.0.0.9:4711"
 
+/* A name whose lookup never completes. */
+#define HANGING_SEED  "hanging:7447"
+
 /* A fake seed, which responds to queries if `responds` is set. */
 struct seeds {
     bool unresolvable;
@@ -242,18 +245,22 @@ struct seeds {
     bool responded;
 };
 
-static enum nk_err look_up(void *ctx, const char *const *addresses, size_t count)
+static void look_up(void *ctx, const char *address)
 {
     struct seeds *seeds = ctx;
-    cr_expect_eq(count, 1);
-    cr_expect_str_eq(addresses[0], "seed:7447");
-    seeds->looked_up = true;
-    return NK_OK;
+    if (strcmp(address, HANGING_SEED) != 0) {
+        cr_expect_str_eq(address, "seed:7447");
+        seeds->looked_up = true;
+    }
 }
 
-static bool found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity, size_t *out_count)
+static bool found(void *ctx, const char *address, struct nk_endpoint *out_endpoints,
+                  size_t capacity, size_t *out_count)
 {
     struct seeds *seeds = ctx;
+    if (strcmp(address, HANGING_SEED) == 0) {
+        return false;
+    }
     cr_assert_geq(capacity, 1);
     out_endpoints[0] = seeds->from;
     *out_count = !seeds->unresolvable;
@@ -289,12 +296,12 @@ static bool receive_datagram(void *ctx, struct nk_endpoint *out_from, uint8_t *o
 
 static void configure_seeds(struct fixture *fixture, struct seeds *seeds)
 {
-    static const char *const names[] = {"seed:7447"};
+    static const char *const names[] = {HANGING_SEED, "seed:7447"};
     static const struct nk_udp_ops ops = {.send = send_datagram,
                                           .receive = receive_datagram,
                                           .start_lookup = look_up,
                                           .collect_lookup = found};
-    fixture->fake.config.cluster.seed_nodes = (struct nk_config_list){names, 1};
+    fixture->fake.config.cluster.seed_nodes = (struct nk_config_list){names, NK_COUNT_OF(names)};
     fixture->fake.env.udp = (struct nk_udp){&ops, seeds};
     *seeds = (struct seeds){.responds = true, .from = {{[10] = 0xff, 0xff, 10, 0, 0, 9}, 7447}};
 }

@@ -245,11 +245,6 @@ static void record_health(struct swarm *swarm)
     swarm->redundancy = machine_set_size(replicas_hosts(swarm, 0));
 }
 
-static bool has_bootstrapped(struct swarm *swarm)
-{
-    return oracle_has_cluster(swarm->scenario.oracle);
-}
-
 static void start_cluster(struct swarm *swarm)
 {
     struct scenario *scenario = &swarm->scenario;
@@ -262,13 +257,6 @@ static void start_cluster(struct swarm *swarm)
     }
     upgrade_prepare(swarm);
     scenario_start_members(scenario);
-
-    /* Every node is a seed, and each lookup is delayed by up to slow_frame_us_max. Gossip resolves
-     * the seeds one at a time, so a large cluster gets time for its additional lookups. */
-    uint64_t extra_lookups = nodes - nk_min_u64(nodes, SIM_INITIAL_NODES_MAX);
-    (void)swarm_await(swarm,
-                      extra_lookups * scenario->world->profile.slow_frame_us_max / NK_US_PER_MS,
-                      has_bootstrapped);
     (void)scenario_await_health(scenario, SIM_CHECK_CLUSTER, "the first start");
     upgrade_install(swarm);
     if (scenario->world->failed) {
