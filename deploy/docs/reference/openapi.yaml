@@ -1052,6 +1052,11 @@ components:
         shards_at_zone_risk: {type: integer}
         system_shard: {type: integer}
         registry_index: {type: integer}
+        cluster_version:
+          type: object
+          properties:
+            version: {type: string}
+            held: {type: boolean}
         paused_until_ms: {type: integer}
         paused: {type: boolean}
         postponed: {type: boolean}

@@ -4,6 +4,7 @@
 #include "services/admin/placement/describe.h"
 
 #include "common/base/alloc.h"
+#include "common/service/version.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
@@ -142,7 +143,15 @@ void describe_placement(const struct observation *observation, const struct plan
 {
     const struct planner_cluster *cluster = &observation->cluster;
     uint64_t until_ms = observation->registry.paused_until_ms;
+    char memory[16];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    nk_version_format(&text, observation->registry.cluster_version);
+    Norikv__V1__ClusterVersion version = NORIKV__V1__CLUSTER_VERSION__INIT;
+    version.version = memory;
+    version.held = observation->registry.version_held;
     Norikv__V1__Placement head = NORIKV__V1__PLACEMENT__INIT;
+    head.cluster_version = &version;
     head.replication_factor = cluster->settings.replication_factor;
     head.paused = cluster->settings.paused;
     head.paused_until_ms = head.paused && until_ms != UINT64_MAX ? until_ms : 0;

@@ -74,6 +74,15 @@ static bool is_bootstrapped(const struct ctl_health *health)
     return strcmp(health->reason, "not-bootstrapped") != 0;
 }
 
+/* Prefers the placement, because it is based on reports that were collected for this command.
+ * /health is based on periodic reports, which may precede a hold or a release. */
+static bool is_version_held(const struct status *status)
+{
+    return status->placement != NULL && status->placement->cluster_version != NULL
+               ? status->placement->cluster_version->held
+               : status->health->cluster_version_held;
+}
+
 /* Initializes `out_arena`, which holds part of the result. */
 static struct status collect_status(const struct ctl_common *common, const struct ctl_view *view,
                                     struct nk_arena *out_arena)
@@ -443,7 +452,7 @@ static void print_text(const struct status *status)
     }
     if (status->health->cluster_version[0] != '\0') {
         (void)printf("version %s%s\n", status->health->cluster_version,
-                     status->health->cluster_version_held ? " (held)" : "");
+                     is_version_held(status) ? " (held)" : "");
     }
     print_nodes(status);
     if (!is_bootstrapped(status->health)) {
@@ -509,7 +518,7 @@ void ctl_status_json(const struct ctl_common *common, const struct ctl_view *vie
     }
     ctl_json_text(&json, "version", status->health->cluster_version);
     nk_json_name(&json, "version_held");
-    nk_json_bool(&json, status->health->cluster_version_held);
+    nk_json_bool(&json, is_version_held(status));
     write_problems(&json, status);
     nk_json_name(&json, "nodes");
     nk_json_open(&json, '[');

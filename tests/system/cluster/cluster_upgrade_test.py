@@ -296,6 +296,15 @@ class RollingUpgrade(unittest.TestCase):
             self.assertEqual(node.wait_for_exit(), 78)
             self.assertIn(f"the cluster runs version {NEXT_VERSION}", node.log_tail(100))
 
+    def test_status_shows_a_hold_and_a_release_immediately_on_every_node(self):
+        cluster = Cluster(self, shards=1)
+        nodes = cluster.bootstrap()
+        harness.wait_for(lambda: "placement" in cluster.json("status"), "an active admin process")
+        for node in nodes:
+            for words, held in ((["hold"], True), (["release", "--yes"], False)):
+                cluster.json("cluster-version", *words, via=nodes[0])
+                self.assertEqual(cluster.json("status", code=None, via=node)["version_held"], held)
+
     def test_a_held_version_allows_a_rollback_after_the_last_node(self):
         target = harness.make_directory("hold-backups")
         cluster = Cluster(self, *keys.settings(backup__target=target), shards=4)
