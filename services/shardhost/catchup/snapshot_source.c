@@ -436,6 +436,12 @@ bool snapshot_source_awaits_fetch(const struct replica *replica)
     return checkpoint != NULL && !checkpoint->fetch_started;
 }
 
+bool snapshot_source_is_sending(const struct replica *replica)
+{
+    const struct checkpoint *checkpoint = replica->source.checkpoint;
+    return checkpoint != NULL && checkpoint->fetch_started;
+}
+
 static void send_chunk(struct host *host, nk_peer to,
                        const Norikv__Internal__V1__CheckpointChunk *message)
 {

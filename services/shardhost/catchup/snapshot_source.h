@@ -38,6 +38,9 @@ bool snapshot_source_flush_is_overdue(const struct replica *replica);
  * requested yet. */
 bool snapshot_source_awaits_fetch(const struct replica *replica);
 
+/* Returns whether a follower has started to fetch the replica's checkpoint and still needs it. */
+bool snapshot_source_is_sending(const struct replica *replica);
+
 /* Handles a packed CheckpointRequest. The response is sent after a worker has read the chunk. */
 void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes request);
 

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
+#include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_plan.h"
@@ -128,10 +129,12 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
 void leader_balance_review(struct leader_balance_pass *pass, struct replica *replica,
                            const struct placement_plan *current)
 {
-    /* Skip groups with a surplus replica, because a new leader would restart the move timeout. */
+    /* Skip groups with a surplus replica, because a new leader would restart the move timeout. Also
+     * skip a group whose follower is fetching a snapshot, because a new leader has other tables. */
     if (replica->shard_id < replica->host->total_shards &&
         pass->transfer_count < pass->transfers_max &&
-        current->count <= replica_replication_factor(replica)) {
+        current->count <= replica_replication_factor(replica) &&
+        !snapshot_source_is_sending(replica)) {
         pass->transfer_count += rebalance_leader(replica, current, pass->stores);
     }
 }

@@ -156,6 +156,31 @@ Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_catchup, leader_balancing_does_not_restart_a_snapshot_fetch)
+{
+    struct test_cluster cluster;
+    open_with_cold_keys(&cluster, 0);
+    start_follower(&cluster);
+    for (size_t ms = 0; ms < 10000 && snapshot_received_bytes(&cluster) == 0; ms++) {
+        test_cluster_run(&cluster, 1);
+    }
+    cr_assert_gt(snapshot_received_bytes(&cluster), 0);
+
+    /* The second host becomes eligible to lead while the fetch is unfinished. */
+    cluster.drops_snapshots = true;
+    raft_term term = status_of(&cluster, 0).term;
+    evacuation_set_draining(cluster.hosts[1].role, false);
+    test_cluster_run(&cluster, 15000);
+    const struct host *second = cluster.hosts[1].role;
+    cr_expect_eq(second->totals.leader_count, OTHER_SHARDS / 2);
+    cr_expect_eq(status_of(&cluster, 0).term, term);
+
+    cluster.drops_snapshots = false;
+    test_cluster_run(&cluster, 15000);
+    expect_cold_key_on_follower(&cluster, "");
+    test_cluster_close(&cluster);
+}
+
 /* Fails each disk operation of the installation in turn. */
 Test(shardhost_catchup, snapshot_installation_survives_an_io_error)
 {
