@@ -5,7 +5,11 @@
  * removed. After a crash, at least one of the two directories is usable.
  *
  * Table contents are synced because they will become part of a database. Anything else that is lost
- * in a power failure is simply copied again. */
+ * in a power failure is simply copied again.
+ *
+ * A table is received under a temporary name, and is renamed once it has been synced. A file whose
+ * sync has failed is therefore never reused, even after a restart. The kernel may have marked its
+ * unwritten pages as clean, so a second sync could succeed without making them durable. */
 
 #include "services/shardhost/engine/lsm/db.h"
 
@@ -16,12 +20,16 @@
 
 /* One call to lsm_copy_link verifies at most about LINK_BYTES bytes and looks up at most LINK_COUNT
  * tables. */
-#define LINK_BYTES ((uint64_t)(64 * NK_MIB))
-#define LINK_COUNT ((size_t)1000)
+#define LINK_BYTES           ((uint64_t)(64 * NK_MIB))
+#define LINK_COUNT           ((size_t)1000)
+
+/* The temporary name is that of table 0, which no database uses. Every release deletes such a file
+ * along with its directory. */
+#define PARTIAL_TABLE_NUMBER 0
 
 enum presence {
     ABSENT,
-    /* An earlier process may have written the file, and it has not been synced or verified. */
+    /* An earlier process may have written the file, and it has not been verified. */
     UNCHECKED,
     CHECKED,
 };
@@ -262,13 +270,29 @@ static enum nk_err check_table(struct lsm_copy *copy, size_t index)
     return err;
 }
 
-/* Removes a table whose sync has failed, so that no copy reuses it. The kernel may have marked the
- * unwritten pages as clean, so a second sync could succeed without making them durable. */
-static void discard_table(const struct lsm_copy *copy, size_t index)
+/* Syncs a table that an earlier process has left, because version 0.10.0 wrote tables under their
+ * final names and may have been killed before the sync. Removes the table if that fails. */
+static enum nk_err sync_previous_table(struct lsm_copy *copy, const struct lsm_copy *previous,
+                                       size_t index)
 {
     char path[NK_PATH_BYTES_MAX];
-    table_path(copy, index, path);
-    (void)!remove_existing(copy, path);
+    table_path(previous, index, path);
+    struct nk_file *file = NULL;
+    enum nk_err err = nk_fs_open(fs_of(copy), path, NK_FS_WRITE, &file);
+    if (err == NK_OK) {
+        err = nk_fs_sync(fs_of(copy), file);
+    }
+    nk_fs_close(fs_of(copy), &file);
+    if (err == NK_OK || err == NK_NOT_FOUND) {
+        return NK_OK;
+    }
+    if (err != NK_BUSY) {
+        previous->tables[index] = ABSENT;
+        if (remove_existing(copy, path) != NK_OK) {
+            return check_io(copy, err, "cannot sync or remove table of previous copy");
+        }
+    }
+    return check_io(copy, err, "cannot sync table of previous copy");
 }
 
 static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *checked_bytes)
@@ -279,11 +303,16 @@ static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *che
     if (previous == NULL) {
         return NK_OK;
     }
+    enum nk_err err =
+        previous->tables[same] == CHECKED ? NK_OK : sync_previous_table(copy, previous, same);
+    if (err != NK_OK) {
+        return err;
+    }
     char from[NK_PATH_BYTES_MAX];
     char to[NK_PATH_BYTES_MAX];
     table_path(previous, same, from);
     table_path(copy, index, to);
-    enum nk_err err = remove_existing(copy, to);
+    err = remove_existing(copy, to);
     if (err == NK_OK) {
         err = nk_fs_link(fs_of(copy), from, to);
     }
@@ -295,25 +324,9 @@ static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *che
         return NK_OK;
     }
     *checked_bytes += copy->state.tables[index].meta.size_bytes;
-
-    /* The earlier process may have been killed between its last write and the sync. */
-    struct nk_file *file = NULL;
-    err = nk_fs_open(fs_of(copy), to, NK_FS_WRITE, &file);
-    if (err == NK_BUSY) {
-        return err;
-    }
-    if (err == NK_OK) {
-        err = nk_fs_sync(fs_of(copy), file);
-    }
-    nk_fs_close(fs_of(copy), &file);
-    if (err != NK_OK) {
-        discard_table(previous, same);
-        discard_table(copy, index);
-        return NK_OK;
-    }
     err = check_table(copy, index);
 
-    /* The previous copy did not receive the whole table, so it will be fetched again. */
+    /* A corrupt or incomplete table is fetched again. */
     return err == NK_CORRUPT ? NK_OK : err;
 }
 
@@ -403,40 +416,36 @@ static enum nk_err add_to_manifest(struct lsm_copy *copy, uint64_t size, struct 
     return err;
 }
 
-static enum nk_err open_table(const struct lsm_copy *copy, struct nk_file **out_file)
-{
-    char path[NK_PATH_BYTES_MAX];
-    table_path(copy, copy->next, path);
-    return copy->offset == 0 ? create_file(copy, path, out_file)
-                             : nk_fs_open(fs_of(copy), path, NK_FS_WRITE, out_file);
-}
-
 static enum nk_err add_to_table(struct lsm_copy *copy, struct nk_bytes data)
 {
     const struct nk_fs *fs = fs_of(copy);
-    bool last = copy->offset + data.size == copy->state.tables[copy->next].meta.size_bytes;
+    char name[LSM_FILE_NAME_BYTES_MAX];
+    char partial[NK_PATH_BYTES_MAX];
+    lsm_table_name(PARTIAL_TABLE_NUMBER, name);
+    lsm_path(copy->directory, name, partial);
     struct nk_file *file = NULL;
-    enum nk_err err = open_table(copy, &file);
+    enum nk_err err = copy->offset == 0 ? create_file(copy, partial, &file)
+                                        : nk_fs_open(fs, partial, NK_FS_WRITE, &file);
     if (err == NK_OK) {
         err = nk_fs_pwrite(fs, file, copy->offset, data);
     }
-    bool complete = err == NK_OK && last;
-    if (complete) {
-        err = nk_fs_sync(fs, file);
+    if (err != NK_OK || copy->offset + data.size < lsm_copy_file_size(copy)) {
+        nk_fs_close(fs, &file);
+        copy->offset += err == NK_OK ? data.size : 0;
+        return check_io(copy, err, "cannot write table");
     }
+    err = nk_fs_sync(fs, file);
     nk_fs_close(fs, &file);
-    err = check_io(copy, err, "cannot write table");
-    if (complete && err != NK_OK) {
-        discard_table(copy, copy->next);
-        copy->offset = 0;
-    }
-    if (err == NK_OK && last) {
-        err = check_table(copy, copy->next);
-    }
     if (err == NK_OK) {
-        copy->offset = last ? 0 : copy->offset + data.size;
+        char path[NK_PATH_BYTES_MAX];
+        table_path(copy, copy->next, path);
+        err = nk_fs_rename(fs, partial, path);
     }
-    return err;
+    err = check_io(copy, err, "cannot write table");
+
+    /* After an error, the table is fetched again from its beginning. */
+    copy->offset = 0;
+    return err == NK_OK ? check_table(copy, copy->next) : err;
 }
 
 enum nk_err lsm_copy_add(struct lsm_copy *copy, uint64_t size, struct nk_bytes data)

@@ -190,9 +190,16 @@ Test(lsm_copy, resumes_after_crash, .init = setup, .fini = teardown)
     check_copy(directory, 100);
 }
 
-/* Copies a database with one table to copies/1, but does not complete the sync of that table. The
- * process is either killed before the sync, or the sync fails. */
-static struct lsm_copy *copy_until_sync(bool kill)
+enum interruption {
+    /* Version 0.10.0, which wrote a table under its final name, is killed before the sync. */
+    OLD_VERSION_KILLED,
+    SYNC_FAILS,
+    /* The sync and all later operations fail until the process is killed. */
+    DISK_FAILS,
+};
+
+/* Copies a database with one table to copies/1, but does not complete the sync of that table. */
+static struct lsm_copy *copy_until_sync(enum interruption interruption)
 {
     struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(rig.db);
     struct lsm_copy *copy;
@@ -207,10 +214,11 @@ static struct lsm_copy *copy_until_sync(bool kill)
     struct nk_buf data = {0};
     cr_assert_eq(lsm_checkpoint_read(checkpoint, file, offset, CHUNK_BYTES, &data, &size), NK_OK);
     lsm_checkpoint_end(&checkpoint);
-    if (kill) {
+    if (interruption == OLD_VERSION_KILLED) {
         char path[NK_PATH_BYTES_MAX];
         lsm_path("copies/1", file, path);
         struct nk_fs fs = sim_fs_handle(rig.sim);
+        cr_assert_eq(nk_fs_rename(&fs, "copies/1/0000000000.sst", path), NK_OK);
         struct nk_file *table;
         cr_assert_eq(nk_fs_open(&fs, path, NK_FS_WRITE, &table), NK_OK);
         cr_assert_eq(nk_fs_pwrite(&fs, table, offset, nk_buf_bytes(&data)), NK_OK);
@@ -218,6 +226,9 @@ static struct lsm_copy *copy_until_sync(bool kill)
     } else {
         /* The operations are the open, the write and the sync. */
         sim_fs_fail_at(rig.sim, 3, NK_IO);
+        if (interruption == DISK_FAILS) {
+            sim_fs_cut_power_after(rig.sim, 3);
+        }
         cr_assert_eq(lsm_copy_add(copy, size, nk_buf_bytes(&data)), NK_IO);
     }
     nk_buf_deinit(&data);
@@ -227,7 +238,7 @@ static struct lsm_copy *copy_until_sync(bool kill)
 Test(lsm_copy, fetches_table_again_after_failed_sync, .init = setup, .fini = teardown)
 {
     flush_keys(1, 50);
-    struct lsm_copy *copy = copy_until_sync(false);
+    struct lsm_copy *copy = copy_until_sync(SYNC_FAILS);
     uint64_t offset;
     cr_expect_not_null(lsm_copy_file(copy, &offset));
     cr_expect_eq(offset, 0);
@@ -267,9 +278,35 @@ Test(lsm_copy, reused_table_survives_power_loss)
     for (uint64_t seed = 1; seed <= 10; seed++) {
         setup();
         flush_keys(1, 50);
-        struct lsm_copy *copy = copy_until_sync(true);
+        struct lsm_copy *copy = copy_until_sync(OLD_VERSION_KILLED);
         lsm_copy_free(&copy);
         check_resumed_copy_is_durable("copies/1", seed);
+        teardown();
+    }
+}
+
+Test(lsm_copy, does_not_reuse_table_after_failed_sync_and_restart)
+{
+    for (uint64_t seed = 1; seed <= 10; seed++) {
+        struct lsm_options options = rig_options();
+        rig_init(&rig, seed, &options);
+        rig_must_open(&rig);
+        flush_keys(1, 50);
+        struct lsm_copy *copy = copy_until_sync(DISK_FAILS);
+        lsm_copy_free(&copy);
+        rig_close(&rig);
+        sim_fs_kill(rig.sim);
+        rig_must_open(&rig);
+        copy = resume_copy("copies/1", "copies/2");
+        struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(rig.db);
+        while (!lsm_copy_links(copy)) {
+            cr_assert_eq(add_chunk(copy, checkpoint, false), NK_OK);
+        }
+        lsm_checkpoint_end(&checkpoint);
+        cr_assert_eq(lsm_copy_link(copy), NK_OK);
+        cr_expect_gt(lsm_copy_missing_bytes(copy), 0);
+        lsm_copy_free(&copy);
+        check_resumed_copy_is_durable("copies/2", seed);
         teardown();
     }
 }
@@ -278,7 +315,7 @@ Test(lsm_copy, reused_table_survives_power_loss)
 static struct lsm_copy *copy_until_reuse(void)
 {
     flush_keys(1, 50);
-    struct lsm_copy *copy = copy_until_sync(true);
+    struct lsm_copy *copy = copy_until_sync(OLD_VERSION_KILLED);
     lsm_copy_free(&copy);
     copy = resume_copy("copies/1", "copies/2");
     struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(rig.db);
@@ -311,6 +348,19 @@ Test(lsm_copy, reused_table_survives_fault_and_power_loss)
         for (uint64_t operation = 1; check_fault_during_reuse(operation, seed); operation++) {
         }
     }
+}
+
+Test(lsm_copy, reports_failed_sync_of_reused_table, .init = setup, .fini = teardown)
+{
+    struct lsm_copy *copy = copy_until_reuse();
+
+    /* The operations are two calls of mkdir, the open and the sync. */
+    sim_fs_fail_at(rig.sim, 4, NK_IO);
+    cr_assert_eq(lsm_copy_link(copy), NK_IO);
+    cr_expect_str_eq(lsm_copy_fault(copy)->what, "cannot sync table of previous copy");
+    cr_assert_eq(lsm_copy_link(copy), NK_OK);
+    cr_expect_gt(lsm_copy_missing_bytes(copy), 0);
+    lsm_copy_free(&copy);
 }
 
 Test(lsm_copy, reuses_table_after_descriptor_shortage)
