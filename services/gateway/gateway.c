@@ -225,6 +225,11 @@ const struct nk_config *gateway_config(const struct gateway *gateway)
     return gateway->context.config;
 }
 
+const struct nk_log *gateway_log(const struct gateway *gateway)
+{
+    return &gateway->context.env->log;
+}
+
 void gateway_record_port_heartbeat(struct gateway *gateway)
 {
     atomic_store_explicit(&gateway->port_heartbeat_us, now_us(gateway), memory_order_relaxed);
@@ -766,6 +771,7 @@ static void open_key_watches(struct gateway *gateway)
         .dispatcher = gateway->dispatcher,
         .authorizer = gateway->authorizer,
         .metrics = context->metrics,
+        .log = gateway_log(gateway),
         .cluster_id = nk_bus_cluster_id(context->bus),
         .total_shards = context->config->cluster.total_shards,
         .key_bytes_max = context->config->limits.max_key_bytes,
@@ -802,6 +808,7 @@ static void open_lock_waits(struct gateway *gateway)
         .dispatcher = gateway->dispatcher,
         .authorizer = gateway->authorizer,
         .metrics = gateway->context.metrics,
+        .log = gateway_log(gateway),
         .clock = gateway->context.env->clock,
         .key_bytes_max = gateway->context.config->limits.max_key_bytes,
         .open = open_lock_watch,

@@ -13,6 +13,9 @@ struct gateway;
 /* Returns the configuration, which is valid until deinit. Thread-safe. */
 const struct nk_config *gateway_config(const struct gateway *gateway);
 
+/* Returns the log, which is valid until deinit. Thread-safe. */
+const struct nk_log *gateway_log(const struct gateway *gateway);
+
 /* Records that the gRPC port is accepting connections. After the first call, the frontend must call
  * this function at least once a second. Otherwise, the "grpc-port" readiness check fails after a
  * few seconds. Thread-safe. */

@@ -99,6 +99,10 @@ static bool read_next_chunk(void *ctx, struct nk_buf *out)
         free_response(events->current);
         (void)pthread_mutex_unlock(&events->lock);
         events->current = NULL;
+    } else if (progress == HTTP_WATCH_MALFORMED) {
+        nk_log_error(gateway_log(events->gateway), "gateway.watch",
+                     "received a malformed watch event",
+                     NK_LOG_TEXT("action", "closed an HTTP watch"));
     }
     return progress != HTTP_WATCH_MALFORMED;
 }

@@ -202,6 +202,10 @@ static void handle_watch_response(struct gateway_watch *watch, const struct watc
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, 0);
     const Norikv__V1__WatchResponse *response = (const Norikv__V1__WatchResponse *)nk_unpack(
         &norikv__v1__watch_response__descriptor, nk_buf_bytes(&packed), &arena);
+    if (response == NULL) {
+        nk_log_error(lock->waits->options.log, "gateway.watch", "received a malformed watch event",
+                     NK_LOG_TEXT("action", "ignored a change of a lock"));
+    }
     for (size_t i = 0; response != NULL && i < response->n_events; i++) {
         apply_event(lock, response->events[i]);
     }

@@ -11,6 +11,7 @@ struct lock_waits_options {
     struct gateway_dispatcher *dispatcher;
     struct gateway_authorizer *authorizer;
     struct nk_registry *metrics;
+    const struct nk_log *log;
     struct nk_clock clock;
     size_t key_bytes_max;
 

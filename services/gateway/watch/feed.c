@@ -417,6 +417,9 @@ static const watch_poll_response *decode_response(struct feed *feed, const struc
     const watch_poll_response *response = watch_poll_response_decode(
         nk_buf_bytes(&poll->message), context->total_shards, &context->arena);
     if (response == NULL) {
+        nk_log_error(
+            context->log, "gateway.watch", "received a malformed watch response",
+            NK_LOG_TEXT("node_id", gateway_router_node(context->router, poll->node)->node_id));
         return NULL;
     }
     context->recovery = nk_max_u64(context->recovery, response->recovery);

@@ -27,6 +27,7 @@
 struct feed_context {
     struct gateway_dispatcher *dispatcher;
     const struct gateway_router *router;
+    const struct nk_log *log;
     uint32_t total_shards;
 
     /* The time of the current tick. */

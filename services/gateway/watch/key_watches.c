@@ -380,6 +380,7 @@ void key_watches_open(const struct key_watches_options *options, struct key_watc
     struct subscription_context *context = &watches->context;
     context->feeds.dispatcher = options->dispatcher;
     context->feeds.router = gateway_dispatcher_router(options->dispatcher);
+    context->feeds.log = options->log;
     context->feeds.total_shards = options->total_shards;
     nk_arena_init(&context->feeds.arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_list_init(&context->awaiting_barrier);

@@ -13,6 +13,7 @@ struct key_watches_options {
     struct gateway_authorizer *authorizer;
     struct nk_budget *budget;
     struct nk_registry *metrics;
+    const struct nk_log *log;
     const uint8_t *cluster_id;
     uint32_t total_shards;
     size_t key_bytes_max;

@@ -161,9 +161,25 @@ static void exchange_respond_error(struct nk_http_exchange *exchange, unsigned s
     nk_buf_append_string(&test_call->body, message);
 }
 
+static void ignore_stream_call(struct nk_http_stream *stream)
+{
+    (void)stream;
+}
+
+static struct nk_http_stream *exchange_respond_stream(struct nk_http_exchange *exchange,
+                                                      const struct nk_http_response *response,
+                                                      const struct nk_http_stream_source *source)
+{
+    static struct nk_http_stream stream = {ignore_stream_call, ignore_stream_call};
+    exchange_respond(exchange, response);
+    ((struct test_call *)exchange)->source = *source;
+    return &stream;
+}
+
 static const struct nk_http_exchange_ops exchange_ops = {
     .header = exchange_header,
     .respond = exchange_respond,
+    .respond_stream = exchange_respond_stream,
     .respond_error = exchange_respond_error,
     .join_headers = exchange_join_headers,
 };

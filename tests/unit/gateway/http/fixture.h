@@ -40,6 +40,9 @@ struct test_call {
     /* The response headers, one "name: value" line each. */
     char fields[256];
     struct nk_buf body;
+
+    /* The source of a streamed response, whose `closed` callback the test must call. */
+    struct nk_http_stream_source source;
 };
 
 /* Passes a request to the handler. Unless the handler responds immediately, also delivers the body

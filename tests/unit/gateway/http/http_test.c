@@ -1,7 +1,9 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "common/base/hash.h"
 #include "common/base/limits.h"
+#include "proto/norikv/internal/v1/watch.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
 #include "tests/unit/gateway/http/fixture.h"
@@ -193,6 +195,51 @@ Test(gateway_http, malformed_response_is_a_logged_internal_error, .init = open_j
     cr_expect_eq(strncmp((const char *)test_call.body.data, "INTERNAL: internal error, id ", 29), 0,
                  "%s", (const char *)test_call.body.data);
     cr_expect_eq(fixture.fake.log_counts[NK_LOG_ERROR], 1);
+}
+
+/* Responds to the poll of a watch of the key "k", with an entry at `index` unless `events` is
+ * empty. */
+static void respond_to_poll(uint64_t index, const char *events)
+{
+    uint32_t shard =
+        nk_shard_of_key(nk_bytes_of_string("k"), fixture.fake.config.cluster.total_shards);
+    Norikv__Internal__V1__WatchEntry entry = NORIKV__INTERNAL__V1__WATCH_ENTRY__INIT;
+    entry.shard = shard;
+    entry.index = index;
+    entry.events = (ProtobufCBinaryData){strlen(events), (uint8_t *)(uintptr_t)events};
+    Norikv__Internal__V1__WatchPollResponse poll = NORIKV__INTERNAL__V1__WATCH_POLL_RESPONSE__INIT;
+    poll.entries = (Norikv__Internal__V1__WatchEntry *[]){&entry};
+    poll.n_entries = entry.events.len > 0;
+    poll.shard = &shard;
+    poll.cursor = &index;
+    poll.n_shard = poll.n_cursor = 1;
+    uint8_t memory[256];
+    (void)gateway_role_ops.tick(fixture.gateway);
+    fixture_reply(&fixture, NK_OK, "",
+                  nk_bytes_of(memory, protobuf_c_message_pack(&poll.base, memory)));
+    (void)gateway_role_ops.tick(fixture.gateway);
+}
+
+Test(gateway_http, malformed_watch_events_are_logged, .init = open_joined, .fini = close_fixture)
+{
+    send_request("GET", "/watch?key=k", NULL, "");
+    respond_to_poll(1, "");
+    cr_assert_eq(test_call.status, 200);
+
+    /* An event without a key invalidates the whole response. */
+    respond_to_poll(2, "\012\002\010\001");
+    cr_expect_eq(fixture.fake.log_counts[NK_LOG_ERROR], 1);
+
+    /* A truncated version is not detected until the event is converted to JSON. */
+    respond_to_poll(2, "\012\010\022\006\012\001k\032\001\010");
+    bool is_open = true;
+    for (size_t i = 0; i < 10 && is_open; i++) {
+        is_open = test_call.source.read(test_call.source.ctx, &test_call.body);
+    }
+    cr_expect_not(is_open);
+    cr_expect_eq(fixture.fake.log_counts[NK_LOG_ERROR], 2);
+    test_call.source.closed(test_call.source.ctx);
+    (void)gateway_role_ops.tick(fixture.gateway);
 }
 
 Test(gateway_http, gateway_validates_the_remaining_fields, .init = open_joined,

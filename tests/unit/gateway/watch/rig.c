@@ -469,6 +469,7 @@ void rig_open(struct rig *rig, size_t bytes_max)
         .dispatcher = rig->dispatcher,
         .authorizer = rig->authorizer,
         .metrics = rig->fake.context.metrics,
+        .log = &rig->fake.env.log,
         .cluster_id = rig->cluster_id,
         .total_shards = RIG_SHARDS,
         .key_bytes_max = NK_KEY_BYTES_MAX,
