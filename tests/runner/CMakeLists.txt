@@ -3,7 +3,9 @@ if(NOT NK_FUZZ)
   set_tests_properties(runner.summary PROPERTIES LABELS runner TIMEOUT 300 ENVIRONMENT
     "NK_BUILD_DIR=${PROJECT_BINARY_DIR};PYTHONPATH=${PROJECT_SOURCE_DIR}/tests/system")
   add_test(NAME runner.run COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/run_test.py)
-  set_tests_properties(runner.run PROPERTIES LABELS runner TIMEOUT 300)
+  add_test(NAME runner.install_deps
+    COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/install_deps_test.py)
+  set_tests_properties(runner.run runner.install_deps PROPERTIES LABELS runner TIMEOUT 300)
 endif()
 
 if(NK_SANITIZE AND NOT NK_FUZZ)
