@@ -187,8 +187,36 @@ static void print_result(const struct import *import)
                  import->options->keyspace);
 }
 
+/* Fails a dry run like the first step of the import if the keyspace exists. That step cannot be
+ * used, because it would cancel any other import or restore of the keyspace. */
+static bool check_keyspace_is_new(struct import *import)
+{
+    Norikv__V1__ListKeyspacesRequest request = NORIKV__V1__LIST_KEYSPACES_REQUEST__INIT;
+    const Norikv__V1__ListKeyspacesResponse *response =
+        ctl_admin_call(&import->command, "ListKeyspaces", &request.base,
+                       &norikv__v1__list_keyspaces_response__descriptor);
+    if (response == NULL) {
+        return false;
+    }
+    for (size_t i = 0; i < response->n_keyspaces; i++) {
+        if (strcmp(response->keyspaces[i]->name, import->options->keyspace) == 0) {
+            (void)ctl_fail("import", "the keyspace already exists; use --replace to replace it");
+            import->command.exit = CTL_BAD;
+            return false;
+        }
+    }
+    if (response->n_unavailable_shards > 0) {
+        import->command.exit = ctl_fail(
+            "import", "cannot check whether the keyspace exists, because shards are unavailable");
+    }
+    return response->n_unavailable_shards == 0;
+}
+
 static void run_import(struct import *import)
 {
+    if (import->options->dry_run && !import->options->replace && !check_keyspace_is_new(import)) {
+        return;
+    }
     if (!send_step(import, STEP(START))) {
         return;
     }

@@ -183,7 +183,10 @@ class Imports(KeyspaceTest):
                            revision=export["header"]["revision"])
 
         client.call("LeaseRevoke", ID=lease)
-        self.expect_error(self.run_import(text), 1, "import: the keyspace already exists")
+        for flags in ([], ["--dry-run"]):
+            self.expect_error(self.run_import(text, *flags), 1,
+                              "import: the keyspace already exists")
+        self.assertEqual(self.run_import(text, "--dry-run", "--replace").returncode, 0)
         self.assertEqual(self.listed(), {"a": 1101})
         self.assertEqual(self.run_import(text, "--replace").returncode, 0)
         self.assertEqual(contents(client), contents(source))
