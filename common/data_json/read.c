@@ -257,6 +257,10 @@ static bool read_members(const struct reader *reader, const struct position *pos
             return false;
         }
     }
+    if (type == &norikv__v1__touch_request__descriptor &&
+        json_object_get(object, "ttl_ms") == NULL) {
+        return nk_data_json_reject(reader, position, "ttl_ms is required; use 0 to remove the TTL");
+    }
     return true;
 }
 

@@ -738,6 +738,7 @@ components:
         ttl_ms: {type: integer, description: "The remaining lifetime, if the key has a TTL."}
     TouchRequest:
       type: object
+      required: [ttl_ms]
       properties:
         key: {$ref: "#/components/schemas/Text"}
         key_base64: {$ref: "#/components/schemas/Base64"}

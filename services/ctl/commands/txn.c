@@ -23,7 +23,7 @@ static const char help[] =
     "Every operation has a key. A put also has a value, and an increment has a delta. A put,\n"
     "increment or touch may have ttl_ms. A put, delete, touch or check may have the condition\n"
     "if_match, which is a version as printed by get --json, or \"0.0\" if the key must not exist.\n"
-    "An omitted delta is 0. A touch without ttl_ms makes the key permanent.\n"
+    "An omitted delta is 0. A touch requires ttl_ms, where 0 makes the key permanent.\n"
     "\n" CTL_COMMON_HELP "\n"
     "Exit status: 0 on success; 1 if a condition or an increment failed, in which case nothing\n"
     "was written; 2 on any other error.\n"

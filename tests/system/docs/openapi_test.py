@@ -101,7 +101,7 @@ class Responses(harness.NodeTest):
         self.check(200, "POST", "/batch", {"ops": writes})
         self.check(200, "POST", "/batch", {"ops": gets})
         self.check(200, "POST", "/batch", {"ops": [{"touch": {"key": "{t}a", "ttl_ms": 3600000}},
-                                                   {"touch": {"key": "{t}missing"}}]})
+                                                   {"touch": {"key": "{t}missing", "ttl_ms": 0}}]})
         self.check(400, "POST", "/batch", b"{")
         self.check(412, "POST", "/kv/%7Bt%7Da?increment=1")
         self.check(200, "GET", "/kv?prefix=%7Bt%7D&limit=1&page_token=&consistency=lease")

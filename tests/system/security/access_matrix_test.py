@@ -72,7 +72,8 @@ SHARD = {"id": 999}
 BACKUP = {"backup_id": "none"}
 USER = {"name": "no such user"}
 OPERATIONS = ((READERS, {"get": KEY}), (WRITERS, {"put": PUT}), (WRITERS, {"delete": KEY}),
-              (READER_WRITERS, {"increment": INCREMENT}), (WRITERS, {"touch": KEY}))
+              (READER_WRITERS, {"increment": INCREMENT}),
+              (WRITERS, {"touch": {**KEY, "ttl_ms": 0}}))
 
 # Each row of the etcd API has the gRPC method, the JSON routes, the callers and the fields.
 ETCD = (

@@ -94,6 +94,7 @@ static const struct {
      "ops[0].check: unknown field \"keys\"; the valid fields are key, key_base64, if_match"},
     {JSON({"get":{},"put":{}}),
      "ops[0]: expected exactly one of the fields get, put, delete, increment, check, touch"},
+    {JSON({"touch":{"key":"a"}}), "ops[0].touch: ttl_ms is required; use 0 to remove the TTL"},
     {JSON([]), "ops[0]: expected an object"},
     {JSON({"get":{"key":"a","key":"b"}}),
      "invalid JSON at column 31: duplicate object key near '\"key\"'"},
