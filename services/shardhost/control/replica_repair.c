@@ -274,13 +274,16 @@ static uint64_t sole_voter(const struct placement_plan *current)
 
 /* In a two-node cluster, makes the replica on the system shard's voting node the shard's only voter
  * again, once that replica has been repaired. The cluster tolerates the failure of one node only if
- * all voters are on the other node. Returns true while this change is pending. */
+ * all voters are on the other node. Returns true while this change is pending.
+ *
+ * With a replication factor of 1, a pair is a move in progress, which must not be reversed. */
 static bool restore_sole_vote(struct replica *replica, const struct placement_plan *current)
 {
     const struct host *host = replica->host;
     const struct replica *system = host->by_shard[host->total_shards];
     struct placement_plan system_plan;
-    if (sole_voter(current) == 0 || system == NULL || !replica_is_participating(system) ||
+    if (sole_voter(current) == 0 || current->count > replica_replication_factor(replica) ||
+        system == NULL || !replica_is_participating(system) ||
         !group_plan_current(system, &system_plan)) {
         return false;
     }

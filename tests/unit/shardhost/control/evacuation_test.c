@@ -232,6 +232,45 @@ Test(shardhost_evacuation, moves_sole_vote_off_a_replica_corrupt_at_startup)
     expect_replaced(&cluster);
 }
 
+static void keep_one_replica(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 1;
+}
+
+static void keep_two_replicas(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 2;
+}
+
+/* Returns the leader of a pair whose learner is on the only voter of the system shard. With one
+ * replica per shard, such a pair is the last step of a move away from that voter. */
+static size_t leader_beside_system_voter(void (*set_factor)(struct nk_cluster_registry *))
+{
+    struct test_cluster cluster;
+    open_pair(&cluster);
+    const struct raft_configuration system = {
+        .members = {{1, 101, RAFT_VOTER, RAFT_VOTER}, {2, 100, RAFT_LEARNER, RAFT_LEARNER}},
+        .count = 2};
+    test_cluster_kill(&cluster, 2);
+    struct host *host = cluster.hosts[1].role;
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(host, host->total_shards, 1, &system, &replica), NK_OK);
+    replica_campaign(replica);
+    test_cluster_change_registry(&cluster, set_factor);
+    host = cluster.hosts[0].role;
+    host->by_shard[5]->move.manual_until_us = UINT64_MAX;
+    test_cluster_run(&cluster, 5000);
+    size_t leader = test_cluster_leader(&cluster, 700);
+    test_cluster_close(&cluster);
+    return leader;
+}
+
+Test(shardhost_evacuation, moves_sole_vote_to_the_system_voter_unless_its_replica_is_surplus)
+{
+    cr_expect_eq(leader_beside_system_voter(keep_two_replicas), 1);
+    cr_expect_eq(leader_beside_system_voter(keep_one_replica), 0);
+}
+
 /* Runs the cluster while every sync on host `at` takes half a second. */
 static void run_slowly(struct test_cluster *cluster, size_t at, size_t seconds)
 {
