@@ -429,13 +429,16 @@ static void recover_shards(struct swarm *swarm)
         /* The faults continue while the restarted groups add replicas. */
         (void)scenario_wait_random(scenario, 1, 1000);
     }
-    disaster->phase = DISASTER_NONE;
+
+    /* A call that has timed out may still restart shards. */
+    disaster->phase = DISASTER_FINAL_RECOVERY;
     faults_suspend(scenario->faults);
     for_each_lost(scenario, machine_power_off);
     if (!complete || !replicas_all_shards_available(swarm)) {
         advice_await_recovery(swarm);
         disaster_finish_recovery(swarm);
     }
+    disaster->phase = DISASTER_NONE;
 }
 
 /* The output of the recovery recommends this command. If it is omitted, advice.c runs it later. */
