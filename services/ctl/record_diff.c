@@ -245,6 +245,7 @@ static size_t compare_pages(const struct diff *diff, const page *const *pages, s
     while (diff->command->exit == CTL_OK) {
         struct nk_bytes key = end;
         for (size_t i = 0; i < diff->node_count; i++) {
+            NK_ASSERT(pages[i] != NULL);
             if (positions[i] < pages[i]->n_records) {
                 key = earlier_key(key, nk_bytes_of_binary(pages[i]->records[positions[i]]->key));
             }

@@ -667,6 +667,8 @@ static void add_store(struct nk_cluster_member *self, uint64_t store)
  * bootstrap a cluster. */
 static void publish_seed_stores(struct gossip *gossip)
 {
+    /* The two limits are defined independently. */
+    /* NOLINTNEXTLINE(misc-redundant-expression) */
     static_assert(NK_CONFIG_LIST_MAX <= NK_CLUSTER_SEEDS_MAX, "every seed can be published");
     struct nk_cluster_member self = gossip->processes.self;
     struct nk_text missing;

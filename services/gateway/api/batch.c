@@ -276,6 +276,7 @@ static enum nk_err check_duplicate_keys(const struct batch *batch, struct nk_tex
     /* An open-addressing table that holds the index of the first operation on each key, plus 1. */
     uint16_t slots[KEY_SLOTS] = {0};
     for (size_t i = 0; i < batch->count; i++) {
+        NK_ASSERT(batch->slots[i].op != NULL);
         const struct gateway_internal_request *op = &batch->slots[i].op->internal;
         if (op->request.err != NK_OK) {
             continue;

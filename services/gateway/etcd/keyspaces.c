@@ -189,8 +189,7 @@ static void delete_keyspace(struct call *call, const Norikv__V1__DeleteKeyspaceR
 
 /* An export does not record the order of the events within a revision. The number of a key within
  * the import takes its place, because it is unique too. */
-static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceRequest *request,
-                       keyspace_write *write)
+static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceRequest *request)
 {
     etcd_key_value *kvs[NK_KEYSPACE_CHUNK_KEYS_MAX];
     uint32_t events[NK_KEYSPACE_CHUNK_KEYS_MAX];
@@ -226,9 +225,11 @@ static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceReques
         complete_call(call, ETCD_ERROR(NK_INVALID, "a revision may have at most 15 digits"), NULL);
         return;
     }
-    write->command_case = KEYSPACE_PB(WRITE__COMMAND_CHUNK);
-    write->chunk = &chunk;
-    send_write(call, request->name, write);
+    keyspace_write write = KEYSPACE_PB(WRITE__INIT);
+    write.copy_id = request->import_id;
+    write.command_case = KEYSPACE_PB(WRITE__COMMAND_CHUNK);
+    write.chunk = &chunk;
+    send_write(call, request->name, &write);
 }
 
 static void import_keyspace(struct call *call, const Norikv__V1__ImportKeyspaceRequest *request)
@@ -248,7 +249,7 @@ static void import_keyspace(struct call *call, const Norikv__V1__ImportKeyspaceR
         return;
     }
     if (request->step == STEP(ADD)) {
-        send_chunk(call, request, &write);
+        send_chunk(call, request);
         return;
     }
     if (request->step == STEP(START)) {

@@ -136,6 +136,7 @@ static void queue_result(struct pipeline *pipeline, struct nk_buf *result)
     struct nk_list *queue = &pipeline->outputs[kind];
     struct output *last =
         nk_list_empty(queue) ? NULL : NK_CONTAINER_OF(queue->prev, struct output, link);
+    NK_ASSERT(queue->prev != NULL);
     if (last != NULL && last->message.size < MESSAGE_BYTES) {
         pipeline->queued_bytes -= last->message.capacity;
         nk_buf_append(&last->message, nk_buf_bytes(result));

@@ -93,15 +93,10 @@ static void fail_scan(struct subscription *subscription, const struct gateway_re
     subscription_fail(subscription, NK_INTERRUPTED, message);
 }
 
-static void scan_done(struct gateway_request *scan)
+/* Keeps the page until the next tick, whose time is certain to be after the scan. */
+static void finish_scan(struct backfill_job *job)
 {
-    struct backfill_job *job = NK_CONTAINER_OF(scan, struct backfill_job, scan);
-    if (job->subscription == NULL) {
-        free_job(job);
-        return;
-    }
-
-    /* Keep the page until the next tick, whose time is certain to be after the scan. */
+    struct gateway_request *scan = &job->scan;
     job->scan_in_progress = false;
     nk_buf_clear(&job->scan_message);
     if (scan->err == NK_OK) {
@@ -110,6 +105,16 @@ static void scan_done(struct gateway_request *scan)
         gateway_request_set_error(scan, NK_BUSY, GATEWAY_RECLAIMED_TEXT);
     }
     job->subscription->context->feeds.tick_due = true;
+}
+
+static void scan_done(struct gateway_request *scan)
+{
+    struct backfill_job *job = NK_CONTAINER_OF(scan, struct backfill_job, scan);
+    if (job->subscription == NULL) {
+        free_job(job);
+    } else {
+        finish_scan(job);
+    }
 }
 
 static void start_scan(struct backfill *backfill, struct backfill_job *job)
@@ -137,7 +142,7 @@ static void start_scan(struct backfill *backfill, struct backfill_job *job)
     size_t bytes = GATEWAY_REQUEST_BYTES + GATEWAY_REQUEST_COPIES * job->scan_message.size;
     if (account != NULL && !nk_charge_open(&job->charge, account, bytes, &backfill->reclaimed)) {
         gateway_request_set_error(&job->scan, NK_BUSY, GATEWAY_REJECTED_TEXT);
-        scan_done(&job->scan);
+        finish_scan(job);
         return;
     }
     job->scan.charge = account != NULL ? &job->charge : NULL;

@@ -268,8 +268,9 @@ static void restart_feed(struct catch_up *group)
     group->must_restart = false;
     group->has_missed_history = group->has_missed_history || group->misses_history;
     group->misses_history = false;
-    uint64_t *lowest = nk_alloc(feeds->total_shards * sizeof *lowest);
-    for (uint32_t shard = 0; shard < feeds->total_shards; shard++) {
+    uint32_t total_shards = feeds->total_shards;
+    uint64_t *lowest = nk_alloc(total_shards * sizeof *lowest);
+    for (uint32_t shard = 0; shard < total_shards; shard++) {
         lowest[shard] = FEED_CURSOR_NONE;
     }
     NK_LIST_FOR_EACH (struct subscription, subscription, &group->members, backfill_link) {
@@ -289,7 +290,7 @@ static void restart_feed(struct catch_up *group)
         .ctx = group,
     };
     feed_open(&options, &group->feed);
-    for (uint32_t shard = 0; shard < feeds->total_shards; shard++) {
+    for (uint32_t shard = 0; shard < total_shards; shard++) {
         if (lowest[shard] != FEED_CURSOR_NONE) {
             feed_add_shard(group->feed, shard, lowest[shard]);
         }

@@ -370,9 +370,9 @@ static bool release_trees(struct lost_data *lost, uint64_t bytes)
     uint64_t chosen_bytes = 0;
     bool confirmed = false;
     for (size_t i = 0; i < 2 * lost->tree_count && chosen_bytes < bytes; i++) {
-        struct lost_tree *tree = &lost->trees[i % lost->tree_count];
-        if (tree->state != TREE_PRESENT ||
-            has_new_copy(lost->host, tree->shard) != (i < lost->tree_count)) {
+        bool is_first_pass = i < lost->tree_count;
+        struct lost_tree *tree = &lost->trees[is_first_pass ? i : i - lost->tree_count];
+        if (tree->state != TREE_PRESENT || has_new_copy(lost->host, tree->shard) != is_first_pass) {
             continue;
         }
         enum release_verdict verdict = release_check_poll(lost->host, tree->shard, tree->position);

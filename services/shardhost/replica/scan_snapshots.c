@@ -214,10 +214,11 @@ static uint64_t disk_limit_bytes(const struct disk *disk)
 uint64_t scan_snapshots_tick(struct host *host)
 {
     struct scan_snapshots *snapshots = host->scan_snapshots;
-    struct scan_snapshot *oldest;
-    while ((oldest = NK_LIST_FIRST(struct scan_snapshot, &snapshots->all, link)) != NULL &&
-           oldest->used_us + SCAN_SNAPSHOT_IDLE_US <= host->tick_us) {
-        free_snapshot(oldest);
+    NK_LIST_FOR_EACH_SAFE (struct scan_snapshot, snapshot, &snapshots->all, link) {
+        if (snapshot->used_us + SCAN_SNAPSHOT_IDLE_US > host->tick_us) {
+            break;
+        }
+        free_snapshot(snapshot);
     }
     NK_LIST_FOR_EACH_SAFE (struct replica, replica, &snapshots->unmeasured,
                            scan_snapshots.unmeasured_link) {
@@ -227,6 +228,7 @@ uint64_t scan_snapshots_tick(struct host *host)
     nk_gauge_set(&host->metrics.scan_snapshots, (int64_t)usage[RESOURCE_SLOTS]);
     nk_gauge_set(&host->metrics.scan_snapshot_memory_bytes, (int64_t)usage[RESOURCE_MEMORY]);
     nk_gauge_set(&host->metrics.scan_snapshot_disk_bytes, (int64_t)usage[RESOURCE_DISK]);
+    const struct scan_snapshot *oldest = NK_LIST_FIRST(struct scan_snapshot, &snapshots->all, link);
     if (oldest == NULL) {
         return UINT64_MAX;
     }

@@ -17,6 +17,8 @@
  * retry. */
 #define RECENT_US        (4 * NK_US_PER_SEC)
 
+/* The two limits are defined independently. */
+/* NOLINTNEXTLINE(misc-redundant-expression) */
 static_assert(RAFT_MEMBERS_MAX <= KV_REBUILD_REPLICAS_MAX, "a request can list every member");
 
 struct verification {
@@ -63,7 +65,7 @@ void verification_receive(struct host *host, uint64_t store,
 {
     struct replica *replica =
         message->shard < host->shard_count ? host->by_shard[message->shard] : NULL;
-    if (comparison_is_possible(replica)) {
+    if (replica != NULL && comparison_is_possible(replica)) {
         comparison_receive(replica, store, message);
         verification_review(replica);
     }

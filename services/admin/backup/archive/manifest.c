@@ -329,14 +329,15 @@ enum nk_err archive_manifest_get_labeled(const struct archive *archive, const ch
     enum nk_err err =
         target->ops->get(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path),
                          ARCHIVE_MANIFEST_BYTES_MAX, &bytes, NULL, reason);
-    if (err == NK_OK) {
+    bool was_read = err == NK_OK;
+    if (was_read) {
         err = decode_labeled(nk_buf_bytes(&bytes), target->keys, arena, out_manifest, out_label);
     }
     nk_buf_deinit(&bytes);
     if (err == NK_TOO_LARGE || (err == NK_OK && strcmp((*out_manifest)->summary->id, id) != 0)) {
         err = NK_CORRUPT;
     }
-    if (err == NK_UNAUTHENTICATED) {
+    if (was_read && err == NK_UNAUTHENTICATED) {
         char key_text[ARCHIVE_KEY_ID_SIZE];
         nk_text_printf(reason, "%s is encrypted with the key %s, %s", id,
                        archive_format_key_id(out_label->key_id, key_text),

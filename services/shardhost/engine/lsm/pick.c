@@ -393,6 +393,7 @@ static uint64_t l0_counted_bytes_min(const struct lsm_pick_settings *settings,
 uint64_t lsm_pick_batch_bytes(const struct lsm_pick_settings *settings,
                               const struct lsm_pick_input *input)
 {
+    NK_ASSERT(settings->l0_trigger > 0);
     const struct lsm_pick_level *level = &input->levels[0];
     uint64_t bytes_min = l0_counted_bytes_min(settings, level);
     uint64_t count = 0;

@@ -21,6 +21,8 @@
 #define WRITE_BYTES          ((size_t)(512 * NK_KIB))
 #define META_BLOCK_BYTES_MAX (LSM_BLOCK_RAW_BYTES_MAX / 4)
 
+/* The two limits are defined independently. */
+/* NOLINTNEXTLINE(misc-redundant-expression) */
 static_assert(LSM_LARGE_VALUE_BYTES >= LSM_BLOCK_BYTES, "a large record must fill its block");
 
 struct lsm_table_builder {
