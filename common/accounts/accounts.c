@@ -578,6 +578,11 @@ void nk_budget_free(struct nk_budget **budget)
     *budget = NULL;
 }
 
+size_t nk_budget_connections_max(const struct nk_budget *budget)
+{
+    return budget->limits[NK_RESOURCE_CONNECTIONS];
+}
+
 struct nk_budget_metrics *nk_budget_metrics(struct nk_budget *budget)
 {
     return &budget->metrics;

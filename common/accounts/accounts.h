@@ -111,6 +111,9 @@ struct nk_budget *nk_budget_new(size_t bytes_max, size_t connections_max, struct
 /* Frees a budget whose accounts and charges have all been closed, and sets *budget to NULL. */
 void nk_budget_free(struct nk_budget **budget);
 
+/* Returns the limit on connections with which the budget was created. */
+size_t nk_budget_connections_max(const struct nk_budget *budget);
+
 /* Returns the metrics, which are valid until the budget is freed. */
 struct nk_budget_metrics *nk_budget_metrics(struct nk_budget *budget);
 

@@ -9,15 +9,17 @@
 
 /* The number of connections that are accepted before the worker serves its other sockets. The
  * kernel's queue cannot distinguish hosts, so it must drain quickly even if each iteration also
- * computes a signature. */
+ * computes a signature. These connections hold descriptors before the budget can reclaim others for
+ * them, so they are also limited to a fraction of the budget. */
 #define ACCEPTS_PER_EVENT 64
+#define ACCEPTS_DIVISOR   8
 
 static void accept_connections(struct nk_poller_socket *socket, uint32_t events)
 {
     (void)events;
     struct nk_listener *listener =
         NK_CONTAINER_OF(socket, struct nk_listener_socket, base)->listener;
-    for (int i = 0; i < ACCEPTS_PER_EVENT; i++) {
+    for (size_t i = 0; i < listener->accepts_per_event; i++) {
         struct sockaddr_storage address = {0};
         socklen_t size = sizeof address;
         int fd =
@@ -38,12 +40,15 @@ static void accept_connections(struct nk_poller_socket *socket, uint32_t events)
     }
 }
 
-enum nk_err nk_listener_open(struct nk_listener *listener, struct nk_poller *poller, const int *fds,
-                             size_t fd_count, nk_listener_callback *select_bridge, void *ctx)
+enum nk_err nk_listener_open(struct nk_listener *listener, struct nk_poller *poller,
+                             const struct nk_budget *budget, const int *fds, size_t fd_count,
+                             nk_listener_callback *select_bridge, void *ctx)
 {
     NK_ASSERT(fd_count <= NK_LISTENER_SOCKETS_MAX);
     *listener = (struct nk_listener){
         .poller = poller, .select_bridge = select_bridge, .ctx = ctx, .socket_count = fd_count};
+    listener->accepts_per_event =
+        nk_min_size(1 + nk_budget_connections_max(budget) / ACCEPTS_DIVISOR, ACCEPTS_PER_EVENT);
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < fd_count; i++) {
         listener->sockets[i] =

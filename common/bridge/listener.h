@@ -22,6 +22,7 @@ struct nk_listener {
     void *ctx;
     struct nk_listener_socket sockets[NK_LISTENER_SOCKETS_MAX];
     size_t socket_count;
+    size_t accepts_per_event;
 
     /* Whether a connection has been served, and whether a connection has failed for lack of
      * resources, since the last call of nk_listener_check. */
@@ -29,11 +30,13 @@ struct nk_listener {
     bool has_failed;
 };
 
-/* Takes ownership of non-blocking, listening sockets and starts accepting connections. Returns the
- * errors of nk_poller_add. Call nk_listener_close in either case. */
+/* Takes ownership of non-blocking, listening sockets and starts accepting connections, which will
+ * be charged to `budget`. Returns the errors of nk_poller_add. Call nk_listener_close in either
+ * case. */
 NK_MUST_CHECK enum nk_err nk_listener_open(struct nk_listener *listener, struct nk_poller *poller,
-                                           const int *fds, size_t fd_count,
-                                           nk_listener_callback *select_bridge, void *ctx);
+                                           const struct nk_budget *budget, const int *fds,
+                                           size_t fd_count, nk_listener_callback *select_bridge,
+                                           void *ctx);
 
 /* Closes the sockets. Does nothing for a closed or zeroed listener. Must not be called during
  * nk_poller_dispatch. */

@@ -158,7 +158,7 @@ enum nk_err http_server_open(const struct http_server_options *options,
                                                              .clock = options->clock,
                                                              .audit = options->audit,
                                                              .tls = options->tls});
-    is_ready &= nk_listener_open(&http->listener, poller, http->listen_fds,
+    is_ready &= nk_listener_open(&http->listener, poller, options->budget, http->listen_fds,
                                  options->listen_fd_count, select_bridge, http) == NK_OK;
     if (!is_ready || start_daemon(http) != NK_OK ||
         pthread_create(&http->thread, NULL, run_http_thread, http) != 0) {

@@ -183,8 +183,9 @@ enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options, const 
     for (size_t i = 0; i < options->worker_count; i++) {
         is_ready &= nk_poller_init(&frontend->workers[i].poller) == NK_OK;
     }
-    is_ready &= nk_listener_open(&frontend->listener, &frontend->workers[0].poller, fds, fd_count,
-                                 select_bridge, frontend) == NK_OK;
+    is_ready &=
+        nk_listener_open(&frontend->listener, &frontend->workers[0].poller,
+                         frontend->options.budget, fds, fd_count, select_bridge, frontend) == NK_OK;
     if (!is_ready) {
         nk_text_add(reason, "too many open files for server.gateway_workers; raise ulimit -n");
         gateway_grpc_close(&frontend);

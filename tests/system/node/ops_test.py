@@ -706,12 +706,21 @@ class Lifecycle(unittest.TestCase):
         pids = {role: node.pid(role) for role in harness.ROLES}
         for role in harness.ROLES:
             host, port = node.http_address(role).rsplit(":", 1)
-            for number in range(400):
+
+            def connect(number):
                 connection = socket.create_connection((host, int(port)), timeout=60)
                 self.addCleanup(connection.close)
-                connection.sendall((b"", b"G", b"GET /health HTTP/1.1\r\nHo")[number % 3])
+                connection.sendall((b"G", b"GET /health HTTP/1.1\r\nHo", b"")[number % 3])
+            for number in range(400):
+                connect(number)
+
+            # These connections are all in the accept queue when the process continues.
+            with node.paused(role):
+                for _ in range(400):
+                    connect(0)
         for role in harness.ROLES:
             self.assertEqual(node.http(role, "GET", "/healthz").status, 200)
+        self.assertEqual([line for line in node.log() if "out of file desc" in str(line)], [])
         with clients.channel(node.rpc_address) as channel:
             client = clients.StubClient(channel)
             # Write enough data to force the creation of new files.
