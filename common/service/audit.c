@@ -31,6 +31,8 @@ static const struct {
             "read and modify all data"},
     {"plaintext", "tls.cert_file is not set: client traffic, including tokens, is not encrypted"},
     {"anonymous", "access control is disabled: unauthenticated clients have full access"},
+    {"users_ignored", "the cluster has users, but cluster.secret_file is not set: tokens are "
+                      "ignored and all clients have full access"},
 };
 
 struct entry {
@@ -98,7 +100,7 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
             .name = "norikv_insecure_listener",
             .help = "Whether a port is exposed to other machines without peer authentication, TLS "
                     "or access control (1 if so, 0 otherwise). The reason label identifies the "
-                    "missing protection.",
+                    "missing protection. The reason users_ignored also applies to loopback ports.",
             .labels = {{"reason", protections[i].name}},
         };
         audit->insecure_series[i] = nk_registry_add_gauge(metrics, &metric, &audit->insecure[i]);

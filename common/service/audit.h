@@ -63,6 +63,10 @@ enum nk_protection {
     NK_PROTECTION_BUS,
     NK_PROTECTION_TLS,
     NK_PROTECTION_AUTH,
+
+    /* The cluster has users, but the gateway has no cluster secret. Unlike the other values, this
+     * one also applies to a loopback port. */
+    NK_PROTECTION_USERS,
     NK_PROTECTION_COUNT,
 };
 

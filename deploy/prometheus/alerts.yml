@@ -433,7 +433,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "other machines can reach an insecure listener ({{ $labels.reason }})"
+          summary: "a listener is insecure ({{ $labels.reason }})"
           action: "Set a cluster secret, enable TLS and revoke anonymous access."
           runbook: deploy/docs/troubleshooting.md#a-listener-is-insecure
 

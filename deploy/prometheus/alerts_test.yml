@@ -739,7 +739,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, reason: anonymous}
             exp_annotations:
-              summary: "other machines can reach an insecure listener (anonymous)"
+              summary: "a listener is insecure (anonymous)"
               action: "Set a cluster secret, enable TLS and revoke anonymous access."
               runbook: deploy/docs/troubleshooting.md#a-listener-is-insecure
 

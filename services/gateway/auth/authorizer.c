@@ -136,7 +136,9 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
     if (context->secret == NULL) {
         publish_user_table(authorizer, NULL, 0);
         atomic_store(&authorizer->fresh_until_us, UINT64_MAX);
-        authorizer->next_poll_us = UINT64_MAX;
+
+        /* The users are read only in order to warn about them, which requires an audit log. */
+        authorizer->next_poll_us = context->audit != NULL ? 0 : UINT64_MAX;
         authorizer->current = true;
     }
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
@@ -190,6 +192,26 @@ static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes 
     return true;
 }
 
+/* Warns if a GetResponse contains named users, which a gateway without a cluster secret ignores. */
+static void report_ignored_users(const struct gateway_authorizer *authorizer,
+                                 struct nk_bytes response, struct nk_arena *arena)
+{
+    const Norikv__V1__GetResponse *found =
+        (const void *)nk_unpack(&norikv__v1__get_response__descriptor, response, arena);
+    if (found == NULL) {
+        return;
+    }
+    struct nk_bytes value = nk_bytes_of(found->value.data, found->value.len);
+    const Norikv__Internal__V1__UserList *list =
+        (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, value, arena);
+    for (size_t i = 0; list != NULL && i < list->n_users; i++) {
+        if (strcmp(list->users[i]->name, NK_USER_ANONYMOUS) != 0) {
+            nk_audit_set_insecure(authorizer->context->audit, NK_PROTECTION_USERS, true);
+            return;
+        }
+    }
+}
+
 static void handle_users_response(struct nk_call *call, enum nk_err err, const char *text,
                                   struct nk_bytes response)
 {
@@ -197,7 +219,10 @@ static void handle_users_response(struct nk_call *call, enum nk_err err, const c
     struct gateway_authorizer *authorizer = NK_CONTAINER_OF(call, struct gateway_authorizer, call);
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
-    if (err == NK_OK && update_users(authorizer, response, &arena)) {
+    if (err == NK_OK && authorizer->context->secret == NULL) {
+        report_ignored_users(authorizer, response, &arena);
+        authorizer->next_poll_us = UINT64_MAX;
+    } else if (err == NK_OK && update_users(authorizer, response, &arena)) {
         atomic_store(&authorizer->fresh_until_us,
                      authorizer->poll_started_us +
                          authorizer->context->config->auth.users_max_age_ms * NK_US_PER_MS);

@@ -2,7 +2,8 @@
 
 /* Authenticates and authorizes clients against this gateway's cached user list.
  *
- * Without a cluster secret, credentials are ignored and every client is the anonymous user. With a
+ * Without a cluster secret, credentials are ignored and every client is the anonymous user. The
+ * gateway then reads the user list only once, in order to warn if the cluster has users. With a
  * secret, the gateway polls the system shard for the user list twice a second. Requests are
  * rejected until the first poll succeeds, and whenever the list is older than
  * auth.users_max_age_ms. The gateway delays requests in the first case. The built-in

@@ -19,7 +19,7 @@ from support import clients, harness
 from support.cluster import Cluster
 from support.harness import WildcardNode
 from support.keys import Keys, audit, bearer, rejections, settings, status_of
-from support.users import UsersTest
+from support.users import SHARDS, UsersTest
 
 # The number of random requests that are checked against the model.
 REQUESTS = 1_000_000 if harness.LONG else 2000
@@ -319,6 +319,18 @@ class Commands(UsersTest):
         self.assertEqual([line["insecure_listener"] for line in audit(node)
                           if "insecure_listener" in line],
                          ["plaintext", "anonymous"])
+
+    def test_users_without_a_secret_are_reported_on_loopback(self):
+        node = self.start(*self.keys.secret)
+        self.keys.user(node, "add", "shop", "--read", "a")
+        self.assertEqual(node.stop(), 0)
+        node.flags = SHARDS
+        node.start()
+        harness.wait_for(lambda: re.search(rb'reason="users_ignored".*} 1',
+                                           node.http("gateway", "GET", "/metrics").body),
+                         "the warning")
+        self.assertIn("the cluster has users, but cluster.secret_file is not set",
+                      node.log_path.read_text("utf-8"))
 
 
 class Leaks(UsersTest):
