@@ -86,6 +86,19 @@ class Quickstart(unittest.TestCase):
                          [2, 1, 1], done.stdout)
         self.assertEqual(len(re.findall(r"(?m)^  kill( \d+){3} ", done.stdout)), 2, done.stdout)
 
+    def test_secured_cluster_is_not_restarted_without_its_variables(self):
+        secret = 'NORIKV_CLUSTER_SECRET_FILE="$directory/cluster.secret"'
+        pid = "grep -o '\"pid\": *[0-9]*' \"$data\"/run/server.json | tr -dc 0-9"
+        stop = f"pid=$({pid}); kill $pid; while kill -0 $pid 2>/dev/null; do sleep 0.1; done"
+        secured = f"{secret} NORIKV_AUTH_ADMIN_TOKEN_FILE=$directory/admin.token quickstart"
+        done = self.run_script("\n".join((
+            'deploy/make-secrets "$directory" 127.0.0.1', secured, stop,
+            "quickstart; echo code $?", f"{secret} quickstart; echo code $?", secured, stop)))
+        self.assertRegex(done.stdout,
+                         r"uses a cluster secret.*: NORIKV_CLUSTER_SECRET_FILE NORIKV_AUTH_ADMIN.*"
+                         r"\n.*\ncode 1\n.*: NORIKV_AUTH_ADMIN_TOKEN_FILE\n.*\ncode 1\n")
+        self.assertEqual(done.stdout.count("hello = world"), 2, done.stdout)
+
     def test_failure_names_the_step_and_leaves_no_processes(self):
         self.data.write_text("not a directory")
         done = self.run_script("quickstart; echo code $?")
