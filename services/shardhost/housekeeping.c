@@ -109,6 +109,7 @@ static void update_size_metrics(struct host *host)
     nk_gauge_set(&host->metrics.data_bytes, (int64_t)data_bytes);
     nk_gauge_set(&host->metrics.leader_keys, (int64_t)leader_keys);
     nk_gauge_set(&host->metrics.leader_data_bytes, (int64_t)leader_data_bytes);
+    host->leader_gauges_outdated = false;
     nk_gauge_set(&host->metrics.keyspaces, (int64_t)keyspace_count);
     nk_gauge_set(&host->metrics.keyspace_bytes, (int64_t)keyspace_bytes);
     nk_gauge_set(&host->metrics.idempotency_records, (int64_t)idempotency_records);

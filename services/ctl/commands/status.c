@@ -360,6 +360,12 @@ static uint32_t *find_shards(const struct ctl_health *health, enum nk_shard_cond
     return shards;
 }
 
+/* Returns whether the total size lacks shards whose leaders have not reported to the gateway. */
+static bool has_unreported_shards(const struct ctl_health *health)
+{
+    return health->has_replication && health->replication.unknown > 0;
+}
+
 static void print_size(const struct status *status)
 {
     const struct ctl_health *health = status->health;
@@ -374,6 +380,10 @@ static void print_size(const struct status *status)
         if (status->http_error[0] != '\0') {
             (void)printf("        %s\n", status->http_error);
         }
+        return;
+    }
+    if (has_unreported_shards(health)) {
+        (void)puts("keys    unknown: the leaders of some shards have not reported yet");
         return;
     }
     char cell[CTL_CELL_SIZE];
@@ -572,7 +582,7 @@ void ctl_status_json(const struct ctl_common *common, const struct ctl_view *vie
         nk_json_bool(&json, status->backup->deletion_suspended);
         nk_json_close(&json, '}');
     }
-    if (status->health->has_size) {
+    if (status->health->has_size && !has_unreported_shards(status->health)) {
         ctl_json_number(&json, "keys_estimated", status->health->keys);
         ctl_json_number(&json, "data_bytes", status->health->data_bytes);
     }

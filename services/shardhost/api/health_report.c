@@ -297,6 +297,28 @@ static void omit_known_shards(Norikv__Internal__V1__ShardPositions *positions,
     }
 }
 
+/* Returns the total size of the data shards that this host leads. The gauges lag by a second, so
+ * the shards are measured after a leader change, when the gauges would count the wrong shards. */
+static Norikv__Internal__V1__DataSize measure_leader_size(struct host *host)
+{
+    Norikv__Internal__V1__DataSize size = NORIKV__INTERNAL__V1__DATA_SIZE__INIT;
+    if (!host->leader_gauges_outdated) {
+        size.keys = (uint64_t)nk_gauge_get(&host->metrics.leader_keys);
+        size.bytes = (uint64_t)nk_gauge_get(&host->metrics.leader_data_bytes);
+        return size;
+    }
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        if (replica->is_leader && replica->shard_id < host->total_shards && replica->kv != NULL &&
+            replica->metrics != NULL) {
+            struct lsm_shape shape;
+            lsm_get_shape(replica->db, &shape);
+            size.keys += kv_user_key_count(replica->kv, &shape);
+            size.bytes += shape.table_bytes + shape.memtable_bytes;
+        }
+    }
+    return size;
+}
+
 /* Sends the ShardPositions with the given report, which was built from `arrays`. */
 static void send_positions(struct host *host, struct caller caller, uint64_t known_hash,
                            const struct report_arrays *arrays,
@@ -335,9 +357,7 @@ static void send_positions(struct host *host, struct caller caller, uint64_t kno
     host_problems_find(host, &problems);
     nk_problem_list_pack(&problems, &packed_problems);
     report->problems = (ProtobufCBinaryData){packed_problems.size, packed_problems.data};
-    Norikv__Internal__V1__DataSize leader_size = NORIKV__INTERNAL__V1__DATA_SIZE__INIT;
-    leader_size.keys = (uint64_t)nk_gauge_get(&host->metrics.leader_keys);
-    leader_size.bytes = (uint64_t)nk_gauge_get(&host->metrics.leader_data_bytes);
+    Norikv__Internal__V1__DataSize leader_size = measure_leader_size(host);
     positions.leader_size = &leader_size;
     const struct nk_buf *rows[] = {&shards, &committed, &applied, &sizes};
     omit_known_shards(&positions, arrays, rows, NK_COUNT_OF(rows), known_hash);

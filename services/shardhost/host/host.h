@@ -142,6 +142,9 @@ struct host {
     struct group_change *group_change;
     struct group_review *group_review;
     struct housekeeping *housekeeping;
+
+    /* Set if this host has gained or lost a leader since housekeeping updated the size gauges. */
+    bool leader_gauges_outdated;
     struct initial_replicas *initial_replicas;
     struct joins *joins;
     struct keyspace_api *keyspace_api;

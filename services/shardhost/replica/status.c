@@ -114,6 +114,7 @@ static void handle_leader_change(struct replica *replica, bool is_leader, raft_t
         nk_counter_add(&host->metrics.elections, 1);
     }
     if (is_leader || was_leader) {
+        host->leader_gauges_outdated = true;
         replica_report_leader(replica);
     }
     if (was_leader) {

@@ -19,7 +19,7 @@ class SingleNodeStatus(CtlBytesTest):
 
         def counted():
             status = self.json("status")
-            ready = status["keys_estimated"] >= 20 and status["health"] == "healthy"
+            ready = status["health"] == "healthy" and status["keys_estimated"] >= 20
             return status if ready else None
         status = harness.wait_for(counted, "the keys to be counted")
         node = status["nodes"][0]

@@ -99,8 +99,9 @@ subscribe([feeds.health], () => {
     upCount < nodes.length ? "degraded" : "");
   setTile("tolerance-tile", ...describeTolerance(health));
 
-  // Only leaders report sizes, so a total would be too low while any shard has no leader.
-  if ("keys_estimated" in health && !(health.replication?.unavailable > 0)) {
+  // Only leaders report sizes, so a total would be too low while any shard is unreported.
+  const {unavailable, unknown} = health.replication ?? {};
+  if ("keys_estimated" in health && !unavailable && !unknown) {
     setTile("key-tile", formatCount(health.keys_estimated), "estimated");
     setTile("size-tile", formatBytes(health.data_bytes), "before replication");
   } else {

@@ -58,6 +58,28 @@ static void expect_repairable_corruption(struct test_host *node)
     norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
 }
 
+Test(shardhost_readiness, reports_the_size_right_after_a_restart)
+{
+    struct test_host node;
+    test_host_open(&node);
+    uint64_t id = test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    cr_assert_eq(test_host_err(&node, id), NK_OK);
+    test_host_restart_cold(&node);
+    id = test_host_send(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT,
+                        nk_bytes_of(NULL, 0));
+    test_host_tick(&node);
+    const Norikv__Internal__V1__ShardReply *reply = test_host_reply(&node, id);
+    cr_assert_not_null(reply);
+    Norikv__Internal__V1__ShardPositions *positions = norikv__internal__v1__shard_positions__unpack(
+        NULL, reply->response.len, reply->response.data);
+    cr_assert_not_null(positions);
+    cr_expect_eq(positions->leader_size->keys, 1);
+    cr_expect_gt(positions->leader_size->bytes, 0);
+    norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
+    test_host_close(&node);
+}
+
 static void keep_two_copies(struct nk_cluster_registry *registry)
 {
     registry->settings.replication_factor = 2;
