@@ -232,8 +232,13 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     return encode_user(copy, response);
 }
 
-static enum nk_err no_such_user(struct nk_text *reason)
+static enum nk_err no_such_user(const char *name, struct nk_text *reason)
 {
+    if (strcmp(name, NK_USER_ROOT) == 0) {
+        return reject_request(reason, NK_INVALID,
+                              "root is built in, and its token comes from auth.admin_token_file; "
+                              "change that file or setting on every node, and restart the nodes");
+    }
     return reject_request(reason, NK_NOT_FOUND, "no such user");
 }
 
@@ -295,7 +300,7 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
                               "cannot grant permissions to anonymous because auth.required is set");
     }
     if (existing == NULL && !is_anonymous(parameters)) {
-        return no_such_user(reason);
+        return no_such_user(parameters->name, reason);
     }
     if (existing != NULL && existing->keyspace != NULL && parameters->keyspace == NULL) {
         return reject_request(reason, NK_CONFLICT,
@@ -353,7 +358,7 @@ enum nk_err users_rotate(struct admin *admin, const user_message *parameters,
         return reject_request(reason, NK_INVALID, "anonymous has no credentials");
     }
     if (existing == NULL) {
-        return no_such_user(reason);
+        return no_such_user(parameters->name, reason);
     }
     if (parameters->overlap_ms > DURATION_MS_MAX) {
         return reject_request(reason, NK_INVALID, "the overlap must not exceed 36500 days");
@@ -389,7 +394,7 @@ enum nk_err users_remove(struct admin *admin, const user_message *parameters,
     }
     size_t at = find_user_index(list, parameters->name);
     if (at == list->n_users) {
-        return no_such_user(reason);
+        return no_such_user(parameters->name, reason);
     }
     (void)encode_user(list->users[at], response);
     message_remove(&list->users, &list->n_users, at);

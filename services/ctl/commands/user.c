@@ -79,10 +79,14 @@ static const char *escape_prefix(ProtobufCBinaryData prefix, char out[4 * NK_KEY
     return out;
 }
 
+/* Adds the quoted prefixes, or the unquoted word "all" if they cover all keys. */
 static void add_prefix_cell(struct ctl_table *table, bool all, const ProtobufCBinaryData *prefixes,
                             size_t count)
 {
     char memory[4 * NK_KEY_BYTES_MAX + 1];
+    for (size_t i = 0; i < count; i++) {
+        all |= prefixes[i].len == 0;
+    }
     for (size_t i = 0; i < count && !all; i++) {
         nk_buf_append_string(&table->cells, i > 0 ? " \"" : "\"");
         nk_buf_append_string(&table->cells, escape_prefix(prefixes[i], memory));

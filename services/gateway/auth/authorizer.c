@@ -359,6 +359,10 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
         nk_text_add_escaped(&message, nk_bytes_of_string(check->caller->certificate_name));
     } else if (user->anonymous) {
         nk_text_add(&message, "; provide a token or a client certificate");
+    } else if (user->keyspace[0] != '\0' && (check->permission == GATEWAY_PERMISSION_READ ||
+                                             check->permission == GATEWAY_PERMISSION_WRITE ||
+                                             check->permission == GATEWAY_PERMISSION_READ_WRITE)) {
+        nk_text_add(&message, "; the user is bound to a keyspace and must use an etcd client");
     }
     return deny_access(authorizer, check, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED, reason,
                        text);

@@ -152,17 +152,21 @@ class Commands(UsersTest):
         self.expect_error(self.keys.ctl(node, "user", "add", "first", "--admin", use_secret=False),
                           2, "anonymous may not administer users")
         self.expect_error(Keys().ctl(node, "user", "list"), 2, "the cluster secret does not match")
-        token = self.keys.user(node, "add", "shop", "--read", "a", "--read", "", "--write", "a\tb")
+        token = self.keys.user(node, "add", "shop", "--read", "a", "--read", "", "--write", "a\tb",
+                               "--write", "all")
         self.assertRegex(token, "^nk_[0-9a-f]{64}$")
         self.assertEqual([line.split() for line in self.keys.user(node, "list").splitlines()],
                          ["NAME CREDENTIAL ROLE READS WRITES EXPIRES OVERLAP ENDS".split(),
                           ["anonymous", "none", "admin", "all", "all", "-", "-"],
-                          ["shop", "token", "-", '"a"', '""', r'"a\x09b"', "-", "-"]])
+                          ["shop", "token", "-", "all", r'"a\x09b"', '"all"', "-", "-"]])
         for words, code, text in (
                 (("add", "shop"), 1, "already"), (("add", "anonymous"), 1, "already"),
                 (("add", "root"), 2, "not be root"), (("add", "a b"), 2, "name must"),
                 (("set", "none"), 1, "no such user"), (("rotate", "none"), 1, "no such user"),
                 (("remove", "none"), 1, "no such user"), (("rotate", "anonymous"), 2, "has no"),
+                (("rotate", "root"), 2, "auth.admin_token_file"),
+                (("set", "root"), 2, "auth.admin_token_file"),
+                (("remove", "root"), 2, "auth.admin_token_file"),
                 (("list", "--admin"), 2, "apply only"), (("grant", "shop"), 2, "expected"),
                 (("set", "shop", "--lifetime", "1d"), 2, "apply only"),
                 (("add", "a", "--overlap", "1d"), 2, "applies only"),
@@ -205,6 +209,13 @@ class Commands(UsersTest):
         self.assertLess(len(denied), 5)
         self.assertEqual(sum(line.get("repeated", 1) for line in denied), before + 50)
         self.assertRegex(denied[0]["address"], r"^127\.0\.0\.1:\d+$")
+
+    def test_a_tenant_is_directed_to_the_etcd_api(self):
+        node = self.start(*self.keys.secret)
+        token = self.keys.user(node, "add", "shop", "--keyspace", "shop")
+        self.wait_for_status(node, token, 403)
+        self.assertIn(b"bound to a keyspace and must use an etcd client",
+                      node.http("gateway", "GET", "/kv/a", headers=bearer(token)).body)
 
     def test_tokens_expire_and_are_rotated_with_an_overlap(self):
         node = self.start(*self.keys.secret)
