@@ -155,7 +155,7 @@ class ThreeNodes(ConsoleTest):
         return self.run_script("return [...map.children].map(cell => cell.className)")
 
     def test_a_healthy_cluster_does_not_read_like_an_incident(self):
-        for selector, pattern in (("#node-tile", "3 of 3"), ("#tolerance-tile", "Any node"),
+        for selector, pattern in (("#node-tile", "3 of 3"), ("#tolerance-tile", "1 node"),
                                   ("#key-tile", r"\A[1-9]"), ("#size-tile", r"\d [KM]?i?B"),
                                   ("#disk-tile", r"\d [MGT]iB\nlowest, on n\d"),
                                   ("#backup-tile", "None"), ("#placement", "replication factor 3")):
@@ -202,7 +202,8 @@ class ThreeNodes(ConsoleTest):
         self.wait_for_text("#problems", "n2 is not reporting. Start it.*norikvctl remove n2")
         self.wait_for_text("#node-tile", "2 of 3")
         self.cluster.put("quorum", "before")
-        harness.wait_for(lambda: self.rows("#nodes")[2][5] not in ("0", "–"), "n2 to lag")
+        harness.wait_for(lambda: self.rows("#nodes")[2][1] == "down", "n2 to be down")
+        self.assertEqual(self.rows("#nodes")[2][5], "–")
         self.expect_narrow_and_dark("node-down")
 
         self.open_key("quorum")
@@ -492,7 +493,7 @@ class OneNode(ConsoleTest):
 
     def test_remains_readable_with_50_nodes(self):
         names = [f"norikv-{i}" for i in range(50)]
-        up = {"role": "follower", "sync_us": 900, "disk_free_bytes": 1 << 39, "lag_entries": 0,
+        up = {"role": "follower", "sync_us": 900, "disk_free_bytes": 1 << 39, "lag_entries": 7,
               "replicas_following": 61, "replicas_not_following": 0}
         nodes = [{"id": name, "addr": "192.0.2.1:7000", "links_down": 49 if i == 36 else 1,
                   **({"role": "failed"} if i % 3 == 1 else up)} for i, name in enumerate(names)]
@@ -511,6 +512,7 @@ class OneNode(ConsoleTest):
         self.assertEqual([row[1] for row in self.rows("#zones")],
                          ["17 nodes", "17 nodes, 17 down", "16 nodes"])
         self.assertEqual([row[0] for row in self.rows("#nodes")][16:18], ["norikv-49", "norikv-36"])
+        self.assertEqual(self.rows("#nodes")[17][5], "7")
         self.assertLess(self.property_of("#node-table", "offsetHeight"), 500)
         self.expect_narrow_and_dark("many-nodes")
 
@@ -621,7 +623,13 @@ class Users(ConsoleTest):
         self.click("#next")
         self.assertEqual(self.names("21 to 40")[:3], ["20", r"20\xff", "21"])
         self.click("#keys-tab")
-        self.wait_for_text("#list-note", "Your keys are in the keyspace shop")
+        self.assertEqual(self.names("of 1"), ["pods/"])
+        self.open("keys", token=self.root)
+        self.switch_user("")
+        self.wait_for_text("#sources", "Native keys")
+        self.switch_user(tenant)
+        self.assertEqual(self.names("of 1"), ["pods/"])
+        self.assertEqual(self.text("#sources"), "Keyspace: shop")
 
 
 class EmptyPage(http.server.BaseHTTPRequestHandler):

@@ -85,7 +85,7 @@ function describeTolerance({status, replication, nodes}) {
   if (replication.unavailable > 0) {
     return ["None", `${plural(replication.unavailable, "shard")} unavailable`, "unhealthy"];
   }
-  if (replication.at_risk_if_a_node_fails === 0) return ["Any node", "can fail safely"];
+  if (replication.at_risk_if_a_node_fails === 0) return ["1 node", "can fail without an outage"];
   if (status !== "healthy") return ["None", "until the cluster recovers", "degraded"];
   return ["None", nodes.length < 3 ? "requires three nodes" : "requires three replicas"];
 }
@@ -103,7 +103,7 @@ subscribe([feeds.health], () => {
   const {unavailable, unknown} = health.replication ?? {};
   if ("keys_estimated" in health && !unavailable && !unknown) {
     setTile("key-tile", formatCount(health.keys_estimated), "estimated");
-    setTile("size-tile", formatBytes(health.data_bytes), "before replication");
+    setTile("size-tile", formatBytes(health.data_bytes), "one copy, with metadata");
   } else {
     setTile("key-tile", MISSING, "not reported");
     setTile("size-tile", MISSING, "not reported");
@@ -125,7 +125,7 @@ subscribe([feeds.backup], () => {
   const problem = {failing: "target is failing", hung: "target is not responding"}[target]
     ?? (deletion_suspended ? "deletion is suspended" : "");
   setTile("backup-tile", last ? `${formatDuration(Date.now() - last.started_ms)} ago` : "None",
-    problem || (last ? formatBytes(last.bytes) : "no backup yet"), problem && "degraded");
+    problem || (last ? formatBytes(last.bytes) : "see norikvctl backup"), problem && "degraded");
 });
 
 /* ---- Nodes ---- */
@@ -152,14 +152,14 @@ subscribe([feeds.health, feeds.cluster], () => {
     const state = nodeState(node);
 
     // Lag is known only for replicas whose shard has a leader.
-    const hasLag = node.replicas_following + node.replicas_not_following > 0;
+    const hasLag = state !== "down" && node.replicas_following + node.replicas_not_following > 0;
     return row(node.id,
       cell(html("span", {class: `badge ${NODE_STATES[state]}`}, state)),
       cell(addresses.get(node.id) ?? MISSING, "muted wide"),
       numberCell(view ? formatCount(leaders.get(node.id) ?? 0) : MISSING),
       numberCell(view ? formatCount(replicas.get(node.id) ?? 0) : MISSING, "wide"),
       numberCell(hasLag ? formatCount(node.lag_entries) : MISSING,
-        node.replicas_not_following > 0 ? "degraded" : ""),
+        hasLag && node.replicas_not_following > 0 ? "degraded" : ""),
       numberCell(node.sync_us ? formatMs(node.sync_us / 1000) : MISSING, "wide"),
       numberCell("disk_free_bytes" in node ? formatBytes(node.disk_free_bytes) : MISSING,
         diskTone(node)));

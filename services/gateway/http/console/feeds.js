@@ -96,6 +96,7 @@ const isSignedIn = () => feeds.user.error?.status !== 401;
 const currentUser = () => isSignedIn() ? feeds.user.data : undefined;
 const isAdmin = () => currentUser()?.role === "admin";
 const isOperator = () => isAdmin() || currentUser()?.role === "operator";
+const isTenant = () => Boolean(currentUser()?.keyspace) && !isAdmin();
 const isOverview = () => isSignedIn() && route.view === "overview";
 
 const metaFeed = (name, intervalMs, isWanted) =>

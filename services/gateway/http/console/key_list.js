@@ -115,9 +115,7 @@ function explainAccess(access) {
   }
   if (isCovered(route.prefix, access.readable)) return false;
   if (access.readable.length > 0) return "You have permission to read only these prefixes.";
-  return !route.keyspace && user.keyspace
-    ? ["Your keys are in the keyspace ", keyspaceLink(user.keyspace.name), "."]
-    : "You do not have permission to read any keys.";
+  return "You do not have permission to read any keys.";
 }
 
 function showPath() {
@@ -127,7 +125,7 @@ function showPath() {
     link(folderUrl(names.slice(0, i + 1).join("")), code(toPrintable(name)))));
   const keyspace = currentUser()?.keyspace?.name;
   $("sources").hidden = !keyspace;
-  setChildren($("sources"), keyspace && ["", keyspace].map(name => html("a",
+  setChildren($("sources"), keyspace && (isTenant() ? [keyspace] : ["", keyspace]).map(name => html("a",
     {href: keysUrl({keyspace: name}), "aria-current": name === route.keyspace},
     name ? `Keyspace: ${name}` : "Native keys")));
 }
@@ -135,6 +133,10 @@ function showPath() {
 /* Brings the view in line with the route and the user. In another view, stops all requests. */
 function showKeys() {
   const isShown = route.view === "keys";
+  if (isShown && !route.keyspace && isTenant()) {
+    history.replaceState(null, "", keysUrl({keyspace: currentUser().keyspace.name}));
+    route = parseRoute();
+  }
   const access = isShown ? findAccess() : null;
   const {keyspace, prefix, separator, key} = route;
   const explanation = explainAccess(access);
