@@ -291,7 +291,7 @@ groups:
         annotations:
           summary: "the gateway on {{ $labels.node_id }} keeps ending connections, requests or watches"
           action: "Find the clients and the reasons in the audit log."
-          runbook: deploy/docs/troubleshooting.md#a-gateway-is-reclaiming-work
+          runbook: deploy/docs/troubleshooting.md#a-gateway-is-closing-connections-or-canceling-requests
 
       - alert: NorikvReadsWaitForMemory
         expr: min_over_time(gateway_reads_waiting_for_memory[1m]) > 0

@@ -493,7 +493,7 @@ tests:
             exp_annotations:
               summary: "the gateway on node0 keeps ending connections, requests or watches"
               action: "Find the clients and the reasons in the audit log."
-              runbook: deploy/docs/troubleshooting.md#a-gateway-is-reclaiming-work
+              runbook: deploy/docs/troubleshooting.md#a-gateway-is-closing-connections-or-canceling-requests
 
   - interval: 1m
     name: NorikvReadsWaitForMemory

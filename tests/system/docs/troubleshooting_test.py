@@ -24,7 +24,7 @@ ELSEWHERE = {
     "DISK_FULL": ("faults/full_disk_test.py", "DISK_FULL"),
     "disk full; rejecting puts": ("faults/full_disk_test.py", "disk-full"),
     "catching-up": ("cluster/replication_test.py", "catching-up"),
-    "A repair needs the space of obsolete data":
+    "Old data leaves no disk space for a repair":
         ("../unit/shardhost/replica/release_check_test.c", "SHARD_OP_RELEASE_DATA"),
     "cannot-replicate": ("cluster/ok_to_stop_test.py", "cannot-replicate"),
     "loopback-only": ("cluster/addresses_test.py", "loopback-only"),
