@@ -252,7 +252,7 @@ static void start_token_lifetime(const struct admin *admin, user_message *user,
 }
 
 /* Sets the keyspace of `user` to a copy in `storage` of the requested one. A request without a
- * quota retains that of `existing`, which may be NULL. */
+ * quota retains that of `existing`, which may be NULL, unless the keyspace changes. */
 static void set_keyspace(user_message *user, const user_message *parameters,
                          const user_message *existing, Norikv__V1__KeyspaceAccess *storage)
 {
@@ -260,7 +260,8 @@ static void set_keyspace(user_message *user, const user_message *parameters,
         return;
     }
     *storage = *parameters->keyspace;
-    if (storage->quota_bytes == 0 && existing != NULL && existing->keyspace != NULL) {
+    if (storage->quota_bytes == 0 && existing != NULL && existing->keyspace != NULL &&
+        strcmp(existing->keyspace->name, storage->name) == 0) {
         storage->quota_bytes = existing->keyspace->quota_bytes;
     } else if (storage->quota_bytes == QUOTA_UNLIMITED) {
         storage->quota_bytes = 0;

@@ -158,6 +158,10 @@ class Tenants(clients.Assertions):
         harness.wait_for(lambda: not isinstance(outcome(client, "Put", {"key": b"k"}), tuple),
                          "puts to resume")
 
+        # The quota would otherwise limit the users of the other keyspace.
+        user = self.cluster.json("user", "set", "small", "--keyspace", "large")
+        self.assertEqual(user["keyspace"]["quota_bytes"], 0)
+
     def test_a_tenant_has_no_other_role(self):
         for words in (("add", "x", "--keyspace", "x", "--admin"), ("add", "x", "--keyspace", "a/b"),
                       ("add", "x", "--keyspace", "x", "--operator"), ("add", "x", "--quota", "1"),
