@@ -391,6 +391,23 @@ class OneNode(ConsoleTest):
         self.assertEqual((self.stored("new/taken"), self.stored("new/free")), (b"theirs", b"\xff"))
         self.wait_for_text("#key-facts", "10 min")
 
+    def test_an_overwrite_applies_the_entered_ttl(self):
+        self.put({"overwritten": "old"})
+        self.open("keys", prefix="overwritten")
+        self.click("#new-key")
+        self.enter("#editor-ttl", "600")
+        self.fail_to_save("already exists")
+        self.save()
+        self.assertIn("ttl_ms", self.get("overwritten"))
+
+    def test_a_refresh_shows_a_ttl_that_a_touch_has_added(self):
+        self.put({"touched/a": "value"})
+        self.open("keys", prefix="touched/", key="touched/a")
+        self.wait_for_text("#key-facts", "none")
+        self.batch([{"touch": {"key": "touched/a", "ttl_ms": 3600000}}])
+        self.put({"touched/b": "value"})
+        harness.wait_for(lambda: "none" not in self.text("#key-facts"), "the TTL to appear")
+
     def test_a_conflict_keeps_the_text_and_shows_the_current_value(self):
         self.put({"conflict": "original"}, ttl_ms=3600000)
         self.open_key("conflict")

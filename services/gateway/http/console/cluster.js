@@ -82,9 +82,7 @@ function setTile(id, value, detail, tone = "") {
 /* Returns the contents of the tile that shows whether a node may fail. */
 function describeTolerance({status, replication, nodes}) {
   if (!replication || replication.unknown > 0) return [MISSING, "not reported"];
-  if (replication.unavailable > 0) {
-    return ["None", `${plural(replication.unavailable, "shard")} unavailable`, "unhealthy"];
-  }
+  if (replication.unavailable > 0) return ["None", "shards unavailable", "unhealthy"];
   if (replication.at_risk_if_a_node_fails === 0) return ["1 node", "can fail without an outage"];
   if (status !== "healthy") return ["None", "until the cluster recovers", "degraded"];
   return ["None", nodes.length < 3 ? "requires three nodes" : "requires three replicas"];

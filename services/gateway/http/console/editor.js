@@ -79,14 +79,15 @@ function showDraftHint() {
   const {entry} = draft;
   $("editor-escapes").disabled = draft.isEscaped && !isPlainText(value);
   setChildren($("editor-hint"), joinFacts(formatBytes(value.length),
-    entry?.expiresMs && "keeps its TTL", entry?.lease && "keeps its lease",
+    entry?.expiresMs && $("editor-ttl").disabled && "keeps its TTL", entry?.lease && "keeps its lease",
     isJson(decodeUtf8(draft.initialValue)) && !isJson(decodeUtf8(value)) && "no longer valid JSON"));
 }
 
 /* Sets the entry that the next write replaces. After a conflict, also shows that entry. */
 function setDraftBase(entry, isConflict) {
   draft.entry = entry;
-  $("editor-ttl").disabled = $("editor-ttl-field").hidden = entry !== null || !draft.source.supportsTtl;
+  $("editor-ttl").disabled = $("editor-ttl-field").hidden =
+    !draft.source.supportsTtl || entry !== null && !$("editor-ttl").value;
   $("editor-conflict").hidden = !(isConflict && entry);
   setChildren($("editor-current"), isConflict && entry && renderValue(entry.value, "text"));
   setChildren($("save"), !entry ? "Create" : isConflict ? "Overwrite" : "Save");

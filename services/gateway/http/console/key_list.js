@@ -103,7 +103,11 @@ function setListing(value) {
   followListing();
 }
 
-const turnPage = starts => setListing({query: {...listing.query, starts}});
+/* Clears the selection, because the watch of the new page may not cover it. */
+function turnPage(starts) {
+  setListing({query: {...listing.query, starts}});
+  navigate(keysUrl({...route, key: ""}));
+}
 
 /* Explains why the prefix of the route is not listed, or returns false if it can be listed. */
 function explainAccess(access) {

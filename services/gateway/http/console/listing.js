@@ -37,12 +37,14 @@ async function scanPage({source, prefix, separator, starts}, signal) {
   return {entries, next: {key: start, offset: offset + entries.length, pageToken}};
 }
 
-/* Returns a page with its values, as {entries, next}. An entry of `known` is reused if its version
- * is unchanged, unless it has a TTL, which can change without a new version. */
+/* Returns a page with its values, as {entries, next}. A value in `known` is reused if its version
+ * is unchanged. The TTL is not reused, because it can change without a new version. */
 async function readPage(query, known, signal) {
   const {entries, next} = await scanPage(query, signal);
-  const findKnown = ({key, version}) =>
-    known.find(old => old.key === key && old.version === version && !old.expiresMs);
+  const findKnown = entry => {
+    const old = known.find(({key, version}) => key === entry.key && version === entry.version);
+    return old && {...old, ...entry};
+  };
   const keys = entries.filter(entry => !entry.isFolder && !findKnown(entry)).map(({key}) => key);
   const read = await query.source.get(keys, signal);
   const complete = entry => entry.isFolder ? entry : findKnown(entry) ?? read[keys.indexOf(entry.key)];

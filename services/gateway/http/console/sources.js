@@ -2,17 +2,18 @@
  * methods:
  *
  *   scan(prefix, start, pageToken, limit, signal)
- *     Returns {items, pageToken}. An item is {key, version}. The token is empty after the last page.
+ *     Returns {items, pageToken}. An item is {key, version, expiresMs}. The last token is empty.
  *   get(keys, signal)
  *     Returns an entry {key, version, value, expiresMs, lease} for each key, or null if it is missing.
  *   watch(prefix, start, signal)
  *     Returns the response of a stream. parseWatchLine converts a line to {isActive, hasEnded}.
  *   write({key, version, value, ttlMs})
  *     Puts the value, or deletes the key if `value` is null, provided that the key has the version.
- *     The version null requires that the key be missing. A put keeps the TTL of an existing key.
+ *     The version null requires that the key be missing. Without ttlMs, a put keeps the TTL.
  *     Returns false if the condition was not met. */
 
 const formatVersion = ({term, index}) => `${term}.${index}`;
+const expiryOf = ({ttl_ms}) => ttl_ms && Date.now() + ttl_ms;
 const rangeQuery = (prefix, start) =>
   `prefix=${percentEncode(prefix)}&start=${percentEncode(start)}&keys_only=true`;
 
@@ -30,7 +31,8 @@ const nativeSource = {
     const page = await requestJson(
       `/kv?${rangeQuery(prefix, start)}&limit=${limit}&page_token=${pageToken}`, signal);
     return {
-      items: page.items.map(item => ({key: bytesOf(item, "key"), version: formatVersion(item.version)})),
+      items: page.items.map(item => (
+        {key: bytesOf(item, "key"), version: formatVersion(item.version), expiresMs: expiryOf(item)})),
       pageToken: page.next_page_token,
     };
   },
@@ -47,7 +49,7 @@ const nativeSource = {
         key: pending[i],
         version: formatVersion(get.version),
         value: bytesOf(get, "value"),
-        expiresMs: get.ttl_ms && Date.now() + get.ttl_ms,
+        expiresMs: expiryOf(get),
       } : null));
     }
     return keys.map(key => entries.get(key));
@@ -67,7 +69,7 @@ const nativeSource = {
       if_match: version ?? "0.0",
       idempotency_key: crypto.getRandomValues(new Uint32Array(4)).join("-"),
     };
-    const lifetime = version === null ? {ttl_ms: ttlMs} : {keep_ttl: true};
+    const lifetime = version === null || ttlMs ? {ttl_ms: ttlMs} : {keep_ttl: true};
     const op = value === null ? {delete: target}
       : {put: {...target, ...lifetime, value_base64: btoa(value)}};
     const {results: [result]} = await requestJson("/batch", null, {body: {ops: [op]}});
