@@ -203,6 +203,7 @@ class Rollbacks(ApiServerTest):
                                        "the watch cache is wrong")
         self.expect_expired(self.lost_version)
         self.expect_watched_write(self.lost_version)
+        self.assertNotIn("lost", self.server.call("GET", f"{CONFIG_MAPS}/kept-1")["data"].values())
         report("kube-apiserver lists and watches the stored objects")
 
         self.cluster.restore_redundancy()
@@ -242,6 +243,12 @@ class Rollbacks(ApiServerTest):
         self.cluster.wait_for_success(*recover)
         result = self.cluster.json(*recover, "--confirm")
         self.assertEqual(result["closed_shards"], [])
+
+        # Every object has the revision of the recovery as its version.
+        self.wait_for_access(survivor)
+        floor, = {*apiserver.stored_versions(self.client()).values()}
+        self.assertGreater(floor, self.lost_version)
+        self.kept = dict.fromkeys(self.kept, floor)
         self.expect_rollback()
 
 

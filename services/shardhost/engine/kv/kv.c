@@ -15,7 +15,7 @@
 /* The second version is used only once the shard has a keyspace or a revision floor. */
 #define STATE_VERSION           7
 #define STATE_VERSION_KEYSPACES 8
-#define KEYSPACES_BYTES         ((size_t)48)
+#define KEYSPACES_BYTES         ((size_t)56)
 #define STATE_BYTES             ((size_t)120)
 #define SURVIVOR_BYTES          ((size_t)24)
 #define ARENA_CHUNK_BYTES       ((size_t)(64 * NK_KIB))
@@ -27,6 +27,32 @@ static_assert(STATE_BYTES + SURVIVOR_BYTES + KEYSPACES_BYTES <= LSM_STATE_BYTES_
               "the state image must fit in a commit");
 
 /* ---- Open and close ---- */
+
+static struct kv_keyspaces read_keyspaces(struct nk_reader *reader)
+{
+    struct kv_keyspaces keyspaces;
+    keyspaces.last_id = nk_read_u64(reader);
+    keyspaces.closed_id = nk_read_u64(reader);
+    keyspaces.floor = (int64_t)nk_read_u64(reader);
+    keyspaces.highest_revision = (int64_t)nk_read_u64(reader);
+    keyspaces.record_count = nk_read_u64(reader);
+    keyspaces.floor_ms = nk_read_u64(reader);
+    keyspaces.recovered_id = nk_read_u64(reader);
+    return keyspaces;
+}
+
+struct kv_keyspaces kv_keyspaces_of_tree(const struct lsm_db *db)
+{
+    struct lsm_sequence applied;
+    struct nk_bytes image;
+    lsm_applied(db, &applied, &image);
+    if (image.size < STATE_BYTES + KEYSPACES_BYTES || image.data[0] != STATE_VERSION_KEYSPACES) {
+        return (struct kv_keyspaces){0};
+    }
+    struct nk_reader reader =
+        nk_reader_of(nk_bytes_of(image.data + image.size - KEYSPACES_BYTES, KEYSPACES_BYTES));
+    return read_keyspaces(&reader);
+}
 
 static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes image);
 
@@ -308,12 +334,7 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
         kv->restore.survivor_wall_ms = nk_read_u64(&reader);
     }
     if (version == STATE_VERSION_KEYSPACES) {
-        kv->keyspaces.last_id = nk_read_u64(&reader);
-        kv->keyspaces.closed_id = nk_read_u64(&reader);
-        kv->keyspaces.floor = (int64_t)nk_read_u64(&reader);
-        kv->keyspaces.highest_revision = (int64_t)nk_read_u64(&reader);
-        kv->keyspaces.record_count = nk_read_u64(&reader);
-        kv->keyspaces.floor_ms = nk_read_u64(&reader);
+        kv->keyspaces = read_keyspaces(&reader);
     }
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->digest.first > 0 && kv->digest.first <= applied + 1 &&
@@ -384,6 +405,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         nk_put_u64(image + size + 24, (uint64_t)kv->keyspaces.highest_revision);
         nk_put_u64(image + size + 32, kv->keyspaces.record_count);
         nk_put_u64(image + size + 40, kv->keyspaces.floor_ms);
+        nk_put_u64(image + size + 48, kv->keyspaces.recovered_id);
         size += KEYSPACES_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));

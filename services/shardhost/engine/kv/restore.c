@@ -294,6 +294,10 @@ static enum nk_err execute_import(struct kv *kv, struct lsm_sequence version,
 static void update_keyspaces(struct kv *kv, struct lsm_sequence version,
                              const struct kv_command *command, bool was_open)
 {
+    if (command->restore->step == KV_RESTORE_STEP(AWAIT) ||
+        command->restore->step == KV_RESTORE_STEP(RAISE_FLOOR)) {
+        kv->keyspaces.recovered_id = kv->keyspaces.last_id;
+    }
     bool opens = !was_open && kv->restore.phase == KV_PHASE_OPEN &&
                  command->restore->step != KV_RESTORE_STEP(ABANDON);
     if (was_open && kv->restore.phase != KV_PHASE_OPEN) {
@@ -343,6 +347,7 @@ struct kv_export {
 
     /* Not NULL once all sessions have been returned. */
     struct keyspace_export *keyspaces;
+    struct kv_keyspaces keyspace_state;
 };
 
 /* Opens an iterator over the range [start, limit) within one key space. */
@@ -408,6 +413,7 @@ void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes li
 {
     struct kv_export *export = nk_alloc_zero(1, sizeof *export);
     export->snapshot = lsm_snapshot_acquire(db);
+    export->keyspace_state = kv_keyspaces_of_tree(db);
     export->tree_time_ms = lsm_applied_time_ms(db);
     export->whole_shard = whole_shard;
     open_space(export->snapshot, KV_SPACE_USER, start, limit, &export->iter);
@@ -419,7 +425,7 @@ void kv_export_open_keyspace(struct lsm_db *db, struct nk_bytes name, struct kv_
     struct kv_export *export = nk_alloc_zero(1, sizeof *export);
     export->snapshot = lsm_snapshot_acquire(db);
     export->in_sessions = true;
-    export->keyspaces = keyspace_export_open(export->snapshot, name);
+    export->keyspaces = keyspace_export_open(export->snapshot, kv_keyspaces_of_tree(db), name);
     *out_export = export;
 }
 
@@ -458,7 +464,8 @@ enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
         if (err != NK_NOT_FOUND) {
             return err;
         }
-        export->keyspaces = keyspace_export_open(export->snapshot, (struct nk_bytes){0});
+        export->keyspaces =
+            keyspace_export_open(export->snapshot, export->keyspace_state, (struct nk_bytes){0});
     }
     return keyspace_export_next(export->keyspaces, out_record);
 }

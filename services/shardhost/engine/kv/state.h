@@ -146,3 +146,7 @@ static inline void kv_report_change(const struct kv *kv, const struct kv_change 
 
 /* Commits all records up to `version` to the tree, together with the current state image. */
 void kv_commit(struct kv *kv, struct lsm_sequence version);
+
+/* Decodes the keyspaces' part of the state image of a tree that has no state machine, such as a
+ * backup. Returns zeros if the image has no such part. */
+struct kv_keyspaces kv_keyspaces_of_tree(const struct lsm_db *db);

@@ -23,6 +23,9 @@ struct keyspace_export {
     enum export_stage stage;
     struct keyspace_cursor records;
 
+    /* Numbers the keys that a recovery has moved to the floor, which need distinct positions. */
+    uint32_t floor_event_count;
+
     /* The chunk that is being built, the storage for its lists, and its encoding. */
     chunk_message chunk;
     Mvccpb__KeyValue *kvs[NK_KEYSPACE_CHUNK_KEYS_MAX];
@@ -33,10 +36,12 @@ struct keyspace_export {
     struct nk_buf packed;
 };
 
-struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot, struct nk_bytes name)
+struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot,
+                                             struct kv_keyspaces state, struct nk_bytes name)
 {
     struct keyspace_export *export = nk_alloc_zero(1, sizeof *export);
     export->reader.snapshot = snapshot;
+    export->reader.keyspaces = state;
     export->view = (struct keyspace_view){.reader = &export->reader, .reach = LSM_DISK};
     export->selected_name = name;
     keyspace_open_space(&export->names, &export->view, KV_SPACE_KEYSPACE_NAME);
@@ -89,9 +94,12 @@ static enum nk_err export_key(struct keyspace_export *export)
     }
     struct keyspace_event event;
     if ((err = keyspace_get_event(&export->view, head.position, &event)) == NK_OK) {
-        export->events[export->chunk.n_event++] = head.position.event;
-        export->kvs[export->chunk.n_kvs++] =
-            keyspace_output_kv(&export->output, key, &head, event.value);
+        Mvccpb__KeyValue *kv =
+            keyspace_output_kv(&export->output, &export->view, key, &head, event.value);
+        export->kvs[export->chunk.n_kvs++] = kv;
+        export->events[export->chunk.n_event++] = kv->mod_revision == head.position.revision
+                                                      ? head.position.event
+                                                      : export->floor_event_count++;
         export->output.bytes += keyspace_event_bytes(key.size, event.value.size);
     }
     return err;
@@ -132,6 +140,7 @@ static enum nk_err start_keyspace(struct keyspace_export *export)
              !nk_bytes_equal(export->name, export->selected_name));
     if (err == NK_OK) {
         export->stage = EXPORT_LEASES;
+        export->floor_event_count = 0;
         keyspace_open_table(&export->records, &export->view, KEYSPACE_LEASES);
     }
     return err;

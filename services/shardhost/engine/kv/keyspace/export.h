@@ -7,9 +7,10 @@
 
 struct keyspace_export;
 
-/* Exports only the keyspace `name`, unless that is empty. Both arguments must outlive the
- * export. */
-struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot, struct nk_bytes name);
+/* Exports only the keyspace `name`, unless that is empty. `state` is that of the snapshot.
+ * The snapshot and the name must outlive the export. */
+struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot,
+                                             struct kv_keyspaces state, struct nk_bytes name);
 
 /* Does nothing if *export is NULL. */
 void keyspace_export_close(struct keyspace_export **export);

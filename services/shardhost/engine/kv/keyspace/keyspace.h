@@ -34,6 +34,10 @@ struct kv_keyspaces {
 
     /* The log time at which the floor was raised. No TTL is measured from an earlier time. */
     uint64_t floor_ms;
+
+    /* The last ID at the last recovery. The keyspaces up to it may contain writes that were never
+     * committed, so none of their keys appears older than the floor (keyspace_mod_revision). */
+    uint64_t recovered_id;
 };
 
 /* Returns whether the shard has ever stored a keyspace. */

@@ -47,13 +47,14 @@ position_message *keyspace_output_position(struct keyspace_output *output,
     return message;
 }
 
-Mvccpb__KeyValue *keyspace_output_kv(struct keyspace_output *output, struct nk_bytes key,
+Mvccpb__KeyValue *keyspace_output_kv(struct keyspace_output *output,
+                                     const struct keyspace_view *view, struct nk_bytes key,
                                      const struct keyspace_head *head, struct nk_bytes value)
 {
     Mvccpb__KeyValue *kv = keyspace_output_new(output, &mvccpb__key_value__descriptor);
     kv->key = keyspace_output_bytes(output, key);
     kv->create_revision = head->create_revision;
-    kv->mod_revision = head->position.revision;
+    kv->mod_revision = keyspace_mod_revision(view, head);
     kv->version = head->version;
     kv->value = keyspace_output_bytes(output, value);
     kv->lease = head->lease;

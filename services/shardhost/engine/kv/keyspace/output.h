@@ -3,7 +3,7 @@
 /* The memory in which a message with keys and values is built. */
 
 #include "messages.h"
-#include "records.h"
+#include "view.h"
 
 struct keyspace_output {
     struct nk_arena arena;
@@ -33,7 +33,8 @@ void *keyspace_output_new(struct keyspace_output *output, const ProtobufCMessage
 ProtobufCBinaryData keyspace_output_bytes(struct keyspace_output *output, struct nk_bytes bytes);
 position_message *keyspace_output_position(struct keyspace_output *output,
                                            struct keyspace_position position);
-Mvccpb__KeyValue *keyspace_output_kv(struct keyspace_output *output, struct nk_bytes key,
+Mvccpb__KeyValue *keyspace_output_kv(struct keyspace_output *output,
+                                     const struct keyspace_view *view, struct nk_bytes key,
                                      const struct keyspace_head *head, struct nk_bytes value);
 
 /* Appends a message to output->list. */

@@ -187,7 +187,7 @@ static enum nk_err add_event(struct kv_query *query, const struct keyspace_event
     Mvccpb__Event *message = keyspace_output_new(output, &mvccpb__event__descriptor);
     message->type = event->head.version != 0 ? MVCCPB__EVENT__EVENT_TYPE__PUT
                                              : MVCCPB__EVENT__EVENT_TYPE__DELETE;
-    message->kv = keyspace_output_kv(output, event->key, &event->head, event->value);
+    message->kv = keyspace_output_kv(output, view, event->key, &event->head, event->value);
     keyspace_output_append(output, message);
     if (!has_previous) {
         return NK_OK;
@@ -195,7 +195,8 @@ static enum nk_err add_event(struct kv_query *query, const struct keyspace_event
     struct keyspace_event previous;
     enum nk_err err = keyspace_get_event(view, event->previous, &previous);
     if (err == NK_OK) {
-        message->prev_kv = keyspace_output_kv(output, previous.key, &previous.head, previous.value);
+        message->prev_kv =
+            keyspace_output_kv(output, view, previous.key, &previous.head, previous.value);
     }
     return err;
 }

@@ -66,7 +66,8 @@ static enum nk_err visit_key(struct keyspace_range *range)
     page_message *page = range->page;
     page->count += !range->skips_count;
     if (request->count_only ||
-        !is_within(head->position.revision, request->min_mod_revision, request->max_mod_revision) ||
+        !is_within(keyspace_mod_revision(range->cursor.view, head), request->min_mod_revision,
+                   request->max_mod_revision) ||
         !is_within(head->create_revision, request->min_create_revision,
                    request->max_create_revision)) {
         return NK_OK;
@@ -88,8 +89,8 @@ static enum nk_err visit_key(struct keyspace_range *range)
     enum nk_err err =
         value_size > 0 ? keyspace_get_event(range->cursor.view, head->position, &event) : NK_OK;
     if (err == NK_OK) {
-        keyspace_output_append(range->output,
-                               keyspace_output_kv(range->output, range->key, head, event.value));
+        keyspace_output_append(range->output, keyspace_output_kv(range->output, range->cursor.view,
+                                                                 range->key, head, event.value));
     }
     return err;
 }

@@ -88,7 +88,8 @@ static bool operator_holds(const Etcdserverpb__Compare *compare, int order)
     }
 }
 
-static bool number_holds(const Etcdserverpb__Compare *compare, const struct keyspace_head *head)
+static bool number_holds(const struct keyspace_view *view, const Etcdserverpb__Compare *compare,
+                         const struct keyspace_head *head)
 {
     Etcdserverpb__Compare__TargetUnionCase given = compare->target_union_case;
     int64_t left = 0;
@@ -102,7 +103,7 @@ static bool number_holds(const Etcdserverpb__Compare *compare, const struct keys
                     ? compare->create_revision
                     : 0;
     } else if (compare->target == TARGET(MOD)) {
-        left = head->position.revision;
+        left = keyspace_mod_revision(view, head);
         right =
             given == ETCDSERVERPB__COMPARE__TARGET_UNION_MOD_REVISION ? compare->mod_revision : 0;
     } else if (compare->target == TARGET(LEASE)) {
@@ -116,7 +117,7 @@ static enum nk_err compare_key(struct keyspace_plan *plan, const Etcdserverpb__C
                                const struct keyspace_head *head, bool *out_holds)
 {
     if (compare->target != TARGET(VALUE)) {
-        *out_holds = number_holds(compare, head);
+        *out_holds = number_holds(&plan->view, compare, head);
         return NK_OK;
     }
     struct nk_bytes operand = {0};
@@ -144,7 +145,7 @@ static enum nk_err compare_range(struct keyspace_plan *plan, const Etcdserverpb_
 
     /* This result stands if the range has no keys. */
     struct keyspace_head head = {0};
-    *out_holds = compare->target != TARGET(VALUE) && number_holds(compare, &head);
+    *out_holds = compare->target != TARGET(VALUE) && number_holds(&plan->view, compare, &head);
     enum nk_err err;
     do {
         struct nk_bytes key;

@@ -59,6 +59,14 @@ enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes nam
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
+int64_t keyspace_mod_revision(const struct keyspace_view *view, const struct keyspace_head *head)
+{
+    const struct kv_keyspaces *shard = &view->reader->keyspaces;
+    bool has_survived = head->version != 0 && view->meta.id <= shard->recovered_id &&
+                        head->position.revision < shard->floor;
+    return has_survived ? shard->floor : head->position.revision;
+}
+
 void keyspace_view_deinit(struct keyspace_view *view)
 {
     nk_buf_deinit(&view->value);

@@ -38,6 +38,10 @@ NK_MUST_CHECK enum nk_err keyspace_get_meta(struct keyspace_view *view, enum kv_
  * revision's events may have been removed. */
 int64_t keyspace_oldest_revision(const struct keyspace_view *view);
 
+/* Returns the mod_revision that clients see, which is the floor for a key that has survived a
+ * recovery and has not been changed since. */
+int64_t keyspace_mod_revision(const struct keyspace_view *view, const struct keyspace_head *head);
+
 /* Looks up a live record, and leaves its value in view->value. */
 NK_MUST_CHECK enum nk_err keyspace_get(struct keyspace_view *view, const struct kv_key *key);
 

@@ -578,6 +578,28 @@ KEYSPACE_TEST(no_revision_is_reused)
     cr_expect_eq(store_count(&store, 'e'), 3);
 }
 
+/* The lost replicas may have committed other changes with the revisions of a survivor's keys. */
+KEYSPACE_TEST(a_recovery_invalidates_the_revisions_of_all_keys)
+{
+    (void)put("a", "1");
+    (void)put("b", "1");
+    apply_restore(STEP(RAISE_FLOOR), 0, NULL);
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+    EXPECT_READ(READ_ALL(0), "22216320000000: [a=1@22216320000000 b=1@22216320000000]");
+    EXPECT_READ(READ({.compare = "a", .revision = 2}), "22216320000000:");
+    EXPECT_READ(READ({.compare = "a", .revision = 22216320000000}), "22216320000000: then");
+    EXPECT_READ(READ({.compare = "c", .revision = 0}), "22216320000000: then");
+    (void)put("c", "1");
+
+    /* A backup has the revisions that clients see, and its restore does not change them again. */
+    struct backup backup = create_backup();
+    restore_backup(&backup, true);
+    EXPECT_READ(READ_ALL(0),
+                "22216320100000: [a=1@22216320000000 b=1@22216320000000 c=1@22216320000001]");
+}
+
 KEYSPACE_TEST(the_state_image_of_0_10_is_used_until_a_keyspace_needs_more)
 {
     store.stamp.uses_0_11_format = false;
