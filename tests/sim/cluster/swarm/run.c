@@ -299,6 +299,10 @@ static void run_actions(struct swarm *swarm)
     struct sim_world *world = scenario->world;
     uint64_t end_us = world->now_us + world->options.run_ms * NK_US_PER_MS;
     swarm->faults_stopped = false;
+    if (swarm->faulty_queue_frames_max == 0) {
+        swarm->faulty_queue_frames_max = world->profile.queue_frames_max;
+    }
+    world->profile.queue_frames_max = swarm->faulty_queue_frames_max;
     for (uint64_t count = nk_prng_between(scenario->prng, 3, 10);
          count > 0 && world->now_us < end_us && !world->failed; count--) {
         if (swarm_has(swarm, FEATURE_PARTITIONS)) {
@@ -314,6 +318,9 @@ static void run_actions(struct swarm *swarm)
     }
     swarm->faults_stopped = true;
     faults_suspend(scenario->faults);
+
+    /* A short send queue is a fault too, because it drops a fragment of every large response. */
+    world->profile.queue_frames_max = NK_PEER_QUEUE_FRAMES_MAX;
 }
 
 /* Writes a part of the data for which the small disks had space, after the repairs have run. */

@@ -446,6 +446,9 @@ struct swarm {
     /* Set while the operator is returning the cluster to health. */
     bool faults_stopped;
 
+    /* The capacity of the send queues until the faults stop, or 0 before the first action. */
+    size_t faulty_queue_frames_max;
+
     /* The number of consecutive rounds since then in which the operator has seen an outage. */
     size_t outage_rounds;
 
