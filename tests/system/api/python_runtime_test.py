@@ -161,6 +161,44 @@ class Processes(harness.NodeTest):
             kv.get("a")
         """)
 
+    def test_watches_and_lock_waits_compete_for_the_mutex_one_at_a_time(self):
+        """A renewal needs the mutex to reconnect, so it must not wait behind all of them."""
+        self.run_program("""
+            class CountingMutex:
+                def __enter__(self):
+                    if threading.current_thread() in subscribers:
+                        competitors.append(None)
+                        counts.append(len(competitors))
+                        # The other threads run in the meantime, as they do on a busy machine.
+                        time.sleep(0.001)
+                        competitors.pop()
+                    mutex.acquire()
+
+                def __exit__(self, *_):
+                    mutex.release()
+
+            def subscribe(number):
+                key = f"crowded/{number}"
+                resource = kv.lock(key) if number % 2 else kv.watch(key)
+                resource.__enter__()
+                while not number % 2:
+                    next(resource)
+
+            with Client(address) as other:
+                for number in range(40):
+                    other.put(f"crowded/{number}", "another holder")
+            competitors, counts = [], []
+            subscribers = [threading.Thread(target=subscribe, args=[number], daemon=True)
+                           for number in range(40)]
+            mutex, _fork.mutex = _fork.mutex, CountingMutex()
+            for thread in subscribers:
+                thread.start()
+            connection = kv._inner._transport.connection()
+            while not connection._multi_watch or len(connection._multi_watch._listeners) < 40:
+                time.sleep(0.01)
+            assert max(counts) == 1, counts
+        """)
+
     def test_an_interrupted_watch_continues_without_a_failover(self):
         self.run_program("""
             logging.basicConfig(level=logging.INFO)

@@ -138,7 +138,8 @@ class Connection:
     async def wait_for_probe(self, retry: Retry) -> bool:
         """Waits until the gateway has accepted or rejected a pipeline. Returns False at the
         deadline or after a failover, and raises Error after a failure that may be temporary."""
-        pipeline = self._prepare(retry)
+        with _fork.turnstile:
+            pipeline = self._prepare(retry)
         if self.has_pipeline:
             return True
         await self.wait(pipeline.settled, retry)

@@ -43,6 +43,12 @@ class Disconnectable(Protocol):
 # during a fork, so the child never inherits a partial change. Never await while holding it.
 mutex = threading.RLock()
 
+# After a failover, the threads of all watches and lock waits need the mutex at once, and thousands
+# of them take many seconds to pass it on. They acquire the turnstile first, so that only one of
+# them competes with a call, such as the renewal of a lock, that needs the mutex to reconnect. Never
+# acquire the turnstile while holding the mutex, or in code that a finalizer can run.
+turnstile = threading.RLock()
+
 # The open channels that any thread can close.
 channels: weakref.WeakSet[Disconnectable] = weakref.WeakSet()
 
@@ -157,8 +163,8 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    global mutex
-    mutex = threading.RLock()
+    global mutex, turnstile
+    mutex, turnstile = threading.RLock(), threading.RLock()
     callers.clear()
     setup_deadlines.clear()
 

@@ -36,7 +36,7 @@ async def wait_for_lock(transport: Transport, key: bytes, attempt: Attempt,
 @contextlib.contextmanager
 def _membership(transport: Transport, key: bytes, waiter: Signal) -> Iterator["_LockQueue"]:
     name = (os.getpid(), transport, key)
-    with _fork.mutex:
+    with _fork.turnstile, _fork.mutex:
         queue = _queues[name] = _queues.get(name) or _LockQueue(transport, key)
         queue.waiters[waiter] = None
     try:
@@ -63,8 +63,8 @@ class _LockQueue(Subscription):
         self._latest: Error = _unknown_error()
 
     def first_waiter(self) -> Signal:
-        with _fork.mutex:
-            return next(iter(self.waiters))
+        """The caller must hold the mutex."""
+        return next(iter(self.waiters))
 
     def leave_gateway(self) -> None:
         self._unsubscribe()
@@ -72,7 +72,9 @@ class _LockQueue(Subscription):
 
     async def acquire(self, waiter: Signal, attempt: Attempt, retry: Retry) -> Error | None:
         while retry.remaining() > 0:
-            if self.first_waiter() is not waiter:
+            with _fork.turnstile, _fork.mutex:
+                is_first = self.first_waiter() is waiter
+            if not is_first:
                 await waiter.wait(retry.remaining())
             elif not self._has_turn:
                 await self._wait_for_gateway(retry)
@@ -95,13 +97,18 @@ class _LockQueue(Subscription):
     async def _wait_for_gateway(self, retry: Retry) -> None:
         try:
             # Otherwise, every lock would get a stream of its own after a failover.
-            if self._stream or await self._transport.connection().wait_for_probe(retry):
+            if self._stream or await self._wait_for_probe(retry):
                 await self._wait(retry)
         except Error as error:
             self._latest = UnavailableError(error.code, error.message)
             await self._back_off(error, retry)
         if isinstance(self._latest, ConflictError):
             retry.record_progress()
+
+    async def _wait_for_probe(self, retry: Retry) -> bool:
+        with _fork.turnstile:
+            connection = self._transport.connection()
+        return await connection.wait_for_probe(retry)
 
     async def _use_turn(self, attempt: Attempt) -> bool:
         """Returns whether the lock has been acquired."""

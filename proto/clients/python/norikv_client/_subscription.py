@@ -42,7 +42,7 @@ class Subscription(abc.ABC):
     async def _wait(self, retry: Retry) -> None:
         """Subscribes if necessary, and waits for a change or the deadline. It may return early.
         After a failure, raises Error, and the next call subscribes again."""
-        with _fork.mutex:
+        with _fork.turnstile, _fork.mutex:
             if self._closed.is_set():
                 return
             stream = self._stream

@@ -94,7 +94,7 @@ class Watch(Subscription, Resource):
             if not self._updates:
                 await self._receive()
                 continue
-            with _fork.mutex:
+            with _fork.turnstile, _fork.mutex:
                 update = self._updates.popleft()
                 self._resume_token = update.resume_token
                 self._backlog_bytes -= _size(update)
