@@ -115,6 +115,9 @@ void keyspace_add_change(struct keyspace *keyspace, const Mvccpb__KeyValue *kv, 
 void keyspace_learn(struct keyspace *keyspace, int64_t revision,
                     const struct keyspace_changes *changes);
 
+/* Returns whether the changes of a revision have been recorded. */
+bool keyspace_knows(const struct keyspace *keyspace, int64_t revision);
+
 /* Checks that `range` lists all keys as of `revision`. */
 void keyspace_check_range(struct keyspace *keyspace, int64_t revision,
                           const Etcdserverpb__RangeResponse *range);

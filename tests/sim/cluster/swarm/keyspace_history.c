@@ -48,6 +48,11 @@ static struct keyspace_changes *find_changes(const struct keyspace *keyspace, in
     return nk_map_get(&keyspace->history, nk_bytes_of(&revision, sizeof revision));
 }
 
+bool keyspace_knows(const struct keyspace *keyspace, int64_t revision)
+{
+    return find_changes(keyspace, revision) != NULL;
+}
+
 void keyspace_learn(struct keyspace *keyspace, int64_t revision,
                     const struct keyspace_changes *changes)
 {

@@ -95,8 +95,11 @@ static void open_etcd_stream(struct keyspace_watcher *watcher)
     }
     int64_t revision = watcher->revision;
     if (swarm_chance(swarm, 20) && revision > 1) {
-        revision -=
-            (int64_t)nk_prng_below(swarm->scenario.prng, nk_min_u64((uint64_t)revision, 100));
+        int64_t earlier = revision - (int64_t)nk_prng_below(swarm->scenario.prng,
+                                                            nk_min_u64((uint64_t)revision, 100));
+
+        /* An unknown revision may be a floor, which has no event and no predecessor. */
+        revision = keyspace_knows(watcher->keyspace, earlier + 1) ? earlier : revision;
     }
     *watcher = (struct keyspace_watcher){
         .keyspace = watcher->keyspace,
