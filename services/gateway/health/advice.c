@@ -112,6 +112,10 @@ static bool are_shards_intact(const struct subject *subject)
     {"To reopen the shards with their current contents instead, run", \
      RUN("norikvctl accept --shards {shards}")}
 
+#define CANCELLATION_REMEDY \
+    {"To cancel the decommission of {nodes} instead, run", \
+     RUN("norikvctl decommission {node} --cancel"), .applies = has_nodes}
+
 /* The rows are in order of urgency, and causes precede their symptoms. */
 static const struct advice_row rows[] = {
     {NK_PROBLEM(NO_REGISTRY), "cluster",
@@ -244,13 +248,11 @@ static const struct advice_row rows[] = {
       {"Alternatively, enlarge the disks or delete data.", DO(ENLARGE_DISKS)}}},
     {NK_PROBLEM(BLOCKED_BY_NODE_COUNT), "blocked",
      "{shard_count} cannot be repaired or moved: no other node can take a replica",
-     {{"Add a node.", DO(ADD_NODES)},
-      {"To cancel the decommission of {nodes} instead, run",
-       RUN("norikvctl decommission {node} --cancel"), .applies = has_nodes}}},
+     {{"Add a node.", DO(ADD_NODES)}, CANCELLATION_REMEDY}},
     {NK_PROBLEM(BLOCKED_BY_DOWN_NODES), "blocked",
      "{shard_count} cannot be repaired or moved: the nodes that could receive a replica are down, "
      "partitioned or being rebuilt",
-     {{"Start those nodes, or add a node.", DO(MANUAL)}}},
+     {{"Start those nodes, or add a node.", DO(MANUAL)}, CANCELLATION_REMEDY}},
     {NK_PROBLEM(BLOCKED_BY_LINKS), "blocked",
      "{shard_count} cannot be repaired or moved: {its leader has/their leaders have} no working "
      "link to the nodes that could receive a replica",

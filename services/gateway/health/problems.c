@@ -364,9 +364,10 @@ static void find_blocked_shards(const struct problem_facts *facts, struct nk_pro
             for (size_t n = 0; n < blocked->n_shards; n++) {
                 nk_problem_add_shard(list, problem, blocked->shards[n]);
             }
+            bool lacks_nodes = rows[k].code == NK_PROBLEM(BLOCKED_BY_NODE_COUNT) ||
+                               rows[k].code == NK_PROBLEM(BLOCKED_BY_DOWN_NODES);
             for (size_t n = 0; n < placement->n_nodes; n++) {
-                if (rows[k].code == NK_PROBLEM(BLOCKED_BY_NODE_COUNT) &&
-                    placement->nodes[n]->decommissioning) {
+                if (lacks_nodes && placement->nodes[n]->decommissioning) {
                     nk_problem_add_node(list, problem, placement->nodes[n]->node_id);
                 }
             }

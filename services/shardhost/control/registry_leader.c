@@ -496,7 +496,8 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
     const struct nk_store_record *in_service = nk_cluster_registry_find_node(current, node_id);
     if (in_service != NULL && in_service->state == NK_STORE_ACTIVE &&
         nk_cluster_registry_count(current, NK_STORE_ACTIVE) == 1) {
-        nk_text_add(reason, "cannot remove the only node of the cluster");
+        nk_text_add(reason, "cannot remove the last active node of the cluster; add a node, or "
+                            "cancel the decommission of another node");
         return NK_CONFLICT;
     }
 

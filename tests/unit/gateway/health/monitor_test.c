@@ -582,6 +582,25 @@ Test(health_monitor, recommends_a_removal_while_the_cluster_has_a_quorum)
     close_monitor(&fixture);
 }
 
+/* The node that is down cannot be removed while the only other node is being decommissioned. */
+Test(health_monitor, recommends_canceling_a_decommission_that_waits_for_a_down_node)
+{
+    struct fixture fixture;
+    open_healthy_pair(&fixture);
+    Norikv__V1__PlacementNode node = NORIKV__V1__PLACEMENT_NODE__INIT;
+    node.node_id = (char *)"n1";
+    node.decommissioning = true;
+    Norikv__V1__BlockedCount blocked = NORIKV__V1__BLOCKED_COUNT__INIT;
+    blocked.reason = (char *)"targets_down";
+    blocked.count = 1;
+    Norikv__V1__Placement placement = idle_placement;
+    placement.nodes = &(Norikv__V1__PlacementNode *){&node};
+    placement.blocked_counts = &(Norikv__V1__BlockedCount *){&blocked};
+    placement.n_nodes = placement.n_blocked_counts = 1;
+    expect_problems(&fixture, &placement, "BLOCKED_BY_DOWN_NODES n1 $ decommission n1 --cancel\n");
+    close_monitor(&fixture);
+}
+
 Test(health_monitor, recommends_a_recovery_instead_after_the_loss_of_the_quorum)
 {
     struct fixture fixture;
