@@ -138,6 +138,7 @@ static void record_response(struct test_call *test_call, unsigned status, const 
     for (size_t i = 0; i < field_count; i++) {
         size += (size_t)snprintf(test_call->fields + size, sizeof test_call->fields - size,
                                  "%s: %s\n", fields[i].name, fields[i].value);
+        NK_ASSERT(size < sizeof test_call->fields);
     }
 }
 

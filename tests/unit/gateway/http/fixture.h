@@ -38,7 +38,7 @@ struct test_call {
     char type[64];
 
     /* The response headers, one "name: value" line each. */
-    char fields[256];
+    char fields[1024];
     struct nk_buf body;
 
     /* The source of a streamed response, whose `closed` callback the test must call. */
