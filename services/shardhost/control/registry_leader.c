@@ -297,12 +297,12 @@ static bool retire_stores(struct host *host, struct nk_cluster_registry *registr
         removal_check_deinit(check);
         return false;
     }
-    removal_check_refresh(host, check, stores, count);
-    uint32_t first;
     enum removal_check_question question =
         state == NK_STORE_DECOMMISSIONING && NK_BUG_INJECTED(decommission_removes_early)
             ? REMOVAL_CHECK_STORES_NOT_NEEDED
             : REMOVAL_CHECK_STORES_REPLACED;
+    removal_check_refresh(host, check, question, stores, count);
+    uint32_t first;
     return removal_check_count_unconfirmed(check, question, host->shard_count, &first) == 0 &&
            nk_cluster_registry_retire(registry, state) > 0;
 }
@@ -503,7 +503,8 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
 
     /* The caller looks up the node by its ID, which fails for a placeholder name. */
     alive |= in_service != NULL && membership_store_appears_alive(host, in_service->store);
-    removal_check_refresh(host, &leader->removal_check, stores, count);
+    removal_check_refresh(host, &leader->removal_check, REMOVAL_CHECK_STORES_NOT_NEEDED, stores,
+                          count);
     err = check_removal(host, node_id, alive, reason);
     if (err != NK_OK) {
         return err;

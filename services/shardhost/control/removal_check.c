@@ -44,6 +44,15 @@ static uint64_t network_time_us(const struct host *host)
     return 2 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
 }
 
+static bool is_responsive(const struct host *host, uint64_t store,
+                          const Norikv__Internal__V1__RemovalCheckRequest *request)
+{
+    return store == host->identity.store ||
+           (peers_is_reachable(host->peers, store) &&
+            (request->silence_limit_ms == 0 ||
+             peers_silence_ms(host->peers, store) < request->silence_limit_ms));
+}
+
 static uint8_t examine_as_leader(const struct replica *replica,
                                  const Norikv__Internal__V1__RemovalCheckRequest *request)
 {
@@ -58,13 +67,12 @@ static uint8_t examine_as_leader(const struct replica *replica,
     size_t complete = 0;
     for (size_t i = 0; i < members->count; i++) {
         const struct raft_member *member = &members->members[i];
-        bool reachable =
-            member->store == host->identity.store || peers_is_reachable(host->peers, member->store);
         bool lost = replica_member_is_lost(replica, member);
         bool current = raft_replicates_from_memory(replica->raft, member->id) &&
                        !raft_needs_snapshot(replica->raft, member->id);
         bool voter = member->before == RAFT_VOTER && member->after == RAFT_VOTER;
-        remains[i] = reachable && current && !is_checked(request, member->store);
+        remains[i] = is_responsive(host, member->store, request) && current &&
+                     !is_checked(request, member->store);
 
         /* In a group of two, the second replica is a permanent learner. */
         complete += !lost && (voter || (members->count == 2 && current &&
@@ -91,6 +99,10 @@ static void examine_groups(const struct host *host,
                            const Norikv__Internal__V1__RemovalCheckRequest *request,
                            struct nk_buf *out)
 {
+    /* The replies arrive before the request is repeated, however long the heartbeat interval is. */
+    if (request->silence_limit_ms != 0) {
+        peers_request_all_heartbeats(host->peers);
+    }
     nk_buf_clear(out);
     uint8_t *findings = nk_buf_extend(out, host->shard_count);
     for (uint32_t id = 0; id < host->shard_count; id++) {
@@ -142,8 +154,8 @@ static void merge_findings(struct removal_check *check, const uint8_t *findings)
     }
 }
 
-static void send_request(struct host *host, struct removal_check *check, const uint64_t *stores,
-                         size_t count)
+static void send_request(struct host *host, struct removal_check *check,
+                         enum removal_check_question question, const uint64_t *stores, size_t count)
 {
     check->requested_us = host_now_us(host);
     Norikv__Internal__V1__RemovalCheckRequest request =
@@ -153,6 +165,10 @@ static void send_request(struct host *host, struct removal_check *check, const u
     request.n_stores = count;
     request.registry_recovery = membership_version(host).recovery;
     request.registry_index = membership_version(host).index;
+    if (question == REMOVAL_CHECK_STORES_NOT_NEEDED) {
+        request.silence_limit_ms =
+            nk_max_u64((check->requested_us - check->started_us) / NK_US_PER_MS, 1);
+    }
     struct nk_buf findings = {0};
     examine_groups(host, &request, &findings);
     merge_findings(check, findings.data);
@@ -164,7 +180,8 @@ static void send_request(struct host *host, struct removal_check *check, const u
     peers_broadcast_membership(host->peers, &message);
 }
 
-void removal_check_refresh(struct host *host, struct removal_check *check, const uint64_t *stores,
+void removal_check_refresh(struct host *host, struct removal_check *check,
+                           enum removal_check_question question, const uint64_t *stores,
                            size_t count)
 {
     uint64_t now_us = host_now_us(host);
@@ -180,7 +197,7 @@ void removal_check_refresh(struct host *host, struct removal_check *check, const
     } else if (now_us < check->requested_us + REPEAT_US) {
         return;
     }
-    send_request(host, check, stores, count);
+    send_request(host, check, question, stores, count);
 }
 
 void removal_check_receive(struct removal_check *check,

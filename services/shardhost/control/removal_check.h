@@ -14,7 +14,8 @@ struct host;
 
 enum removal_check_question {
     /* The group can make progress without the stores, because the other members follow the leader
-     * and form a quorum. */
+     * and form a quorum. A member counts only if it has sent a frame since the round began, because
+     * it remains reachable for a while after it has failed. */
     REMOVAL_CHECK_STORES_NOT_NEEDED,
 
     /* None of the stores is a member of the group. */
@@ -43,8 +44,10 @@ void removal_check_deinit(struct removal_check *check);
 
 /* Starts a new round unless a recent round for exactly these stores is in progress. Must be called
  * periodically, because the request is resent within a round to reach shards that were changing
- * leaders. The host must have a registry. */
-void removal_check_refresh(struct host *host, struct removal_check *check, const uint64_t *stores,
+ * leaders. REMOVAL_CHECK_STORES_NOT_NEEDED may be evaluated only if it is the `question`. The host
+ * must have a registry. */
+void removal_check_refresh(struct host *host, struct removal_check *check,
+                           enum removal_check_question question, const uint64_t *stores,
                            size_t count);
 
 /* Returns the number of shards below `shard_limit` whose leaders have not confirmed the condition

@@ -110,8 +110,14 @@ class NodeRemoval(members.Test):
             shards = self.cluster.shards_at_risk(node)
             return shards and self.cluster.shards not in shards
         others = [node for node in self.nodes if node.node_id != "n1"]
-        harness.wait_for(lambda: next(filter(is_needed_only_by_data_shards, others), None),
-                         "a node that the system shard does not need").kill()
+        needed = harness.wait_for(
+            lambda: next(filter(is_needed_only_by_data_shards, others), None),
+            "a node that the system shard does not need")
+        harness.wait_for(lambda: re.search(r"(?m)^n1 .* down", self.run_ctl("nodes")[1]),
+                         "n1 to be down")
+        # Every shard keeps its leader, and the request arrives before the leases have expired.
+        self.cluster.wait_for_success("transfer", "--from", needed.node_id)
+        needed.kill()
         code, out = self.request_removal("n1")
         self.assertEqual(code, 1)
         self.assertRegex(out, r"\d shards have no majority without n1 \(first: shard \d")

@@ -7,6 +7,7 @@
 #include "common/service/version.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/control/registry_leader.h"
+#include "services/shardhost/control/removal_check.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
@@ -165,6 +166,36 @@ Test(shardhost_membership, running_store_with_a_placeholder_name_cannot_be_remov
     nk_store_placeholder_name(store, record->node_id);
     cr_expect_eq(remove_node(&cluster, placeholder), NK_CONFLICT);
     cr_expect_eq(membership_store_state(host_at(&cluster, leader), store), NK_STORE_ACTIVE);
+    test_cluster_close(&cluster);
+}
+
+/* The leaders still hold leases when the request arrives, and still consider the follower
+ * reachable. */
+Test(shardhost_membership, removal_is_rejected_if_another_voter_has_just_failed)
+{
+    struct test_cluster cluster;
+    test_cluster_open_bootstrapped(&cluster);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 3000);
+    test_cluster_gossip(&cluster);
+    const struct host *first = host_at(&cluster, 0);
+    struct host *leader =
+        host_at(&cluster, first->by_shard[first->total_shards]->is_leader ? 0 : 1);
+    size_t follower = leader == first ? 1 : 0;
+    uint64_t store = nk_cluster_registry_find_node(membership_registry(leader), "n2")->store;
+    struct removal_check check = {0};
+    const enum removal_check_question question = REMOVAL_CHECK_STORES_NOT_NEEDED;
+
+    test_cluster_kill(&cluster, follower);
+    test_cluster_run(&cluster, 10);
+    uint32_t shard;
+    do {
+        removal_check_refresh(leader, &check, question, &store, 1);
+        cr_assert_eq(removal_check_count_unconfirmed(&check, question, leader->shard_count, &shard),
+                     leader->shard_count);
+        test_cluster_run(&cluster, 50);
+    } while (!removal_check_timed_out(leader, &check));
+    removal_check_deinit(&check);
     test_cluster_close(&cluster);
 }
 
