@@ -181,6 +181,24 @@ static void observe_replication_factor(struct oracle *oracle, uint64_t factor)
     oracle->lowest_factor = nk_min_size(oracle->lowest_factor, factor);
 }
 
+/* Returns whether a lost machine has returned and regained the node ID of its replacement. */
+static bool is_displaced(const struct oracle *oracle, const struct nk_cluster_registry *registry,
+                         const struct nk_store_record *record)
+{
+    const struct nk_store_record *current =
+        nk_cluster_registry_find_node(registry, record->node_id);
+    if (record->state != NK_STORE_REPLACED || current == NULL) {
+        return false;
+    }
+    machine_set lost = machines_of_kind(oracle->scenario, SIM_NODE_LOST);
+    for (struct machine *machine; (machine = machines_pop(oracle->scenario, &lost)) != NULL;) {
+        if (machine->store == current->store) {
+            return true;
+        }
+    }
+    return false;
+}
+
 static void observe_lost_store(struct oracle *oracle, const struct nk_store_record *record)
 {
     add_store(&oracle->marked_lost, record->store);
@@ -213,6 +231,9 @@ static void observe_registry(struct oracle *oracle, const struct nk_cluster_regi
                 scenario_count(oracle->scenario, ACTION_REMOUNT_REPLACED);
             }
             continue;
+        }
+        if (is_displaced(oracle, registry, record)) {
+            oracle_record_detached(oracle, record->store);
         }
         observe_lost_store(oracle, record);
     }
