@@ -5,6 +5,10 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/units.h"
+
+/* nk_buf_recycle never frees a buffer up to this capacity. */
+#define SMALL_CAPACITY_BYTES ((size_t)(64 * NK_KIB))
 
 void nk_buf_init(struct nk_buf *buf)
 {
@@ -15,6 +19,14 @@ void nk_buf_deinit(struct nk_buf *buf)
 {
     nk_free(buf->data);
     memset(buf, 0, sizeof *buf);
+}
+
+void nk_buf_recycle(struct nk_buf *buf)
+{
+    if (buf->capacity > SMALL_CAPACITY_BYTES && buf->size < buf->capacity / 4) {
+        nk_buf_deinit(buf);
+    }
+    nk_buf_clear(buf);
 }
 
 void nk_buf_reserve(struct nk_buf *buf, size_t extra)

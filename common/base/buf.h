@@ -41,6 +41,10 @@ static inline void nk_buf_clear(struct nk_buf *buf)
     buf->size = 0;
 }
 
+/* Empties a long-lived buffer, and frees its memory if the buffer is large and was mostly unused.
+ * The buffer therefore keeps its memory while its contents remain large, but not after a burst. */
+void nk_buf_recycle(struct nk_buf *buf);
+
 static inline struct nk_bytes nk_buf_bytes(const struct nk_buf *buf)
 {
     return nk_bytes_of(buf->data, buf->size);

@@ -324,7 +324,7 @@ static struct nk_bytes add_identity(struct nk_bus *bus, const struct remote *rem
 {
     static const struct nk_process_name any_process;
     bus->self.receiver = remote != NULL ? remote->name : any_process;
-    nk_buf_clear(&bus->frame);
+    nk_buf_recycle(&bus->frame);
     nk_frame_add_identity(frame, &bus->self, &bus->frame);
     return nk_buf_bytes(&bus->frame);
 }

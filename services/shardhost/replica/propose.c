@@ -55,7 +55,7 @@ static enum nk_err propose_command(struct replica *replica, enum kv_op op,
                                    raft_index *out_index)
 {
     struct host *host = replica->host;
-    nk_buf_clear(&host->scratch);
+    nk_buf_recycle(&host->scratch);
     kv_command_encode(op, stamp, request, &host->scratch);
     struct nk_bytes payload = nk_buf_bytes(&host->scratch);
     struct raft_event event = {.type = RAFT_EVENT_PROPOSE};

@@ -222,7 +222,7 @@ bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
      * window has space. */
     if (stream->queue_sent == 0 && queued <= nk_frame_window_fragment_bytes(&stream->window)) {
         nk_frame_add_bytes(frame, nk_buf_bytes(&stream->queue));
-        nk_buf_clear(&stream->queue);
+        nk_buf_recycle(&stream->queue);
         return true;
     }
     if (stream->window.in_flight >= window_bytes(stream)) {
@@ -292,6 +292,14 @@ enum nk_err peer_stream_reassemble(struct peer_stream *stream, struct nk_bytes f
     }
     *out_messages = nk_bytes_of(received->data, stream->received_taken);
     return NK_OK;
+}
+
+void peer_stream_release_messages(struct peer_stream *stream)
+{
+    if (stream->received_taken == stream->received.size) {
+        nk_buf_deinit(&stream->received);
+        stream->received_taken = 0;
+    }
 }
 
 uint64_t peer_stream_receive_delay_us(const struct peer_stream *stream, uint64_t now_us)

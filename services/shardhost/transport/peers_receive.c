@@ -48,7 +48,9 @@ bool peers_receive(struct peers *peers, nk_peer link, const struct nk_frame_iden
     receive_acknowledgment(peers, peer, frame);
     peer->acknowledgment_due |= frame->acknowledge;
     peers_schedule_flush(peers, peer);
-    if (frame->fragment.len > 0 && (frame->express || !reassemble_fragment(peers, peer, frame))) {
+    if (frame->fragment.len == 0) {
+        peer_stream_release_messages(peer->stream);
+    } else if (frame->express || !reassemble_fragment(peers, peer, frame)) {
         return false;
     }
     peers->frame = frame;
@@ -85,7 +87,7 @@ static bool accept_header(struct peers *peers, struct peer *peer,
     bool accepted = liveness_receive(peers->liveness, &header, peers_now_ms(peers), &peers->ready);
     if (liveness_stream(peers->liveness, peer->store) != stream) {
         peer_stream_reset(peer->stream);
-        nk_buf_clear(&peer->blocked_frame);
+        nk_buf_deinit(&peer->blocked_frame);
     }
     return accepted;
 }

@@ -224,6 +224,7 @@ static void flush_stream(struct peers *peers, struct peer *peer)
     if (peer->blocked_frame.size > 0 && !transmit(peers, peer->link.number, &peer->blocked_frame)) {
         return;
     }
+    nk_buf_deinit(&peer->blocked_frame);
     while (peer_stream_take(peer->stream, &peers->outgoing) || peer->frame_due ||
            peer->acknowledgment_due) {
         peer->frame_due = false;
@@ -323,7 +324,7 @@ static bool transmit(struct peers *peers, nk_peer link, struct nk_buf *frame)
         return false;
     }
     peers->sent_bytes += err == NK_OK ? frame->size : 0;
-    nk_buf_clear(frame);
+    nk_buf_recycle(frame);
     return true;
 }
 

@@ -148,7 +148,7 @@ static void encode_snapshot(const struct raft_snapshot *snapshot, struct nk_buf 
 struct nk_bytes raft_codec_encode(struct raft_codec *codec, uint32_t shard,
                                   const struct raft_message *message, struct peers_time time)
 {
-    nk_buf_clear(&codec->encoded);
+    nk_buf_recycle(&codec->encoded);
     encode_numbers(codec, shard, message, time);
     if (message->first_configuration != NULL) {
         raft_configuration_encode(message->first_configuration, &codec->field);

@@ -134,7 +134,7 @@ void relay_forward_requests(struct relay *relay, nk_peer client, const shard_req
         return;
     }
     tunnel->used_us = nk_mono_us(&relay->env->clock);
-    nk_buf_clear(&relay->frame);
+    nk_buf_recycle(&relay->frame);
     nk_frame_pack(&relay->frame, NK_FRAME_SHARD_REQUESTS, &forwarded.base);
     if (send_forwarded_frame(relay, tunnel->destination) != NK_OK && tunnel->established) {
         /* The frame numbers restart on the next tunnel, so the client detects the loss. */
@@ -149,7 +149,7 @@ bool relay_forward_replies(struct relay *relay, nk_peer from, struct nk_bytes me
         return false;
     }
     tunnel->established = true;
-    nk_buf_clear(&relay->frame);
+    nk_buf_recycle(&relay->frame);
     (void)nk_buf_extend(&relay->frame, NK_FRAME_HEADER_BYTES);
     nk_buf_append(&relay->frame, message);
     nk_frame_seal(&relay->frame, NK_FRAME_SHARD_REPLIES);

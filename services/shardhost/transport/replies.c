@@ -259,7 +259,7 @@ void replies_echo_probe(struct replies *replies, nk_peer sender, uint64_t probe)
     Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     message.incarnation = replies->context->incarnation;
     message.probe = probe;
-    nk_buf_clear(&replies->frame);
+    nk_buf_recycle(&replies->frame);
     nk_frame_pack(&replies->frame, NK_FRAME_SHARD_REPLIES, &message.base);
     const struct nk_net *net = &replies->context->env->net;
     (void)net->ops->send(net->ctx, sender, nk_buf_bytes(&replies->frame));
@@ -318,7 +318,7 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
     if (outbox->number == 1 || replies->terms_changed) {
         add_leader_changes(replies, outbox->number == 1, message);
     }
-    nk_buf_clear(&replies->frame);
+    nk_buf_recycle(&replies->frame);
     nk_frame_pack(&replies->frame, NK_FRAME_SHARD_REPLIES, &message->base);
     const struct nk_net *net = &replies->context->env->net;
     return net->ops->send(net->ctx, outbox->peer, nk_buf_bytes(&replies->frame));

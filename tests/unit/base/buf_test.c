@@ -62,6 +62,22 @@ Test(base_buf, is_reusable_after_clear_and_deinit)
     nk_buf_deinit(&buf);
 }
 
+Test(base_buf, recycling_frees_only_a_large_buffer_that_is_mostly_unused)
+{
+    struct nk_buf buf = {0};
+    (void)nk_buf_extend(&buf, 1000000);
+    nk_buf_recycle(&buf);
+    cr_expect_eq(buf.size, 0);
+    cr_expect_eq(buf.capacity, 1000000);
+    (void)nk_buf_extend(&buf, 1000);
+    nk_buf_recycle(&buf);
+    cr_expect_eq(buf.capacity, 0);
+    nk_buf_reserve(&buf, 1000);
+    nk_buf_recycle(&buf);
+    cr_expect_eq(buf.capacity, 1000);
+    nk_buf_deinit(&buf);
+}
+
 Test(base_buf, aborts_on_size_overflow, .signal = SIGABRT)
 {
     struct nk_buf buf;

@@ -28,7 +28,7 @@ void raftlog_buffer_clear(struct raftlog_buffer *buffer)
     if (buffer->bytes.capacity > BYTES_RETAINED_MAX) {
         nk_buf_deinit(&buffer->bytes);
     }
-    nk_buf_clear(&buffer->bytes);
+    nk_buf_recycle(&buffer->bytes);
     buffer->part_count = 0;
     buffer->record_count = 0;
     buffer->parts_done = 0;
