@@ -4,7 +4,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
-#include "common/base/spin.h"
+#include "common/service/mutex.h"
 
 /* The maximum number of distinct events per period. Rejections may use only part of the table, so
  * that they cannot crowd out administrative calls. */
@@ -71,7 +71,7 @@ struct nk_audit {
     _Atomic uint64_t long_action_count;
 
     /* Protects `period` and the object that it points to. */
-    atomic_flag lock;
+    struct nk_mutex lock;
     struct period *period;
     struct period periods[2];
 };
@@ -85,7 +85,7 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
     /* Audit events are logged regardless of log.level. */
     audit->log.level_min = NK_LOG_DEBUG;
     audit->period = &audit->periods[0];
-    atomic_flag_clear(&audit->lock);
+    nk_mutex_init(&audit->lock);
     for (size_t i = 0; i < NK_COUNT_OF(checks); i++) {
         struct nk_metric metric = {
             .name = "norikv_rejected_total",
@@ -203,9 +203,9 @@ void nk_audit(struct nk_audit *audit, const struct nk_audit_event *event)
         return;
     }
     uint64_t hash = nk_xxh64(nk_bytes_of(&entry.key, sizeof entry.key), 0);
-    nk_spin_lock(&audit->lock);
+    nk_mutex_lock(&audit->lock);
     bool is_first = count_entry(audit->period, &entry, hash);
-    nk_spin_unlock(&audit->lock);
+    nk_mutex_unlock(&audit->lock);
     if (is_first) {
         log_entry(audit, &entry);
     }
@@ -213,10 +213,10 @@ void nk_audit(struct nk_audit *audit, const struct nk_audit_event *event)
 
 static void end_period(struct nk_audit *audit)
 {
-    nk_spin_lock(&audit->lock);
+    nk_mutex_lock(&audit->lock);
     struct period *finished = audit->period;
     audit->period = &audit->periods[finished == &audit->periods[0]];
-    nk_spin_unlock(&audit->lock);
+    nk_mutex_unlock(&audit->lock);
     for (size_t i = 0; i < finished->count; i++) {
         if (finished->entries[i].repeated > 0) {
             log_entry(audit, &finished->entries[i]);
@@ -243,6 +243,7 @@ void nk_audit_close(struct nk_audit **audit)
 {
     if (*audit != NULL) {
         end_period(*audit);
+        nk_mutex_deinit(&(*audit)->lock);
         nk_free(*audit);
         *audit = NULL;
     }

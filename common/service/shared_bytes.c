@@ -1,9 +1,9 @@
 #include "common/service/shared_bytes.h"
 
 #include <stdalign.h>
+#include <stdatomic.h>
 
 #include "common/base/alloc.h"
-#include "common/base/spin.h"
 
 struct nk_shared_bytes_block {
     /* One reference for each reader, plus one while this block is the current value of the
@@ -15,7 +15,7 @@ struct nk_shared_bytes_block {
 
 void nk_shared_bytes_init(struct nk_shared_bytes *published)
 {
-    atomic_flag_clear(&published->lock);
+    nk_mutex_init(&published->lock);
     published->block = NULL;
 }
 
@@ -23,6 +23,7 @@ void nk_shared_bytes_deinit(struct nk_shared_bytes *published)
 {
     nk_shared_bytes_release(published->block);
     published->block = NULL;
+    nk_mutex_deinit(&published->lock);
 }
 
 void nk_shared_bytes_set(struct nk_shared_bytes *published, struct nk_bytes bytes)
@@ -33,22 +34,22 @@ void nk_shared_bytes_set(struct nk_shared_bytes *published, struct nk_bytes byte
     if (bytes.size > 0) {
         memcpy(block->data, bytes.data, bytes.size);
     }
-    nk_spin_lock(&published->lock);
+    nk_mutex_lock(&published->lock);
     struct nk_shared_bytes_block *previous = published->block;
     published->block = block;
-    nk_spin_unlock(&published->lock);
+    nk_mutex_unlock(&published->lock);
     nk_shared_bytes_release(previous);
 }
 
 struct nk_bytes nk_shared_bytes_ref(struct nk_shared_bytes *published,
                                     struct nk_shared_bytes_block **out_block)
 {
-    nk_spin_lock(&published->lock);
+    nk_mutex_lock(&published->lock);
     struct nk_shared_bytes_block *block = published->block;
     if (block != NULL) {
         atomic_fetch_add_explicit(&block->ref_count, 1, memory_order_relaxed);
     }
-    nk_spin_unlock(&published->lock);
+    nk_mutex_unlock(&published->lock);
     *out_block = block;
     return block != NULL ? nk_bytes_of(block->data, block->size) : nk_bytes_of(NULL, 0);
 }

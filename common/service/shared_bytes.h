@@ -1,19 +1,18 @@
 #pragma once
 
 /* A byte string that one thread replaces and any number of threads read. Each version is an
- * immutable, reference-counted block. The spin lock is held only while the pointer is swapped or
+ * immutable, reference-counted block. The mutex is held only while the pointer is swapped or
  * copied, so a reader that is preempted while using a block does not delay other threads. */
 
-#include <stdatomic.h>
-
 #include "common/base/buf.h"
+#include "common/service/mutex.h"
 
 /* The data in a block is aligned to 16 bytes. */
 struct nk_shared_bytes_block;
 
 struct nk_shared_bytes {
     /* Protects the pointer, but not the block. */
-    atomic_flag lock;
+    struct nk_mutex lock;
 
     /* NULL until the first value is published. */
     struct nk_shared_bytes_block *block;

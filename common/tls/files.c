@@ -6,7 +6,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/spin.h"
+#include "common/service/mutex.h"
 #include "common/base/units.h"
 
 #define FILE_BYTES_MAX    ((size_t)NK_MIB)
@@ -29,7 +29,7 @@ struct nk_tls {
     struct nk_tls_options options;
 
     /* Protects the `files` pointer. */
-    atomic_flag lock;
+    struct nk_mutex lock;
     struct tls_files *files;
 
     /* The number of consecutive failed reloads. */
@@ -164,9 +164,9 @@ static enum nk_err reload_files(struct nk_tls *tls, struct nk_text *reason)
         return err;
     }
     files->number = previous != NULL ? previous->number + 1 : 1;
-    nk_spin_lock(&tls->lock);
+    nk_mutex_lock(&tls->lock);
     tls->files = files;
-    nk_spin_unlock(&tls->lock);
+    nk_mutex_unlock(&tls->lock);
     tls_files_release(previous);
     return NK_OK;
 }
@@ -226,9 +226,10 @@ enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **ou
 {
     struct nk_tls *tls = nk_alloc_zero(1, sizeof *tls);
     tls->options = *options;
-    atomic_flag_clear(&tls->lock);
+    nk_mutex_init(&tls->lock);
     enum nk_err err = reload_files(tls, reason);
     if (err != NK_OK) {
+        nk_mutex_deinit(&tls->lock);
         nk_free(tls);
         return err;
     }
@@ -249,6 +250,7 @@ void nk_tls_close(struct nk_tls **tls)
 {
     if (*tls != NULL) {
         tls_files_release((*tls)->files);
+        nk_mutex_deinit(&(*tls)->lock);
         nk_free(*tls);
         *tls = NULL;
     }
@@ -275,9 +277,9 @@ void nk_tls_refresh(struct nk_tls *tls)
 
 struct nk_tls_stream *nk_tls_stream_new(struct nk_tls *tls, enum nk_tls_protocol protocol)
 {
-    nk_spin_lock(&tls->lock);
+    nk_mutex_lock(&tls->lock);
     struct tls_files *files = tls->files;
     atomic_fetch_add(&files->references, 1);
-    nk_spin_unlock(&tls->lock);
+    nk_mutex_unlock(&tls->lock);
     return tls_stream_new(files, tls->options.clock, protocol);
 }

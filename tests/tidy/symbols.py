@@ -47,6 +47,7 @@ EXTERNAL_APIS = (
                 # command of "norikvctl lock". http/http.c runs the HTTP thread. The budget and
                 # the responses of watches are shared with the threads of the frontends.
                 ("common/env_posix", "common/meta_lmdb", "services/server",
+                 "common/service/mutex.c", "common/service/mutex.h",
                  "services/gateway/grpc", "services/gateway/node_metrics",
                  "services/gateway/http/etcd_call.c", "services/gateway/http/watch.c",
                  "services/gateway/request/watch_response.c",

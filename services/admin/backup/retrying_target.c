@@ -8,7 +8,7 @@
 #include "common/base/injected_bug.h"
 #include "common/base/list.h"
 #include "common/base/prng.h"
-#include "common/base/spin.h"
+#include "common/service/mutex.h"
 #include "common/base/units.h"
 #include "common/base/backoff.h"
 
@@ -101,7 +101,7 @@ struct retrying_target {
     _Atomic uint64_t retry_count;
 
     /* These fields are protected by `lock`. */
-    atomic_flag lock;
+    struct nk_mutex lock;
     struct nk_list calls;
     struct nk_list abandoned;
     size_t abandoned_count;
@@ -183,10 +183,10 @@ static void free_attempt(struct attempt *attempt)
 
 static void abandon_attempt(struct retrying_target *wrapper, struct attempt *attempt)
 {
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     nk_list_append(&wrapper->abandoned, &attempt->link);
     wrapper->abandoned_count++;
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
 }
 
 /* Frees the abandoned attempts that have finished, and returns how many are still running. */
@@ -194,7 +194,7 @@ static size_t reap_abandoned_attempts(struct retrying_target *wrapper)
 {
     struct nk_list finished;
     nk_list_init(&finished);
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     NK_LIST_FOR_EACH_SAFE (struct attempt, attempt, &wrapper->abandoned, link) {
         if (nk_detached_finished(&attempt->detached)) {
             nk_list_remove(&attempt->link);
@@ -203,7 +203,7 @@ static size_t reap_abandoned_attempts(struct retrying_target *wrapper)
         }
     }
     size_t count = wrapper->abandoned_count;
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
     NK_LIST_FOR_EACH_SAFE (struct attempt, attempt, &finished, link) {
         free_attempt(attempt);
     }
@@ -215,7 +215,7 @@ static size_t reap_abandoned_attempts(struct retrying_target *wrapper)
 static bool may_start_attempt(const struct call *call)
 {
     struct retrying_target *wrapper = call->caller->wrapper;
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     bool allowed = wrapper->abandoned_count < ABANDONED_MAX;
     NK_LIST_FOR_EACH (struct attempt, other, &wrapper->abandoned, link) {
         bool opposite = (call->method == METHOD_REMOVE && other->method == METHOD_PUT) ||
@@ -223,7 +223,7 @@ static bool may_start_attempt(const struct call *call)
         allowed &= !opposite || strcmp(other->name, call->name) != 0 ||
                    nk_detached_finished(&other->detached);
     }
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
     return allowed;
 }
 
@@ -248,10 +248,10 @@ static bool has_expired(const struct call *call)
 static void record_error(struct call *call, const char *reason, bool hung)
 {
     struct retrying_target *wrapper = call->caller->wrapper;
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     call->hung = hung;
     copy_reason(call->last_error, reason);
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
 }
 
 static void record_hang(struct call *call)
@@ -274,11 +274,11 @@ static void record_progress(struct call *call, size_t bytes)
     uint64_t now_us = wrapper_now_us(wrapper);
     call->bytes_max = bytes;
     call->paused_us = 0;
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     call->progress_us = now_us;
     call->hung = false;
     call->last_error[0] = '\0';
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
 }
 
 /* Makes one attempt and returns it when it has finished. Returns NULL if the attempt could not
@@ -324,10 +324,10 @@ static struct attempt *make_attempt(struct call *call)
 static void pause_before_retry(struct call *call, uint64_t retry)
 {
     struct retrying_target *wrapper = call->caller->wrapper;
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     uint64_t remaining_us =
         nk_backoff_jittered(BACKOFF_MIN_US, BACKOFF_MAX_US, retry, &wrapper->jitter);
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
     while (remaining_us > 0 && !has_expired(call)) {
         uint64_t pause_us = nk_min_u64(remaining_us, WAIT_INTERVAL_US);
         nk_detached_pause(&wrapper->env->detached, pause_us);
@@ -383,18 +383,18 @@ static enum nk_err run_call(struct call *call, struct nk_buf *out_data, struct n
 {
     struct retrying_target *wrapper = call->caller->wrapper;
     call->progress_us = wrapper_now_us(wrapper);
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     nk_list_append(&wrapper->calls, &call->link);
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
 
     enum nk_err err = retry_call(call, out_data);
     bool failed = err == NK_TIMEOUT || err == NK_DENIED;
 
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     nk_list_remove(&call->link);
     wrapper->last_outcome = !failed ? TARGET_HEALTHY : call->hung ? TARGET_HUNG : TARGET_FAILING;
     copy_reason(wrapper->last_error, call->last_error);
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
 
     if (err != NK_OK) {
         nk_text_add(reason, call->last_error);
@@ -485,7 +485,7 @@ bool retrying_target_is_retrying(struct retrying_target *wrapper, enum target_ca
                                  struct nk_text *out_reason)
 {
     bool retrying = false;
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     NK_LIST_FOR_EACH (struct call, call, &wrapper->calls, link) {
         retrying = call->caller == &wrapper->callers[caller] && call->last_error[0] != '\0';
         if (retrying) {
@@ -493,7 +493,7 @@ bool retrying_target_is_retrying(struct retrying_target *wrapper, enum target_ca
             break;
         }
     }
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
     return retrying;
 }
 
@@ -505,7 +505,7 @@ static enum target_health assess_health(struct retrying_target *wrapper,
                                         char out_reason[REASON_SIZE])
 {
     uint64_t now_us = wrapper_now_us(wrapper);
-    nk_spin_lock(&wrapper->lock);
+    nk_mutex_lock(&wrapper->lock);
     enum target_health health = wrapper->last_outcome;
     const char *reason = wrapper->last_error;
     NK_LIST_FOR_EACH (struct call, call, &wrapper->calls, link) {
@@ -516,7 +516,7 @@ static enum target_health assess_health(struct retrying_target *wrapper,
         }
     }
     copy_reason(out_reason, reason);
-    nk_spin_unlock(&wrapper->lock);
+    nk_mutex_unlock(&wrapper->lock);
     return health;
 }
 
@@ -597,7 +597,7 @@ struct retrying_target *retrying_target_open(const struct nk_service_context *co
                 : REQUEST_TIMEOUT_US;
         retrying_target_reset(wrapper, caller);
     }
-    atomic_flag_clear(&wrapper->lock);
+    nk_mutex_init(&wrapper->lock);
     nk_list_init(&wrapper->calls);
     nk_list_init(&wrapper->abandoned);
     nk_prng_init(&wrapper->jitter, context->env->random_seed);
@@ -637,6 +637,7 @@ void retrying_target_close(struct retrying_target **wrapper)
     }
     size_t running_count = reap_abandoned_attempts(*wrapper);
     NK_ASSERT(running_count == 0 && nk_list_empty(&(*wrapper)->calls));
+    nk_mutex_deinit(&(*wrapper)->lock);
     nk_free(*wrapper);
     *wrapper = NULL;
 }
