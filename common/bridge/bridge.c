@@ -172,9 +172,10 @@ static enum nk_err read_socket(struct nk_bridge *bridge, const struct peer_socke
     return NK_OK;
 }
 
-static void close_socket(struct peer_socket *socket)
+static void close_socket(const struct nk_bridge *bridge, struct peer_socket *socket)
 {
     if (is_open(socket)) {
+        nk_poller_remove(bridge->options.poller, &socket->base);
         (void)close(socket->base.fd);
         socket->base.fd = -1;
         nk_buf_deinit(&socket->unsent);
@@ -309,7 +310,7 @@ static void close_client(struct connection *connection)
         (void)setsockopt(connection->client.base.fd, SOL_SOCKET, SO_LINGER,
                          &(struct linger){.l_onoff = 1}, sizeof(struct linger));
     }
-    close_socket(&connection->client);
+    close_socket(connection->bridge, &connection->client);
     nk_tls_stream_free(&connection->tls);
 }
 
@@ -408,7 +409,7 @@ static void read_server(struct connection *connection, bool has_hung_up)
         struct nk_bytes bytes;
         enum nk_err err = read_socket(bridge, &connection->server, OUTPUT_READ_BYTES, &bytes);
         if (err == NK_UNAVAILABLE) {
-            close_socket(&connection->server);
+            close_socket(connection->bridge, &connection->server);
             set_unread(connection, false);
         }
         if (err != NK_OK) {
@@ -450,7 +451,7 @@ static enum nk_err attach_server(struct connection *connection)
         (struct nk_poller_socket){.fd = pair[0], .ready = handle_server_events};
     enum nk_err err = nk_poller_add(options->poller, &connection->server.base, EPOLLIN);
     if (err != NK_OK) {
-        close_socket(&connection->server);
+        close_socket(connection->bridge, &connection->server);
         (void)close(pair[1]);
         return err;
     }
@@ -660,7 +661,7 @@ static void free_connections(struct nk_bridge *bridge, struct nk_list *connectio
 {
     NK_LIST_FOR_EACH_SAFE (struct connection, connection, connections, link) {
         close_client(connection);
-        close_socket(&connection->server);
+        close_socket(connection->bridge, &connection->server);
         set_unread(connection, false);
         nk_list_remove(&connection->link);
         if (connection->is_attached && bridge->options.protocol->closed != NULL) {

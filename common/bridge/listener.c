@@ -63,6 +63,7 @@ enum nk_err nk_listener_open(struct nk_listener *listener, struct nk_poller *pol
 void nk_listener_close(struct nk_listener *listener)
 {
     for (size_t i = 0; i < listener->socket_count; i++) {
+        nk_poller_remove(listener->poller, &listener->sockets[i].base);
         (void)close(listener->sockets[i].base.fd);
     }
     listener->socket_count = 0;

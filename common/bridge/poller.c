@@ -66,6 +66,11 @@ void nk_poller_modify(struct nk_poller *poller, struct nk_poller_socket *socket,
     }
 }
 
+void nk_poller_remove(struct nk_poller *poller, struct nk_poller_socket *socket)
+{
+    (void)epoll_ctl(poller->fd, EPOLL_CTL_DEL, socket->fd, NULL);
+}
+
 void nk_poller_wait(struct nk_poller *poller)
 {
     (void)poll(&(struct pollfd){.fd = poller->fd, .events = POLLIN}, 1, -1);

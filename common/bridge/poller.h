@@ -13,8 +13,7 @@
 #include "common/accounts/accounts.h"
 #include "common/base/err.h"
 
-/* A level-triggered socket. Closing `fd` removes it from the poller, but `ready` can still be
- * called until the current nk_poller_dispatch returns. */
+/* A level-triggered socket. */
 struct nk_poller_socket {
     int fd;
 
@@ -44,13 +43,19 @@ void nk_poller_deinit(struct nk_poller *poller);
  * before it sleeps, so it needs no system call to wake itself. */
 void nk_poller_claim(const struct nk_poller *poller);
 
-/* Starts watching a socket, which must not move until it is closed. Returns NK_BUSY if the kernel
+/* Starts watching a socket, which must not move until it is removed. Returns NK_BUSY if the kernel
  * is out of memory or watches. */
 NK_MUST_CHECK enum nk_err nk_poller_add(struct nk_poller *poller, struct nk_poller_socket *socket,
                                         uint32_t events);
 
 /* Replaces the requested events. EPOLLHUP and EPOLLERR are always reported. */
 void nk_poller_modify(struct nk_poller *poller, struct nk_poller_socket *socket, uint32_t events);
+
+/* Stops watching a socket, if it is being watched. Must be called before the descriptor is closed.
+ * Closing alone is not sufficient, because the kernel reports events while any reference to the
+ * socket remains, such as that of a process that is reading /proc (see epoll(7)). `ready` can still
+ * be called until the current nk_poller_dispatch returns. */
+void nk_poller_remove(struct nk_poller *poller, struct nk_poller_socket *socket);
 
 /* Blocks until `fd` is readable. */
 void nk_poller_wait(struct nk_poller *poller);

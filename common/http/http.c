@@ -424,6 +424,7 @@ static void on_connection_event(void *ctx, struct MHD_Connection *connection, vo
     if (change == MHD_CONNECTION_NOTIFY_STARTED) {
         *link_p = start_link(ctx, connection);
     } else {
+        nk_poller_remove(&link->http->exchanges.poller, &link->socket);
         link->connection = NULL;
         nk_list_remove(&link->node);
         link_free_if_closed(link);

@@ -2,6 +2,8 @@
  * connection in common/bridge, together with the HTTP/2 protocol. */
 
 #include <criterion/criterion.h>
+#include <sys/socket.h>
+#include <unistd.h>
 
 #include "tests/unit/gateway/connection.h"
 #include "tests/unit/gateway/grpc/bridge_rig.h"
@@ -31,6 +33,23 @@ static void close_rig(void)
 }
 
 TestSuite(bridge, .fini = close_rig);
+
+/* A socket can outlive its descriptor, for example while another process inspects /proc. */
+Test(bridge, freed_connection_receives_no_events_from_a_socket_that_is_still_referenced)
+{
+    connect_client(false);
+    int pair[2];
+    cr_assert_eq(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, pair), 0);
+    int reference = dup(pair[1]);
+    nk_bridge_add(rig.bridge, pair[1], &connection.address);
+    rig_run(&rig);
+    cr_assert_eq(close(pair[0]), 0);
+    cr_assert_eq(nk_poller_dispatch(&rig.poller), 1);
+    nk_bridge_tick(rig.bridge);
+    cr_assert_eq(nk_bridge_connection_count(rig.bridge), 1);
+    cr_expect_eq(nk_poller_dispatch(&rig.poller), 0);
+    cr_assert_eq(close(reference), 0);
+}
 
 /* Sends DATA frames until the socket is full, and returns their total size. */
 static size_t fill_socket(struct rig_socket *socket)
