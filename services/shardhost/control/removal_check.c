@@ -99,7 +99,8 @@ static void examine_groups(const struct host *host,
                            const Norikv__Internal__V1__RemovalCheckRequest *request,
                            struct nk_buf *out)
 {
-    /* The replies arrive before the request is repeated, however long the heartbeat interval is. */
+    /* Request heartbeats now, because the regular interval may be longer than a round. Their
+     * replies show which members are alive when the request is repeated. */
     if (request->silence_limit_ms != 0) {
         peers_request_all_heartbeats(host->peers);
     }
