@@ -1,11 +1,10 @@
 #include "common/accounts/accounts.h"
 
-#include <pthread.h>
-
 #include "common/base/alloc.h"
 #include "common/base/heap.h"
 #include "common/base/map.h"
 #include "common/service/audit.h"
+#include "common/service/mutex.h"
 
 #define BYTES       NK_RESOURCE_BYTES
 #define CONNECTIONS NK_RESOURCE_CONNECTIONS
@@ -72,7 +71,7 @@ struct nk_budget {
     _Atomic bool may_grant;
 
     /* Protects the remaining fields, and all groups, accounts, charges and queues. */
-    pthread_mutex_t lock;
+    struct nk_mutex lock;
     struct account_group users;
     struct account_group probation;
     struct nk_map groups;
@@ -512,7 +511,7 @@ static void enforce_limit(struct nk_budget *budget, struct nk_account *grown)
 
 static void lock_budget(struct nk_budget *budget)
 {
-    (void)pthread_mutex_lock(&budget->lock);
+    nk_mutex_lock(&budget->lock);
 }
 
 /* Takes back what probation has borrowed from the users, and publishes the totals. */
@@ -526,7 +525,7 @@ static void unlock_budget(struct nk_budget *budget)
         nk_gauge_set(&budget->metrics.used[i], (int64_t)(budget->users.held[i] + on_probation));
         nk_gauge_set(&budget->metrics.on_probation[i], (int64_t)on_probation);
     }
-    (void)pthread_mutex_unlock(&budget->lock);
+    nk_mutex_unlock(&budget->lock);
 }
 
 /* Locks the budget and returns true if the charge is open. Otherwise, holds no lock. */
@@ -537,7 +536,7 @@ static bool lock_if_open(const struct nk_charge *charge)
     }
     lock_budget(charge->budget);
     if (charge->state != NK_CHARGE_OPEN) {
-        (void)pthread_mutex_unlock(&charge->budget->lock);
+        nk_mutex_unlock(&charge->budget->lock);
         return false;
     }
     return true;
@@ -552,8 +551,8 @@ struct nk_budget *nk_budget_new(size_t bytes_max, size_t connections_max, struct
     *budget = (struct nk_budget){
         .limits = {[BYTES] = bytes_max, [CONNECTIONS] = connections_max},
         .audit = audit,
-        .lock = PTHREAD_MUTEX_INITIALIZER,
     };
+    nk_mutex_init(&budget->lock);
     init_group(&budget->users);
     init_group(&budget->probation);
     nk_map_init(&budget->groups);
@@ -573,7 +572,7 @@ void nk_budget_free(struct nk_budget **budget)
     deinit_group(&(*budget)->users);
     deinit_group(&(*budget)->probation);
     nk_map_deinit(&(*budget)->groups);
-    (void)pthread_mutex_destroy(&(*budget)->lock);
+    nk_mutex_deinit(&(*budget)->lock);
     nk_free(*budget);
     *budget = NULL;
 }

@@ -14,7 +14,6 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <pthread.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <sys/stat.h>
@@ -24,6 +23,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/service/mutex.h"
 
 #include "fs_posix.h"
 
@@ -52,7 +52,7 @@ struct env_posix_fs {
     int root_fd;
     bool writable;
     _Atomic size_t open_count;
-    pthread_mutex_t fault_lock;
+    struct nk_mutex fault_lock;
 
     /* Protected by fault_lock. */
     struct fault fault;
@@ -101,8 +101,7 @@ static enum nk_err open_root(const char *root, bool writable, struct env_posix_f
     fs->root_fd = root_fd;
     fs->writable = writable;
     memcpy(fs->root_name, root, name_size);
-    int lock_failed = pthread_mutex_init(&fs->fault_lock, NULL);
-    NK_ASSERT(lock_failed == 0);
+    nk_mutex_init(&fs->fault_lock);
     *out_fs = fs;
     return NK_OK;
 }
@@ -114,20 +113,20 @@ void env_posix_fs_close(struct env_posix_fs **fs)
     }
     NK_ASSERT((*fs)->open_count == 0);
     (void)close((*fs)->root_fd);
-    (void)pthread_mutex_destroy(&(*fs)->fault_lock);
+    nk_mutex_deinit(&(*fs)->fault_lock);
     nk_free(*fs);
     *fs = NULL;
 }
 
 void env_posix_fs_last_fault(struct env_posix_fs *fs, struct nk_text *out_text)
 {
-    (void)pthread_mutex_lock(&fs->fault_lock);
+    nk_mutex_lock(&fs->fault_lock);
     if (fs->fault.call != NULL && fs->fault.error != NOT_REGULAR) {
         env_posix_describe_errno(out_text, fs->fault.call, fs->fault.name, fs->fault.error);
     } else if (fs->fault.call != NULL) {
         nk_text_printf(out_text, "%s %s: not a regular file", fs->fault.call, fs->fault.name);
     }
-    (void)pthread_mutex_unlock(&fs->fault_lock);
+    nk_mutex_unlock(&fs->fault_lock);
 }
 
 int env_posix_fs_root(const struct env_posix_fs *fs)
@@ -530,11 +529,11 @@ static enum nk_err record_failure(struct env_posix_fs *fs, const char *call, con
     default:
         break;
     }
-    (void)pthread_mutex_lock(&fs->fault_lock);
+    nk_mutex_lock(&fs->fault_lock);
     fs->fault.call = call;
     fs->fault.error = error;
     (void)snprintf(fs->fault.name, sizeof fs->fault.name, "%s", name);
-    (void)pthread_mutex_unlock(&fs->fault_lock);
+    nk_mutex_unlock(&fs->fault_lock);
     return classify_errno(error);
 }
 

@@ -17,7 +17,6 @@
 #include <errno.h>
 #include <limits.h>
 #include <poll.h>
-#include <pthread.h>
 #include <stdio.h>
 #include <time.h>
 #include <unistd.h>
@@ -26,6 +25,7 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "common/base/utf8.h"
+#include "common/service/mutex.h"
 
 #define LINE_BYTES_MAX   ((size_t)PIPE_BUF)
 
@@ -46,7 +46,7 @@ struct env_posix_log {
     enum nk_log_level level_min;
 
     /* Serializes writes and protects the fields below. */
-    pthread_mutex_t lock;
+    struct nk_mutex lock;
 
     /* Whether the previous event was dropped. */
     bool stalled;
@@ -76,8 +76,7 @@ void env_posix_log_open(const struct env_posix_log_options *options, struct env_
     log->fd = options->fd;
     log->json = options->json;
     log->level_min = options->level_min;
-    int failed = pthread_mutex_init(&log->lock, NULL);
-    NK_ASSERT(failed == 0);
+    nk_mutex_init(&log->lock);
     *out_log = log;
 }
 
@@ -86,7 +85,7 @@ void env_posix_log_close(struct env_posix_log **log)
     if (log == NULL || *log == NULL) {
         return;
     }
-    (void)pthread_mutex_destroy(&(*log)->lock);
+    nk_mutex_deinit(&(*log)->lock);
     nk_free(*log);
     *log = NULL;
 }
@@ -101,7 +100,7 @@ static void write_event(void *ctx, enum nk_log_level level, const char *target, 
     struct nk_text line;
     nk_text_init(&line, memory, sizeof memory);
 
-    (void)pthread_mutex_lock(&log->lock);
+    nk_mutex_lock(&log->lock);
     begin_line(log, &line, level, target, message);
     size_t i = 0;
     for (; i < field_count; i++) {
@@ -127,7 +126,7 @@ static void write_event(void *ctx, enum nk_log_level level, const char *target, 
     nk_text_add(&line, log->json ? "}}\n" : "\n");
     NK_ASSERT(!line.truncated);
     write_line(log, &line);
-    (void)pthread_mutex_unlock(&log->lock);
+    nk_mutex_unlock(&log->lock);
 }
 
 struct nk_log env_posix_log(struct env_posix_log *log)

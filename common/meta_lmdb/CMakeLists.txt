@@ -1,2 +1,2 @@
 nk_library(nk_meta_lmdb LAYER 9 SOURCES meta_lmdb.c pages.c verify.c
-  DEPS nk_env nk_base SYSTEM lmdb pthread)
+  DEPS nk_service nk_env nk_base SYSTEM lmdb)

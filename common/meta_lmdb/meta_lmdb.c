@@ -12,7 +12,6 @@
 
 #include <errno.h>
 #include <lmdb.h>
-#include <pthread.h>
 #include <stdio.h>
 
 #include "common/base/alloc.h"
@@ -20,6 +19,7 @@
 #include "common/base/codec.h"
 #include "common/base/limits.h"
 #include "common/meta_lmdb/verify.h"
+#include "common/service/mutex.h"
 
 #define KEY_BYTES_MAX   ((size_t)255)
 #define VALUE_BYTES_MAX ((size_t)(64 * NK_KIB))
@@ -28,7 +28,7 @@
 
 struct nk_meta_lmdb {
     /* Serializes all calls, because LMDB's own locking is disabled. */
-    pthread_mutex_t mutex;
+    struct nk_mutex mutex;
     MDB_env *env;
     MDB_dbi unnamed;
     MDB_dbi facts;
@@ -244,8 +244,7 @@ enum nk_err nk_meta_lmdb_open(const char *directory, struct nk_meta_lmdb **out_l
     NK_ASSERT(strlen(directory) < NK_PATH_BYTES_MAX);
     struct nk_meta_lmdb *lmdb = nk_alloc_zero(1, sizeof *lmdb);
     lmdb->map_bytes = MAP_BYTES_FIRST;
-    int error = pthread_mutex_init(&lmdb->mutex, NULL);
-    NK_ASSERT(error == 0);
+    nk_mutex_init(&lmdb->mutex);
     enum nk_err err = open_env(lmdb, directory);
     if (err != NK_OK) {
         describe_open_error(lmdb, err, directory, reason);
@@ -262,7 +261,7 @@ void nk_meta_lmdb_close(struct nk_meta_lmdb **lmdb)
         return;
     }
     mdb_env_close((*lmdb)->env);
-    (void)pthread_mutex_destroy(&(*lmdb)->mutex);
+    nk_mutex_deinit(&(*lmdb)->mutex);
     nk_free(*lmdb);
     *lmdb = NULL;
 }
@@ -323,7 +322,7 @@ static int try_update_key(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
 static enum nk_err update_key(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
                               const struct nk_bytes *value)
 {
-    (void)pthread_mutex_lock(&lmdb->mutex);
+    nk_mutex_lock(&lmdb->mutex);
     int code = try_update_key(lmdb, key, value);
     while (code == MDB_MAP_FULL) {
         code = grow_map(lmdb);
@@ -332,7 +331,7 @@ static enum nk_err update_key(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
         }
         code = try_update_key(lmdb, key, value);
     }
-    (void)pthread_mutex_unlock(&lmdb->mutex);
+    nk_mutex_unlock(&lmdb->mutex);
     return err_from_lmdb(code);
 }
 
@@ -340,9 +339,9 @@ static enum nk_err meta_get(void *ctx, struct nk_bytes key, struct nk_buf *out_v
 {
     struct nk_meta_lmdb *lmdb = ctx;
     NK_ASSERT(key_valid(key));
-    (void)pthread_mutex_lock(&lmdb->mutex);
+    nk_mutex_lock(&lmdb->mutex);
     enum nk_err err = read_value(lmdb, key, out_value);
-    (void)pthread_mutex_unlock(&lmdb->mutex);
+    nk_mutex_unlock(&lmdb->mutex);
     return err;
 }
 
@@ -365,10 +364,10 @@ meta_list(void *ctx, struct nk_bytes prefix,
     struct nk_meta_lmdb *lmdb = ctx;
     MDB_txn *txn;
     MDB_cursor *cursor;
-    (void)pthread_mutex_lock(&lmdb->mutex);
+    nk_mutex_lock(&lmdb->mutex);
     int code = mdb_txn_begin(lmdb->env, NULL, MDB_RDONLY, &txn);
     if (code != 0) {
-        (void)pthread_mutex_unlock(&lmdb->mutex);
+        nk_mutex_unlock(&lmdb->mutex);
         return err_from_lmdb(code);
     }
     code = mdb_cursor_open(txn, lmdb->facts, &cursor);
@@ -383,7 +382,7 @@ meta_list(void *ctx, struct nk_bytes prefix,
         mdb_cursor_close(cursor);
     }
     mdb_txn_abort(txn);
-    (void)pthread_mutex_unlock(&lmdb->mutex);
+    nk_mutex_unlock(&lmdb->mutex);
     return code == MDB_NOTFOUND ? NK_OK : err_from_lmdb(code);
 }
 

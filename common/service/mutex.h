@@ -1,7 +1,7 @@
 #pragma once
 
-/* A mutex for short critical sections in code that does not otherwise use the system's threads. A
- * critical section must not perform I/O or wait.
+/* A non-recursive mutex. Code calls pthread_mutex_* directly only if it needs a condition variable,
+ * recursive locking or static initialization.
  *
  * A waiting thread sleeps instead of spinning, because the holder may be a background worker with a
  * low priority. On a busy machine, a spinning event loop would deny that worker the CPU time that

@@ -6,8 +6,8 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/service/mutex.h"
 #include "common/base/units.h"
+#include "common/service/mutex.h"
 
 #define FILE_BYTES_MAX    ((size_t)NK_MIB)
 #define SECONDS_PER_DAY   (24 * 60 * 60)

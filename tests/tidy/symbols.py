@@ -42,16 +42,13 @@ EXTERNAL_APIS = (
                 r"fdatasync|rename|renameat|unlink|unlinkat|fork|vfork|execv.*|posix_spawn.*|"
                 r"getrandom|rand|srand|random|srandom",
                 # gateway/grpc runs the threads of the gRPC workers, and node_metrics runs a
-                # thread that fetches the metrics of other processes. meta_lmdb must serialize LMDB
-                # calls, because both the event loop and a worker use it. ctl/guard.c runs the
-                # command of "norikvctl lock". http/http.c runs the HTTP thread. The budget and
-                # the responses of watches are shared with the threads of the frontends.
+                # thread that fetches the metrics of other processes. meta_lmdb reads LMDB's file
+                # to verify it. ctl/guard.c runs the command of "norikvctl lock". http/http.c
+                # runs the HTTP thread.
                 ("common/env_posix", "common/meta_lmdb", "services/server",
                  "common/service/mutex.c", "common/service/mutex.h",
                  "services/gateway/grpc", "services/gateway/node_metrics",
-                 "services/gateway/http/etcd_call.c", "services/gateway/http/watch.c",
-                 "services/gateway/request/watch_response.c",
-                 "services/ctl/guard.c", "common/accounts", "common/http/http.c", "tests")),
+                 "services/ctl/guard.c", "common/http/http.c", "tests")),
 )
 
 PURE_SYMBOLS = {

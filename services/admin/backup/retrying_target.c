@@ -5,12 +5,12 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/injected_bug.h"
 #include "common/base/list.h"
 #include "common/base/prng.h"
-#include "common/service/mutex.h"
 #include "common/base/units.h"
-#include "common/base/backoff.h"
+#include "common/service/mutex.h"
 
 #define REQUEST_TIMEOUT_US       (10 * NK_US_PER_SEC)
 #define EXPEDITED_TIMEOUT_US     (5 * NK_US_PER_SEC)

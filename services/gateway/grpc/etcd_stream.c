@@ -13,6 +13,7 @@
 #include <grpc/byte_buffer.h>
 
 #include "common/base/alloc.h"
+#include "common/service/mutex.h"
 #include "services/gateway/grpc/batch.h"
 
 /* The approximate memory of a queued response, apart from its bytes. */
@@ -49,7 +50,7 @@ struct etcd_call {
     struct gateway_watch watch;
 
     /* Protects the remaining fields, and the results of the requests. */
-    pthread_mutex_t lock;
+    struct nk_mutex lock;
     enum { STREAM_OPEN, STREAM_FAILING, STREAM_FINISHED } state;
     enum nk_err status_err;
     grpc_slice status_text;
@@ -77,7 +78,7 @@ static struct gateway *gateway_of(const struct etcd_call *call)
 
 static void lock_call(struct etcd_call *call)
 {
-    (void)pthread_mutex_lock(&call->lock);
+    nk_mutex_lock(&call->lock);
 }
 
 /* ---- Sending ---- */
@@ -185,9 +186,9 @@ static void update_and_unlock(struct etcd_call *call)
     }
     bool is_unused = call->is_closed && !call->is_receiving && !call->is_sending &&
                      !call->has_watch && call->request_count == 0;
-    (void)pthread_mutex_unlock(&call->lock);
+    nk_mutex_unlock(&call->lock);
     if (is_unused) {
-        (void)pthread_mutex_destroy(&call->lock);
+        nk_mutex_deinit(&call->lock);
         grpc_slice_unref(call->status_text);
         frontend_call_free(&call->base);
     }
@@ -249,7 +250,7 @@ static void submit_message(struct etcd_call *call, struct nk_bytes message)
     lock_call(call);
     nk_list_append(&call->requests, &request->link);
     call->request_count++;
-    (void)pthread_mutex_unlock(&call->lock);
+    nk_mutex_unlock(&call->lock);
     call->base.worker->has_requests |= gateway_enqueue(gateway_of(call), &request->base);
 }
 
@@ -317,7 +318,7 @@ static void start_stream(struct frontend_call *base, enum gateway_op op)
     call->received_tag.event = message_received;
     call->sent_tag.event = message_sent;
     call->closed_tag.event = call_closed;
-    call->lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+    nk_mutex_init(&call->lock);
     call->status_text = grpc_empty_slice();
     nk_list_init(&call->requests);
     nk_list_init(&call->responses);

@@ -9,10 +9,9 @@
 
 #include "services/gateway/http/etcd_call.h"
 
-#include <pthread.h>
-
 #include "common/base/alloc.h"
 #include "common/data_json/data_json.h"
+#include "common/service/mutex.h"
 #include "proto/wire.h"
 
 #include "services/gateway/http/call.h"
@@ -38,7 +37,7 @@ struct etcd_call {
     size_t position;
 
     /* Protects the remaining fields. */
-    pthread_mutex_t lock;
+    struct nk_mutex lock;
 
     /* `exchange` is NULL once the HTTP response has started, and `stream` is NULL until then. */
     struct nk_http_exchange *exchange;
@@ -64,12 +63,12 @@ static bool is_watch(const struct etcd_call *call)
 
 static void lock_call(struct etcd_call *call)
 {
-    (void)pthread_mutex_lock(&call->lock);
+    nk_mutex_lock(&call->lock);
 }
 
 static void unlock_call(struct etcd_call *call)
 {
-    (void)pthread_mutex_unlock(&call->lock);
+    nk_mutex_unlock(&call->lock);
 }
 
 /* The responses of a watch are charged to the watch. Other calls queue at most one large response,
@@ -110,7 +109,7 @@ static void unref_call(struct etcd_call *call)
         call->stream->release(call->stream);
     }
     free_responses(call);
-    (void)pthread_mutex_destroy(&call->lock);
+    nk_mutex_deinit(&call->lock);
     nk_buf_deinit(&call->messages);
     nk_free(call);
 }
@@ -366,7 +365,7 @@ void http_etcd_call_start(struct gateway *gateway, struct nk_http_exchange *exch
     call->route = route;
     call->exchange = exchange;
     atomic_init(&call->ref_count, 1);
-    call->lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+    nk_mutex_init(&call->lock);
     nk_list_init(&call->responses);
     http_call_read_caller(exchange, &call->caller);
 

@@ -4,10 +4,9 @@
 
 #include "services/gateway/http/watch.h"
 
-#include <pthread.h>
-
 #include "common/base/alloc.h"
 #include "common/base/units.h"
+#include "common/service/mutex.h"
 
 #include "services/gateway/http/call.h"
 #include "services/gateway/http/watch_format.h"
@@ -36,7 +35,7 @@ struct event_stream {
     struct http_watch_writer writer;
 
     /* Protects the remaining fields. */
-    pthread_mutex_t lock;
+    struct nk_mutex lock;
 
     /* The unsent responses, oldest first. */
     struct nk_list responses;
@@ -67,7 +66,7 @@ static void unref_event_stream(struct event_stream *events)
         return;
     }
     free_responses(events);
-    (void)pthread_mutex_destroy(&events->lock);
+    nk_mutex_deinit(&events->lock);
     nk_buf_deinit(&events->request);
     nk_free(events);
 }
@@ -78,12 +77,12 @@ static bool read_next_chunk(void *ctx, struct nk_buf *out)
 {
     struct event_stream *events = ctx;
     if (events->current == NULL) {
-        (void)pthread_mutex_lock(&events->lock);
+        nk_mutex_lock(&events->lock);
         bool has_ended = events->has_ended;
         if (!has_ended || gateway_watch_is_resumable(events->err)) {
             events->current = NK_LIST_FIRST(struct queued_response, &events->responses, link);
         }
-        (void)pthread_mutex_unlock(&events->lock);
+        nk_mutex_unlock(&events->lock);
         if (events->current == NULL) {
             if (has_ended) {
                 http_watch_write_error(events->err, events->text, out);
@@ -95,9 +94,9 @@ static bool read_next_chunk(void *ctx, struct nk_buf *out)
     enum http_watch_progress progress = http_watch_write_chunk(&events->writer, out);
     if (progress == HTTP_WATCH_COMPLETE) {
         gateway_watch_consumed(events->gateway, &events->watch, events->current->body.size);
-        (void)pthread_mutex_lock(&events->lock);
+        nk_mutex_lock(&events->lock);
         free_response(events->current);
-        (void)pthread_mutex_unlock(&events->lock);
+        nk_mutex_unlock(&events->lock);
         events->current = NULL;
     } else if (progress == HTTP_WATCH_MALFORMED) {
         nk_log_error(gateway_log(events->gateway), "gateway.watch",
@@ -110,9 +109,9 @@ static bool read_next_chunk(void *ctx, struct nk_buf *out)
 static void handle_stream_closed(void *ctx)
 {
     struct event_stream *events = ctx;
-    (void)pthread_mutex_lock(&events->lock);
+    nk_mutex_lock(&events->lock);
     free_responses(events);
-    (void)pthread_mutex_unlock(&events->lock);
+    nk_mutex_unlock(&events->lock);
     gateway_watch_close(events->gateway, &events->watch);
     unref_event_stream(events);
 }
@@ -141,9 +140,9 @@ static void queue_watch_response(struct gateway_watch *watch, const struct watch
     struct queued_response *response = nk_alloc_zero(1, sizeof *response);
     response->body = watch_response_clone(body);
     nk_list_init(&response->link);
-    (void)pthread_mutex_lock(&events->lock);
+    nk_mutex_lock(&events->lock);
     nk_list_append(&events->responses, &response->link);
-    (void)pthread_mutex_unlock(&events->lock);
+    nk_mutex_unlock(&events->lock);
     if (events->exchange != NULL) {
         start_event_stream(events);
     } else {
@@ -156,9 +155,9 @@ static void queue_heartbeat(struct gateway_watch *watch, struct nk_bytes message
 {
     (void)message;
     struct event_stream *events = NK_CONTAINER_OF(watch, struct event_stream, watch);
-    (void)pthread_mutex_lock(&events->lock);
+    nk_mutex_lock(&events->lock);
     bool is_idle = nk_list_empty(&events->responses);
-    (void)pthread_mutex_unlock(&events->lock);
+    nk_mutex_unlock(&events->lock);
     if (is_idle) {
         queue_watch_response(watch, &(struct watch_response){0});
     }
@@ -166,11 +165,11 @@ static void queue_heartbeat(struct gateway_watch *watch, struct nk_bytes message
 
 static void end_event_stream(struct event_stream *events, enum nk_err err)
 {
-    (void)pthread_mutex_lock(&events->lock);
+    nk_mutex_lock(&events->lock);
     events->has_ended = true;
     events->err = err;
     memcpy(events->text, events->watch.text, sizeof events->text);
-    (void)pthread_mutex_unlock(&events->lock);
+    nk_mutex_unlock(&events->lock);
     events->stream->release(events->stream);
 }
 
@@ -190,7 +189,7 @@ void http_watch_serve(struct gateway *gateway, struct nk_http_exchange *exchange
 {
     struct event_stream *events = nk_alloc_zero(1, sizeof *events);
     atomic_init(&events->ref_count, 1);
-    events->lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+    nk_mutex_init(&events->lock);
     nk_list_init(&events->responses);
     struct http_header last_event_id;
     last_event_id.value = exchange->ops->header(exchange, "Last-Event-ID", &last_event_id.count);

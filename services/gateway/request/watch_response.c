@@ -1,10 +1,9 @@
 #include "services/gateway/request/watch_response.h"
 
-#include <pthread.h>
-
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
 #include "common/base/map.h"
+#include "common/service/mutex.h"
 
 /* The charge of a pool is updated when it is wrong by this much, so that the fan-out of a small
  * event does not lock the budget for each watch. */
@@ -20,7 +19,7 @@ struct watch_pool {
     uint64_t seed;
 
     /* Protects the remaining fields. `charged_bytes` may be read without the lock. */
-    pthread_mutex_t lock;
+    struct nk_mutex lock;
     struct nk_charge charge;
     _Atomic size_t charged_bytes;
 
@@ -36,8 +35,8 @@ struct watch_pool *watch_pool_open(struct nk_budget *budget, nk_user_id user, ui
                                    struct nk_gauge *gauge)
 {
     struct watch_pool *pool = nk_alloc(sizeof *pool);
-    *pool = (struct watch_pool){
-        .ref_count = 1, .seed = random_seed, .lock = PTHREAD_MUTEX_INITIALIZER, .gauge = gauge};
+    *pool = (struct watch_pool){.ref_count = 1, .seed = random_seed, .gauge = gauge};
+    nk_mutex_init(&pool->lock);
     nk_charge_open_shared(&pool->charge, budget, user);
     nk_map_init(&pool->by_hash);
     return pool;
@@ -49,17 +48,17 @@ static void unref_pool(struct watch_pool *pool)
         NK_ASSERT(pool->bytes == 0);
         nk_charge_close(&pool->charge);
         nk_map_deinit(&pool->by_hash);
-        (void)pthread_mutex_destroy(&pool->lock);
+        nk_mutex_deinit(&pool->lock);
         nk_free(pool);
     }
 }
 
 void watch_pool_close(struct watch_pool **pool)
 {
-    (void)pthread_mutex_lock(&(*pool)->lock);
+    nk_mutex_lock(&(*pool)->lock);
     nk_gauge_add((*pool)->gauge, -(*pool)->content_bytes);
     (*pool)->gauge = NULL;
-    (void)pthread_mutex_unlock(&(*pool)->lock);
+    nk_mutex_unlock(&(*pool)->lock);
     unref_pool(*pool);
     *pool = NULL;
 }
@@ -76,7 +75,7 @@ static bool is_charge_outdated(const struct watch_pool *pool)
 static void update_charge(struct watch_pool *pool)
 {
     while (is_charge_outdated(pool)) {
-        (void)pthread_mutex_lock(&pool->lock);
+        nk_mutex_lock(&pool->lock);
         size_t bytes = pool->bytes;
         size_t previous = atomic_exchange(&pool->charged_bytes, bytes);
         if (bytes > previous) {
@@ -84,7 +83,7 @@ static void update_charge(struct watch_pool *pool)
         } else {
             nk_charge_remove(&pool->charge, previous - bytes);
         }
-        (void)pthread_mutex_unlock(&pool->lock);
+        nk_mutex_unlock(&pool->lock);
     }
 }
 
@@ -118,12 +117,12 @@ static void count_contents(struct watch_pool *pool, int64_t bytes)
  * another thread is about to free it. */
 static struct watch_buffer *find_buffer(struct watch_pool *pool, uint64_t hash)
 {
-    (void)pthread_mutex_lock(&pool->lock);
+    nk_mutex_lock(&pool->lock);
     struct watch_buffer *buffer = nk_map_get(&pool->by_hash, nk_map_key_u64(&hash));
     size_t count = buffer != NULL ? buffer->ref_count : 0;
     while (count > 0 && !atomic_compare_exchange_weak(&buffer->ref_count, &count, count + 1)) {
     }
-    (void)pthread_mutex_unlock(&pool->lock);
+    nk_mutex_unlock(&pool->lock);
     return count > 0 ? buffer : NULL;
 }
 
@@ -144,21 +143,21 @@ struct watch_buffer *watch_pool_intern(struct watch_pool *pool, struct nk_bytes 
     buffer->hash = hash;
     atomic_fetch_add(&pool->ref_count, 1);
     watch_pool_add(pool, WATCH_BUFFER_OVERHEAD_BYTES + bytes.size);
-    (void)pthread_mutex_lock(&pool->lock);
+    nk_mutex_lock(&pool->lock);
     (void)nk_map_put(&pool->by_hash, nk_map_key_u64(&hash), buffer);
     count_contents(pool, (int64_t)bytes.size);
-    (void)pthread_mutex_unlock(&pool->lock);
+    nk_mutex_unlock(&pool->lock);
     return buffer;
 }
 
 static void remove_buffer(struct watch_pool *pool, const struct watch_buffer *buffer)
 {
-    (void)pthread_mutex_lock(&pool->lock);
+    nk_mutex_lock(&pool->lock);
     if (nk_map_get(&pool->by_hash, nk_map_key_u64(&buffer->hash)) == buffer) {
         (void)nk_map_remove(&pool->by_hash, nk_map_key_u64(&buffer->hash));
     }
     count_contents(pool, -(int64_t)buffer->size);
-    (void)pthread_mutex_unlock(&pool->lock);
+    nk_mutex_unlock(&pool->lock);
     watch_pool_remove(pool, WATCH_BUFFER_OVERHEAD_BYTES + buffer->size);
     unref_pool(pool);
 }
