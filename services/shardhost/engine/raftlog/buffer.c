@@ -3,10 +3,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/codec.h"
-#include "common/base/units.h"
 
-#define NO_BATCH           SIZE_MAX
-#define BYTES_RETAINED_MAX ((size_t)(8 * NK_MIB))
+#define NO_BATCH SIZE_MAX
 
 void raftlog_buffer_init(struct raftlog_buffer *buffer)
 {
@@ -25,9 +23,6 @@ void raftlog_buffer_deinit(struct raftlog_buffer *buffer)
 void raftlog_buffer_clear(struct raftlog_buffer *buffer)
 {
     NK_ASSERT(buffer->batch_start == NO_BATCH);
-    if (buffer->bytes.capacity > BYTES_RETAINED_MAX) {
-        nk_buf_deinit(&buffer->bytes);
-    }
     nk_buf_recycle(&buffer->bytes);
     buffer->part_count = 0;
     buffer->record_count = 0;
