@@ -55,6 +55,10 @@ struct oracle {
      * Element [i][i] is the last time at which the shardhost of machine i was running. */
     uint64_t linked_us[SIM_NODES_MAX][SIM_NODES_MAX];
 
+    /* Element i is the last time at which the shardhost of machine i was stopped, or was
+     * partitioned from a member. */
+    uint64_t unreachable_us[SIM_NODES_MAX];
+
     /* The time at which the operator sent its latest ok-to-stop request. */
     uint64_t stop_request_us;
 };
@@ -181,13 +185,27 @@ static void observe_replication_factor(struct oracle *oracle, uint64_t factor)
     oracle->lowest_factor = nk_min_size(oracle->lowest_factor, factor);
 }
 
-/* Returns whether a lost machine has returned and regained the node ID of its replacement. */
+/* Returns whether a shardhost may still have evidence that the store is unreachable. */
+static bool was_recently_unreachable(const struct oracle *oracle, uint64_t store)
+{
+    for (size_t i = 0; i < oracle->world->node_count; i++) {
+        if (oracle->scenario->machines[i].store == store &&
+            oracle->world->now_us - oracle->unreachable_us[i] <= ORACLE_HEALTH_DELAY_US) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether a lost machine has returned and regained the node ID of its unreachable
+ * replacement. */
 static bool is_displaced(const struct oracle *oracle, const struct nk_cluster_registry *registry,
                          const struct nk_store_record *record)
 {
     const struct nk_store_record *current =
         nk_cluster_registry_find_node(registry, record->node_id);
-    if (record->state != NK_STORE_REPLACED || current == NULL) {
+    if (record->state != NK_STORE_REPLACED || current == NULL ||
+        !was_recently_unreachable(oracle, record->store)) {
         return false;
     }
     machine_set lost = machines_of_kind(oracle->scenario, SIM_NODE_LOST);
@@ -467,6 +485,23 @@ static void record_working_links(struct oracle *oracle)
     }
 }
 
+/* Records which shardhosts are stopped or partitioned from a member. */
+static void record_unreachable_machines(struct oracle *oracle)
+{
+    const struct sim_world *world = oracle->world;
+    const struct machine *machines = oracle->scenario->machines;
+    for (size_t i = 0; i < world->node_count; i++) {
+        bool unreachable = machine_shardhost(&machines[i]) == NULL;
+        for (size_t j = 0; j < world->node_count; j++) {
+            unreachable |= machines[j].node->kind == SIM_NODE_MEMBER &&
+                           (world->partitioned[i][j] || world->partitioned[j][i]);
+        }
+        if (unreachable) {
+            oracle->unreachable_us[i] = world->now_us;
+        }
+    }
+}
+
 /* Returns whether the voters on these machines form a quorum and have all been connected to each
  * other since the ok-to-stop request. */
 static bool is_connected_quorum(const struct oracle *oracle,
@@ -579,6 +614,7 @@ static bool is_lost_machine_running(const struct oracle *oracle)
 void oracle_sample(struct oracle *oracle)
 {
     record_working_links(oracle);
+    record_unreachable_machines(oracle);
     uint64_t possibly_healthy_us = is_lost_machine_running(oracle) ? oracle->world->now_us : 0;
     for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
         struct group *group = &oracle->groups[shard];
