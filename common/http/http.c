@@ -342,6 +342,7 @@ static void *run_http_thread(void *ctx)
     while (!nk_list_empty(&http->open_exchanges) && nk_mono_us(clock) < deadline_us) {
         run_iteration(http);
     }
+    nk_poller_remove(&http->exchanges.poller, &http->daemon_socket);
     MHD_stop_daemon(http->daemon);
     http->daemon = NULL;
     nk_bridge_stop(http->bridge);
