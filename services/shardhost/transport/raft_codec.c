@@ -110,7 +110,7 @@ static void finish_field(struct raft_codec *codec, enum field field)
     size_t size = put_field_header(header, field, WIRE_BYTES, codec->field.size);
     nk_buf_append(&codec->encoded, nk_bytes_of(header, size));
     nk_buf_append(&codec->encoded, nk_buf_bytes(&codec->field));
-    nk_buf_clear(&codec->field);
+    nk_buf_recycle(&codec->field);
 }
 
 static void encode_entries(uint32_t shard, const struct raft_message *message, struct nk_buf *out)
