@@ -301,9 +301,9 @@ static bool retire_stores(struct host *host, struct nk_cluster_registry *registr
         state == NK_STORE_DECOMMISSIONING && NK_BUG_INJECTED(decommission_removes_early)
             ? REMOVAL_CHECK_STORES_NOT_NEEDED
             : REMOVAL_CHECK_STORES_REPLACED;
-    removal_check_refresh(host, check, question, stores, count);
     uint32_t first;
-    return removal_check_count_unconfirmed(check, question, host->shard_count, &first) == 0 &&
+    return removal_check_refresh(host, check, question, stores, count) &&
+           removal_check_count_unconfirmed(check, &first) == 0 &&
            nk_cluster_registry_retire(registry, state) > 0;
 }
 
@@ -439,25 +439,21 @@ static enum nk_err check_removal(struct host *host, const char *node_id, bool al
 {
     struct removal_check *check = &host->registry_leader->removal_check;
     uint32_t first = 0;
-    size_t at_risk_count = removal_check_count_unconfirmed(check, REMOVAL_CHECK_STORES_NOT_NEEDED,
-                                                           host->shard_count, &first);
-    uint32_t first_replica;
-    size_t replica_count =
-        alive ? removal_check_count_unconfirmed(check, REMOVAL_CHECK_STORES_UNLISTED,
-                                                host->total_shards, &first_replica)
-              : 0;
-    if (at_risk_count == 0 && replica_count == 0) {
-        return NK_OK;
-    }
-    if (!removal_check_timed_out(host, check)) {
+    size_t at_risk_count = removal_check_count_unconfirmed(check, &first);
+    size_t replica_count = alive ? removal_check_count_memberships(check, host->total_shards) : 0;
+    bool is_safe = at_risk_count == 0 && replica_count == 0;
+    if (!is_safe && !removal_check_timed_out(host, check)) {
         return NK_WOULD_BLOCK;
+    }
+    removal_check_deinit(check);
+    if (is_safe) {
+        return NK_OK;
     }
     if (replica_count > 0) {
         explain_replicas(node_id, replica_count, reason);
     } else {
         explain_quorum(node_id, at_risk_count, first, reason);
     }
-    removal_check_deinit(check);
     return NK_CONFLICT;
 }
 
@@ -503,8 +499,10 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
 
     /* The caller looks up the node by its ID, which fails for a placeholder name. */
     alive |= in_service != NULL && membership_store_appears_alive(host, in_service->store);
-    removal_check_refresh(host, &leader->removal_check, REMOVAL_CHECK_STORES_NOT_NEEDED, stores,
-                          count);
+    if (!removal_check_refresh(host, &leader->removal_check, REMOVAL_CHECK_STORES_NOT_NEEDED,
+                               stores, count)) {
+        return NK_WOULD_BLOCK;
+    }
     err = check_removal(host, node_id, alive, reason);
     if (err != NK_OK) {
         return err;

@@ -99,8 +99,8 @@ static void examine_groups(const struct host *host,
                            const Norikv__Internal__V1__RemovalCheckRequest *request,
                            struct nk_buf *out)
 {
-    /* Request heartbeats now, because the regular interval may be longer than a round. Their
-     * replies show which members are alive when the request is repeated. */
+    /* Request heartbeats now, because the regular interval may be longer than a round. The
+     * heartbeat replies show which members are alive when the request is repeated. */
     if (request->silence_limit_ms != 0) {
         peers_request_all_heartbeats(host->peers);
     }
@@ -155,8 +155,8 @@ static void merge_findings(struct removal_check *check, const uint8_t *findings)
     }
 }
 
-static void send_request(struct host *host, struct removal_check *check,
-                         enum removal_check_question question, const uint64_t *stores, size_t count)
+static void send_request(struct host *host, struct removal_check *check, const uint64_t *stores,
+                         size_t count)
 {
     check->requested_us = host_now_us(host);
     Norikv__Internal__V1__RemovalCheckRequest request =
@@ -166,7 +166,7 @@ static void send_request(struct host *host, struct removal_check *check,
     request.n_stores = count;
     request.registry_recovery = membership_version(host).recovery;
     request.registry_index = membership_version(host).index;
-    if (question == REMOVAL_CHECK_STORES_NOT_NEEDED) {
+    if (check->question == REMOVAL_CHECK_STORES_NOT_NEEDED) {
         request.silence_limit_ms =
             nk_max_u64((check->requested_us - check->started_us) / NK_US_PER_MS, 1);
     }
@@ -181,24 +181,28 @@ static void send_request(struct host *host, struct removal_check *check,
     peers_broadcast_membership(host->peers, &message);
 }
 
-void removal_check_refresh(struct host *host, struct removal_check *check,
+bool removal_check_refresh(struct host *host, struct removal_check *check,
                            enum removal_check_question question, const uint64_t *stores,
                            size_t count)
 {
     uint64_t now_us = host_now_us(host);
     struct nk_bytes store_bytes = nk_bytes_of(stores, count * sizeof *stores);
-    if (check->id == 0 || now_us >= check->started_us + ROUND_US + network_time_us(host) ||
-        !nk_bytes_equal(store_bytes, nk_buf_bytes(&check->stores))) {
+    if (check->id == 0 || now_us >= check->started_us + ROUND_US + network_time_us(host)) {
         check->id = nk_prng_next(&host->prng) | 1;
+        check->question = question;
         check->started_us = now_us;
         nk_buf_clear(&check->stores);
         nk_buf_append(&check->stores, store_bytes);
         nk_buf_clear(&check->findings);
         memset(nk_buf_extend(&check->findings, host->shard_count), 0, host->shard_count);
+    } else if (question != check->question ||
+               !nk_bytes_equal(store_bytes, nk_buf_bytes(&check->stores))) {
+        return false;
     } else if (now_us < check->requested_us + REPEAT_US) {
-        return;
+        return true;
     }
-    send_request(host, check, question, stores, count);
+    send_request(host, check, stores, count);
+    return true;
 }
 
 void removal_check_receive(struct removal_check *check,
@@ -209,29 +213,26 @@ void removal_check_receive(struct removal_check *check,
     }
 }
 
-static bool is_confirmed(uint8_t findings, enum removal_check_question question)
+size_t removal_check_count_unconfirmed(const struct removal_check *check, uint32_t *out_first)
 {
-    switch (question) {
-    case REMOVAL_CHECK_STORES_NOT_NEEDED:
-        return (findings & QUORUM_WITHOUT_STORES) != 0;
-    case REMOVAL_CHECK_STORES_UNLISTED:
-        return (findings & UNLISTED) != 0;
-    case REMOVAL_CHECK_STORES_REPLACED:
-        return (findings & UNLISTED) != 0 && (findings & FULLY_REPLICATED) != 0;
-    }
-    return false;
-}
-
-size_t removal_check_count_unconfirmed(const struct removal_check *check,
-                                       enum removal_check_question question, uint32_t shard_limit,
-                                       uint32_t *out_first)
-{
+    uint8_t required = check->question == REMOVAL_CHECK_STORES_NOT_NEEDED
+                           ? QUORUM_WITHOUT_STORES
+                           : UNLISTED | FULLY_REPLICATED;
     size_t count = 0;
-    for (uint32_t id = shard_limit; id > 0; id--) {
-        if (!is_confirmed(check->findings.data[id - 1], question)) {
+    for (uint32_t id = (uint32_t)check->findings.size; id > 0; id--) {
+        if ((check->findings.data[id - 1] & required) != required) {
             count++;
             *out_first = id - 1;
         }
+    }
+    return count;
+}
+
+size_t removal_check_count_memberships(const struct removal_check *check, uint32_t shard_limit)
+{
+    size_t count = 0;
+    for (uint32_t id = 0; id < shard_limit; id++) {
+        count += (check->findings.data[id] & UNLISTED) == 0;
     }
     return count;
 }

@@ -8,18 +8,16 @@
  * round is treated as unconfirmed. All functions must be called on the event loop thread. */
 
 #include "common/base/buf.h"
+#include "common/base/err.h"
 #include "proto/norikv/internal/v1/membership.pb-c.h"
 
 struct host;
 
 enum removal_check_question {
     /* The group can make progress without the stores, because the other members follow the leader
-     * and form a quorum. A member counts only if it has sent a frame since the round began, because
-     * it remains reachable for a while after it has failed. */
+     * and form a quorum. A member counts only if the leader has received a frame from it since the
+     * round began, because a member remains reachable for a while after it has failed. */
     REMOVAL_CHECK_STORES_NOT_NEEDED,
-
-    /* None of the stores is a member of the group. */
-    REMOVAL_CHECK_STORES_UNLISTED,
 
     /* None of the stores is a member, and the group has its expected number of complete
      * replicas. */
@@ -30,6 +28,7 @@ enum removal_check_question {
  * fields. */
 struct removal_check {
     uint64_t id;
+    enum removal_check_question question;
     uint64_t started_us;
     uint64_t requested_us;
 
@@ -42,19 +41,24 @@ struct removal_check {
 
 void removal_check_deinit(struct removal_check *check);
 
-/* Starts a new round unless a recent round for exactly these stores is in progress. Must be called
- * periodically, because the request is resent within a round to reach shards that were changing
- * leaders. REMOVAL_CHECK_STORES_NOT_NEEDED may be evaluated only if it is the `question`. The host
- * must have a registry. */
-void removal_check_refresh(struct host *host, struct removal_check *check,
-                           enum removal_check_question question, const uint64_t *stores,
-                           size_t count);
+/* Starts a new round unless a recent round is in progress. Must be called periodically, because the
+ * request is resent within a round to reach shards that were changing leaders. The host must have a
+ * registry.
+ *
+ * Returns false if the current round concerns another question or other stores, in which case the
+ * caller must ignore the findings and retry. That round is not interrupted, because concurrent
+ * callers would otherwise prevent each other from finishing. */
+NK_MUST_CHECK bool removal_check_refresh(struct host *host, struct removal_check *check,
+                                         enum removal_check_question question,
+                                         const uint64_t *stores, size_t count);
 
-/* Returns the number of shards below `shard_limit` whose leaders have not confirmed the condition
- * `question`. If there is such a shard, *out_first is set to the lowest such shard ID. */
-size_t removal_check_count_unconfirmed(const struct removal_check *check,
-                                       enum removal_check_question question, uint32_t shard_limit,
-                                       uint32_t *out_first);
+/* Returns the number of shards whose leaders have not confirmed the question of the current round.
+ * If there is such a shard, *out_first is set to the lowest such shard ID. */
+size_t removal_check_count_unconfirmed(const struct removal_check *check, uint32_t *out_first);
+
+/* Returns the number of shards below `shard_limit` that have one of the stores as a member, or
+ * whose leaders have not responded. */
+size_t removal_check_count_memberships(const struct removal_check *check, uint32_t shard_limit);
 
 /* Returns whether the leaders have had enough time to respond to the current round. */
 bool removal_check_timed_out(const struct host *host, const struct removal_check *check);

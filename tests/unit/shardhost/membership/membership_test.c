@@ -184,18 +184,41 @@ Test(shardhost_membership, removal_is_rejected_if_another_voter_has_just_failed)
     size_t follower = leader == first ? 1 : 0;
     uint64_t store = nk_cluster_registry_find_node(membership_registry(leader), "n2")->store;
     struct removal_check check = {0};
-    const enum removal_check_question question = REMOVAL_CHECK_STORES_NOT_NEEDED;
 
     test_cluster_kill(&cluster, follower);
     test_cluster_run(&cluster, 10);
     uint32_t shard;
     do {
-        removal_check_refresh(leader, &check, question, &store, 1);
-        cr_assert_eq(removal_check_count_unconfirmed(&check, question, leader->shard_count, &shard),
-                     leader->shard_count);
+        cr_assert(
+            removal_check_refresh(leader, &check, REMOVAL_CHECK_STORES_NOT_NEEDED, &store, 1));
+        cr_assert_eq(removal_check_count_unconfirmed(&check, &shard), leader->shard_count);
         test_cluster_run(&cluster, 50);
     } while (!removal_check_timed_out(leader, &check));
     removal_check_deinit(&check);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_membership, concurrent_removals_do_not_restart_each_others_check)
+{
+    struct test_cluster cluster;
+    test_cluster_open_bootstrapped(&cluster);
+    const struct host *first = host_at(&cluster, 0);
+    size_t leader = (size_t)(replica_leader_node(first->by_shard[first->total_shards])[1] - '0');
+    const char *const node_ids[] = {"n0", "n1"};
+    enum nk_err results[] = {NK_WOULD_BLOCK, NK_WOULD_BLOCK};
+    for (size_t attempt = 0; attempt < 60; attempt++) {
+        size_t i = attempt % 2;
+        if (results[i] == NK_WOULD_BLOCK) {
+            char storage[256];
+            struct nk_text reason;
+            nk_text_init(&reason, storage, sizeof storage);
+            results[i] =
+                registry_leader_remove_node(host_at(&cluster, leader), node_ids[i], true, &reason);
+        }
+        test_cluster_run(&cluster, 50);
+    }
+    cr_expect_eq(results[0], NK_CONFLICT);
+    cr_expect_eq(results[1], NK_CONFLICT);
     test_cluster_close(&cluster);
 }
 
