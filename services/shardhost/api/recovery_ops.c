@@ -356,6 +356,22 @@ static const struct raft_member *find_member_on_node(const struct replica *repli
     return NULL;
 }
 
+/* Returns whether the reachable members form a quorum only together with a member that needs a
+ * snapshot. */
+static bool quorum_needs_snapshot(const struct replica *replica)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    bool reachable[RAFT_MEMBERS_MAX];
+    bool usable[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < group->count; i++) {
+        const struct raft_member *member = &group->members[i];
+        reachable[i] = member->id == replica->replica_id ||
+                       peers_is_reachable(replica->host->peers, member->store);
+        usable[i] = reachable[i] && !raft_needs_snapshot(replica->raft, member->id);
+    }
+    return raft_has_quorum(group, reachable) && !raft_has_quorum(group, usable);
+}
+
 /* Resolves a divergence in favor of the replica on `node_id`, which is "" if the operator has named
  * no node. Returns NK_OK if nothing remains to be resolved, NK_BUSY if the caller must retry, or
  * NK_CONFLICT with a message. */
@@ -364,6 +380,12 @@ static enum nk_err accept_replica(struct replica *replica, const char *node_id,
 {
     if (strcmp(node_id, replica->host->config->node_id) == 0) {
         verification_choose_leader(replica);
+    }
+    if (!verification_permits_copy(replica) && quorum_needs_snapshot(replica)) {
+        *out_message = "the shard cannot commit until its leader has copied its data to another "
+                       "replica; start the nodes that are down, choose the leader's replica with "
+                       "--from, or restore a backup";
+        return NK_CONFLICT;
     }
     if (!has_applied_current_term(replica)) {
         return NK_BUSY;

@@ -278,7 +278,8 @@ static void request_data_round(struct replica *replica)
 }
 
 /* Returns whether the member has taken part in a requested round that is still recent. The result
- * of a long round is valid for longer, so that it is not repeated for a requester that was late. */
+ * of a long round is valid for longer, so that it is not repeated for a requester that was late.
+ * The period begins when the round ends, which for an incomplete round is at its timeout. */
 static bool has_recent_sample(const struct replica *replica, raft_id id)
 {
     const struct data_round *round = &replica->comparison.data;
@@ -287,8 +288,9 @@ static bool has_recent_sample(const struct replica *replica, raft_id id)
         return false;
     }
     uint64_t valid_us = RECENT_US + round->sampled_us - round->started_us;
-    return !comparison_has_ended(replica, COMPARISON_DATA) ||
-           host_now_us(replica->host) < round->sampled_us + valid_us;
+    uint64_t end_us =
+        nk_max_u64(round->sampled_us, replica->comparison.rounds[COMPARISON_DATA].retry_us);
+    return host_now_us(replica->host) < end_us + valid_us;
 }
 
 /* Returns whether the member has recently been compared with another member. */

@@ -800,6 +800,38 @@ static enum nk_err accept_from(const char *node_id)
     return err;
 }
 
+Test(shardhost_verification, accept_of_a_follower_fails_if_the_quorum_needs_a_snapshot)
+{
+    open_diverged_cluster_with_lagging_host();
+    test_cluster_kill(&cluster, 1);
+    restart_host(0);
+    test_cluster_run(&cluster, 2 * REBUILD_MS);
+    cr_expect_eq(accept_from("n2"), NK_CONFLICT);
+    expect_accept_to_restore_quorum();
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_verification, requested_result_remains_after_a_long_timeout)
+{
+    open_written_cluster();
+    cluster.disk_stalled[2] = true;
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    struct replica *leader = replica_at(0);
+    while (!verification_has_timed_out(leader)) {
+        test_cluster_run(&cluster, 100);
+    }
+    verification_start_comparison(leader);
+    uint64_t id = leader->comparison.data.id;
+    while (leader->comparison.data.id == id && !comparison_has_ended(leader, COMPARISON_DATA)) {
+        test_cluster_run(&cluster, 100);
+    }
+    test_cluster_run(&cluster, 1000);
+    cr_expect_eq(leader->comparison.data.id, id);
+    cr_expect(comparison_has_ended(leader, COMPARISON_DATA));
+    cluster.disk_stalled[2] = false;
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, accept_fails_for_a_replica_that_the_majority_has_just_rejected)
 {
     open_written_cluster();
