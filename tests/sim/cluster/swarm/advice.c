@@ -549,12 +549,18 @@ static void remedy_divergence(struct swarm *swarm, const Norikv__V1__GetProblems
     }
 }
 
-void advice_remedy_diverged_shards(struct swarm *swarm)
+void advice_unblock_snapshots(struct swarm *swarm)
 {
     const Norikv__V1__GetProblemsResponse *status = read_status(swarm);
-    if (status != NULL) {
-        remedy_divergence(swarm, status);
+    if (status == NULL) {
+        return;
     }
+    for (size_t i = 0; i < status->n_problems; i++) {
+        if (status->problems[i]->code == NK_PROBLEM(SNAPSHOTS_NEED_SPACE)) {
+            remedy_problem(swarm, status, status->problems[i]);
+        }
+    }
+    remedy_divergence(swarm, status);
 }
 
 /* Returns the remedy that recommends a recovery from an outage, or NULL. */
@@ -576,15 +582,21 @@ static const Norikv__V1__Remedy *find_recovery(const Norikv__V1__GetProblemsResp
 void advice_await_recovery(struct swarm *swarm)
 {
     struct sim_world *world = swarm->scenario.world;
-    uint64_t deadline_us = world->now_us + world->options.recovery_ms * NK_US_PER_MS;
+    uint64_t timeout_us = world->options.recovery_ms * NK_US_PER_MS;
+    uint64_t deadline_us = world->now_us + timeout_us;
     while (!replicas_all_shards_available(swarm)) {
         if (find_recovery(read_status(swarm)) != NULL) {
             swarm_count(swarm, EVENT_ADVICE_RECOVER);
             return;
         }
 
-        /* A diverged leader sends no snapshot, so its shard can lack a quorum until `accept`. */
-        advice_remedy_diverged_shards(swarm);
+        /* The commands have their own limit, because a comparison alone may take 16 seconds. */
+        uint64_t started_us = world->now_us;
+        advice_unblock_snapshots(swarm);
+        if (world->now_us - started_us > 2 * timeout_us) {
+            sim_fail(world, SIM_CHECK_ADVICE, "the remedy for a divergence takes too long");
+        }
+        deadline_us += world->now_us - started_us;
         if (world->now_us >= deadline_us) {
             sim_fail(world, SIM_CHECK_ADVICE, "status does not recommend a recovery in an outage");
         }

@@ -388,9 +388,8 @@ static bool recover_within(struct swarm *swarm, uint64_t timeout_ms)
             return true;
         }
 
-        /* A diverged leader sends no snapshot until the operator has chosen a replica. */
         if (swarm->disaster.phase == DISASTER_FINAL_RECOVERY) {
-            advice_remedy_diverged_shards(swarm);
+            advice_unblock_snapshots(swarm);
         }
     }
     return false;

@@ -643,9 +643,10 @@ void interruptions_record(struct swarm *swarm, struct trap trap);
 /* Saves the remedies that the final response of a recovery recommends for the closed shards. */
 void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse *response);
 
-/* Remedies a divergence that several consecutive calls have found, and ignores all other problems.
- * The delay gives the cluster time to repair the shard. */
-void advice_remedy_diverged_shards(struct swarm *swarm);
+/* Remedies only the problems that prevent a snapshot, on which the quorum of a shard may depend.
+ * These are a lack of space, and a divergence that several consecutive calls have found. The delay
+ * gives the cluster time to repair the shard. */
+void advice_unblock_snapshots(struct swarm *swarm);
 
 /* Waits until the cluster recommends a recovery or every shard is available, or fails the run. No
  * fault may be in effect. */
