@@ -356,8 +356,8 @@ static const struct raft_member *find_member_on_node(const struct replica *repli
     return NULL;
 }
 
-/* Returns whether the reachable members form a quorum only together with a member that needs a
- * snapshot. */
+/* Returns whether the reachable members form a quorum only together with a member that receives no
+ * entries until it has a snapshot. A corrupt member needs a snapshot, but may receive entries. */
 static bool quorum_needs_snapshot(const struct replica *replica)
 {
     const struct raft_configuration *group = raft_current_configuration(replica->raft);
@@ -367,7 +367,8 @@ static bool quorum_needs_snapshot(const struct replica *replica)
         const struct raft_member *member = &group->members[i];
         reachable[i] = member->id == replica->replica_id ||
                        peers_is_reachable(replica->host->peers, member->store);
-        usable[i] = reachable[i] && !raft_needs_snapshot(replica->raft, member->id);
+        usable[i] = reachable[i] && (!raft_needs_snapshot(replica->raft, member->id) ||
+                                     raft_replicates_from_memory(replica->raft, member->id));
     }
     return raft_has_quorum(group, reachable) && !raft_has_quorum(group, usable);
 }
@@ -383,8 +384,8 @@ static enum nk_err accept_replica(struct replica *replica, const char *node_id,
     }
     if (!verification_permits_copy(replica) && quorum_needs_snapshot(replica)) {
         *out_message = "the shard cannot commit until its leader has copied its data to another "
-                       "replica; start the nodes that are down, choose the leader's replica with "
-                       "--from, or restore a backup";
+                       "replica; start the nodes that are down, restore a backup, or choose the "
+                       "leader that `norikvctl shards` lists";
         return NK_CONFLICT;
     }
     if (!has_applied_current_term(replica)) {

@@ -811,6 +811,23 @@ Test(shardhost_verification, accept_of_a_follower_fails_if_the_quorum_needs_a_sn
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, accept_counts_a_corrupt_follower_that_receives_entries)
+{
+    open_cluster_with_copied_divergence();
+    test_cluster_kill(&cluster, 1);
+    replica_quarantine(replica_at(2), NK_CORRUPT, "applying", &(struct lsm_fault){0});
+    test_cluster_run(&cluster, REBUILD_MS);
+    cr_assert(raft_needs_snapshot(replica_at(0)->raft, replica_at(2)->replica_id));
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "3"), NK_OK);
+    Norikv__V1__AcceptShardRequest request = NORIKV__V1__ACCEPT_SHARD_REQUEST__INIT;
+    request.shard = TEST_HOST_SHARD;
+    uint64_t id = test_host_send_message(
+        &cluster.hosts[0], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ACCEPT, &request.base);
+    test_cluster_run(&cluster, 50);
+    cr_expect_not_null(strstr(test_host_reply(&cluster.hosts[0], id)->message, "use --from"));
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, requested_result_remains_after_a_long_timeout)
 {
     open_written_cluster();
