@@ -549,18 +549,22 @@ static void remedy_divergence(struct swarm *swarm, const Norikv__V1__GetProblems
     }
 }
 
-void advice_unblock_snapshots(struct swarm *swarm)
+bool advice_unblock_snapshots(struct swarm *swarm)
 {
     const Norikv__V1__GetProblemsResponse *status = read_status(swarm);
     if (status == NULL) {
-        return;
+        return false;
     }
+    bool is_blocked = false;
     for (size_t i = 0; i < status->n_problems; i++) {
-        if (status->problems[i]->code == NK_PROBLEM(SNAPSHOTS_NEED_SPACE)) {
+        bool needs_space = status->problems[i]->code == NK_PROBLEM(SNAPSHOTS_NEED_SPACE);
+        is_blocked |= needs_space || is_divergence(status->problems[i]);
+        if (needs_space) {
             remedy_problem(swarm, status, status->problems[i]);
         }
     }
     remedy_divergence(swarm, status);
+    return is_blocked;
 }
 
 /* Returns the remedy that recommends a recovery from an outage, or NULL. */
@@ -583,20 +587,17 @@ void advice_await_recovery(struct swarm *swarm)
 {
     struct sim_world *world = swarm->scenario.world;
     uint64_t timeout_us = world->options.recovery_ms * NK_US_PER_MS;
-    uint64_t deadline_us = world->now_us + timeout_us;
+    uint64_t started_us = world->now_us;
+    uint64_t deadline_us = started_us + timeout_us;
     while (!replicas_all_shards_available(swarm)) {
         if (find_recovery(read_status(swarm)) != NULL) {
             swarm_count(swarm, EVENT_ADVICE_RECOVER);
             return;
         }
 
-        /* The commands have their own limit, because a comparison alone may take 16 seconds. */
-        uint64_t started_us = world->now_us;
-        advice_unblock_snapshots(swarm);
-        if (world->now_us - started_us > 2 * timeout_us) {
-            sim_fail(world, SIM_CHECK_ADVICE, "the remedy for a divergence takes too long");
+        if (advice_unblock_snapshots(swarm)) {
+            deadline_us = started_us + TIMEOUT_FACTOR * timeout_us;
         }
-        deadline_us += world->now_us - started_us;
         if (world->now_us >= deadline_us) {
             sim_fail(world, SIM_CHECK_ADVICE, "status does not recommend a recovery in an outage");
         }

@@ -389,7 +389,7 @@ static bool recover_within(struct swarm *swarm, uint64_t timeout_ms)
         }
 
         if (swarm->disaster.phase == DISASTER_FINAL_RECOVERY) {
-            advice_unblock_snapshots(swarm);
+            (void)advice_unblock_snapshots(swarm);
         }
     }
     return false;

@@ -7,6 +7,9 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
+/* This is twice the longest timeout of a comparison round. */
+#define COMPARISON_TIMEOUT_US (32 * NK_US_PER_SEC)
+
 /* These values have the same CRC-32C as DIVERGENCE_COUNTER. Each victim gets a different one. */
 static const char *const corrupt_counters[] = {"17447706524400", "\xc0\x46\xdc"
                                                                  "51000000000"};
@@ -235,10 +238,15 @@ void divergence_compare_keys(struct swarm *swarm, uint32_t shard)
     request.shard = shard;
     request.start = true;
     const Norikv__V1__CompareShardResponse *result;
+    struct sim_world *world = swarm->scenario.world;
+    uint64_t deadline_us = world->now_us + COMPARISON_TIMEOUT_US;
     while ((result = swarm_call(swarm, GATEWAY_OP_COMPARE_SHARD, &request.base,
                                 &norikv__v1__compare_shard_response__descriptor)) != NULL &&
            result->running && scenario_wait(&swarm->scenario, 5 * SCENARIO_STEP_US)) {
         request.start = false;
+        if (world->now_us >= deadline_us) {
+            sim_fail(world, SIM_CHECK_ADVICE, "the comparison of shard %u does not end", shard);
+        }
     }
     divergence->seen_correct = divergence->seen_corrupt = 0;
     for (size_t i = 0; result != NULL && i < result->n_replicas; i++) {

@@ -645,8 +645,8 @@ void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse
 
 /* Remedies only the problems that prevent a snapshot, on which the quorum of a shard may depend.
  * These are a lack of space, and a divergence that several consecutive calls have found. The delay
- * gives the cluster time to repair the shard. */
-void advice_unblock_snapshots(struct swarm *swarm);
+ * gives the cluster time to repair the shard. Returns whether such a problem is reported. */
+bool advice_unblock_snapshots(struct swarm *swarm);
 
 /* Waits until the cluster recommends a recovery or every shard is available, or fails the run. No
  * fault may be in effect. */
