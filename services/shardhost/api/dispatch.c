@@ -21,6 +21,7 @@
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/operations.h"
 #include "services/shardhost/api/watch_poll.h"
+#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/replica/warming.h"
 
 static void dispatch_request(struct host *host, struct caller caller,
@@ -203,15 +204,6 @@ static void dispatch_request(struct host *host, struct caller caller,
         replies_add(host->replies, caller, NK_INVALID, "unknown operation or shard", NULL);
         return;
     }
-    if (host->pending.count >= NK_SHARDHOST_REQUESTS_MAX ||
-        host_bytes(host) >= host->config->memory.pending_bytes) {
-        replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending requests", NULL);
-        return;
-    }
-    if (request->timeout_ms == 0) {
-        /* The request has already expired, and the gateway reports the timeout itself. */
-        return;
-    }
     uint64_t now_us = host_now_us(host);
     struct request accepted = {
         .caller = caller,
@@ -219,7 +211,20 @@ static void dispatch_request(struct host *host, struct caller caller,
         .received_us = now_us,
         .deadline_us = now_us + (uint64_t)request->timeout_ms * NK_US_PER_MS,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
+        .replica = host->by_shard[shard],
     };
+    if (host->pending.count >= NK_SHARDHOST_REQUESTS_MAX ||
+        host_bytes(host) >= host->config->memory.pending_bytes) {
+        if (accepted.replica != NULL) {
+            keyspace_review_observe_rejection(&accepted);
+        }
+        replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending requests", NULL);
+        return;
+    }
+    if (request->timeout_ms == 0) {
+        /* The request has already expired, and the gateway reports the timeout itself. */
+        return;
+    }
     const char *leader = host->by_shard[shard] == NULL ? gossiped_leader(host, shard) : "";
     if (leader[0] == '\0') {
         initial_replicas_create(host, shard);

@@ -376,7 +376,7 @@ static void propose_write(const struct request *write)
         message = "the request is malformed or exceeds a size limit";
     }
     if (err != NK_OK) {
-        replies_add(host->replies, write->caller, err, message, NULL);
+        reject_write(write, err, message);
     }
 }
 
@@ -401,7 +401,7 @@ static void write_prefetch_done(struct nk_job *job)
     }
     const struct request *fetched = table_read_request(read);
     if (fetched != NULL && read->err == NK_BUSY) {
-        replies_add(host->replies, fetched->caller, NK_BUSY, HOST_SHORTAGE_TEXT, NULL);
+        reject_write(fetched, NK_BUSY, HOST_SHORTAGE_TEXT);
     } else if (fetched != NULL && fetched->deadline_us > host_now_us(host)) {
         struct request write = *fetched;
         write.blocks_prefetched = true;

@@ -10,9 +10,9 @@
 #include "proto/wire.h"
 #include "services/shardhost/maintenance/expiration.h"
 
-/* A shard revokes no lease for this long after it has become available, so that the clients can
- * renew the leases that have run out during an outage. It also applies after a leader transfer,
- * because the election that ends an outage is often followed by one. */
+/* A shard revokes only abandoned leases for this long after it has become available, so that the
+ * clients can renew the leases that have run out during an outage. It also applies after a leader
+ * transfer, because the election that ends an outage is often followed by one. */
 #define LEASE_GRACE_US    (10 * NK_US_PER_SEC)
 
 #define INTERVAL_US       (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
@@ -52,8 +52,11 @@ static uint64_t monotonic_time_us(const struct replica *replica, uint64_t due_ms
 static uint64_t lease_review_us(const struct replica *replica, uint64_t now_us)
 {
     const struct replica_keyspaces *state = &replica->keyspaces;
-    return nk_max_u64(monotonic_time_us(replica, state->lease_due_ms, now_us),
-                      state->lease_not_before_us);
+    uint64_t due_us = state->lease_due_ms < state->abandoned_before_ms
+                          ? now_us
+                          : nk_max_u64(monotonic_time_us(replica, state->lease_due_ms, now_us),
+                                       state->grace_until_us);
+    return nk_max_u64(due_us, state->lease_not_before_us);
 }
 
 /* Returns the monotonic time of the next review, or UINT64_MAX while commands are in progress. */
@@ -66,6 +69,21 @@ static uint64_t review_time_us(const struct replica *replica, uint64_t now_us)
     uint64_t due_us = nk_min_u64(lease_review_us(replica, now_us),
                                  monotonic_time_us(replica, state->history_due_ms, now_us));
     return nk_max_u64(due_us, state->retry_us);
+}
+
+/* Adds up the intervals between applied entries in which no renewal was rejected. A lease is
+ * abandoned once the shard has been available for a whole grace period after its deadline. Without
+ * this rule, one rejection every few seconds would keep every lease forever. */
+static void record_availability(struct replica *replica, uint64_t now_us)
+{
+    struct replica_keyspaces *state = &replica->keyspaces;
+    state->available_us += state->applied_us != 0 ? now_us - state->applied_us : 0;
+    state->applied_us = now_us;
+    if (state->available_us >= LEASE_GRACE_US) {
+        state->abandoned_before_ms = state->available_since_ms;
+        state->available_since_ms = replica_time_ms(replica);
+        state->available_us = 0;
+    }
 }
 
 void keyspace_review_schedule(struct replica *replica)
@@ -83,9 +101,11 @@ void keyspace_review_schedule(struct replica *replica)
     uint64_t now_us = host_now_us(host);
     if (state->term != replica->term) {
         *state = (struct replica_keyspaces){.term = replica->term,
-                                            .lease_not_before_us = now_us + LEASE_GRACE_US};
+                                            .grace_until_us = now_us + LEASE_GRACE_US,
+                                            .available_since_ms = replica_time_ms(replica)};
         work_queue_add(replica, WORK_KEYSPACES);
     }
+    record_availability(replica, now_us);
 
     /* The entries may have added events or compacted, which needs no command before this delay. */
     uint64_t history_ms = host->config->etcd.history_ms;
@@ -112,13 +132,14 @@ void keyspace_review_observe_rejection(const struct request *write)
 {
     struct replica *replica = write->replica;
     if (is_renewal(write)) {
-        replica->keyspaces.lease_not_before_us = host_now_us(replica->host) + LEASE_GRACE_US;
+        replica->keyspaces.grace_until_us = host_now_us(replica->host) + LEASE_GRACE_US;
+        replica->keyspaces.applied_us = 0;
     }
 }
 
 /* Returns whether clients have been able to renew their leases. A revocation that is proposed
  * during an outage would be applied before their next renewals. */
-static bool may_revoke_leases(struct replica *replica)
+static bool may_revoke_leases(struct replica *replica, const struct kv_keyspace_review *review)
 {
     uint64_t now_us = host_now_us(replica->host);
     NK_LIST_FOR_EACH (struct pending, write, &replica->requests.deferred, link) {
@@ -126,7 +147,7 @@ static bool may_revoke_leases(struct replica *replica)
             return false;
         }
     }
-    return now_us >= replica->keyspaces.lease_not_before_us &&
+    return (now_us >= replica->keyspaces.grace_until_us || review->lease_limit_ms != 0) &&
            (replica->log.proposed_at_us == 0 || now_us < replica->log.proposed_at_us + INTERVAL_US);
 }
 
@@ -141,7 +162,7 @@ static void review_keyspaces_run(struct nk_job *job)
 static bool follow_review(struct replica *replica, const struct kv_keyspace_review *review)
 {
     struct replica_keyspaces *state = &replica->keyspaces;
-    size_t first = review->lease_command_count == 0 || may_revoke_leases(replica)
+    size_t first = review->lease_command_count == 0 || may_revoke_leases(replica, review)
                        ? 0
                        : review->lease_command_count;
     state->count = review->keyspace_count;
@@ -153,8 +174,7 @@ static bool follow_review(struct replica *replica, const struct kv_keyspace_revi
         /* Reading all leases is expensive, so it is paced unless the revocations fall behind. */
         bool is_behind = first == 0 && review->lease_due_ms < review->now_ms &&
                          review->now_ms - review->lease_due_ms > 2 * EXPIRATION_INTERVAL_MS;
-        uint64_t next_us = host_now_us(replica->host) + (is_behind ? 0 : INTERVAL_US);
-        state->lease_not_before_us = nk_max_u64(state->lease_not_before_us, next_us);
+        state->lease_not_before_us = host_now_us(replica->host) + (is_behind ? 0 : INTERVAL_US);
     }
     for (size_t i = first; i < review->command_count; i++) {
         if (!expiration_may_propose(replica) ||
@@ -209,6 +229,7 @@ static void start_review(struct replica *replica)
         .now_ms = replica_time_ms(replica),
         .history_ms = host->config->etcd.history_ms,
         .checks_leases = lease_review_us(replica, host->tick_us) <= host->tick_us,
+        .lease_limit_ms = host->tick_us < state->grace_until_us ? state->abandoned_before_ms : 0,
     };
 
     /* From now on, the due times only reflect the entries that the snapshot lacks. */

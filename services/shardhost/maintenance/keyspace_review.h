@@ -16,7 +16,7 @@ void keyspace_review_close(struct host *host);
 void keyspace_review_schedule(struct replica *replica);
 
 /* Must be called for a write that is rejected because the shard is unavailable or overloaded. If it
- * is a renewal, this restarts the time during which the replica revokes no lease. */
+ * is a renewal, this restarts the grace period of the shard's leases. */
 void keyspace_review_observe_rejection(const struct request *write);
 
 /* Starts a review if one is due. Returns the monotonic time in microseconds at which the function

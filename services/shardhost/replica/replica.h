@@ -159,6 +159,19 @@ struct replica_keyspaces {
     uint64_t lease_not_before_us;
     uint64_t retry_us;
 
+    /* Until the monotonic time `grace_until_us`, only the leases whose deadlines precede the log
+     * time `abandoned_before_ms` are revoked. */
+    uint64_t grace_until_us;
+    uint64_t abandoned_before_ms;
+
+    /* The shard has been available for `available_us` since the log time `available_since_ms`. */
+    uint64_t available_since_ms;
+    uint64_t available_us;
+
+    /* The monotonic time at which entries were last applied, or 0 if a renewal has been rejected
+     * since. */
+    uint64_t applied_us;
+
     /* The last command that a review has proposed. */
     raft_index proposed_index;
 

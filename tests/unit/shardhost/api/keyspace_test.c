@@ -211,6 +211,52 @@ Test(shardhost_keyspace, live_clients_keep_their_leases_while_the_leader_cannot_
     test_cluster_close(&cluster);
 }
 
+/* Makes the shard defer writes until it has rejected a renewal of lease 1. */
+static void reject_renewal(struct test_host *node)
+{
+    struct replica *replica = ((struct host *)node->role)->by_shard[node->shard];
+    replica->transferring = true;
+    uint64_t id = send_write(node, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1));
+    while (test_host_reply(node, id) == NULL) {
+        run_for(node, 100);
+    }
+    cr_assert_eq(test_host_err(node, id), NK_BUSY);
+    replica->transferring = false;
+}
+
+static uint64_t count_local_leases(struct test_host *node)
+{
+    uint64_t id = send_read(node, test_read_status());
+    test_host_settle(node);
+    return response_of(node, id)->status->leases;
+}
+
+Test(shardhost_keyspace, recurring_rejections_keep_leases_only_while_the_shard_is_unavailable)
+{
+    struct test_host node;
+    test_host_open(&node);
+    (void)send_write(&node, test_write_grant(1, 12));
+    (void)await_result(&node, send_write(&node, test_write_grant(2, 12)));
+    for (size_t i = 0; i < 15; i++) {
+        reject_renewal(&node);
+        run_for(&node, 3000);
+    }
+    cr_expect_eq(count_local_leases(&node), 2);
+
+    /* From now on, the shard accepts renewals for three seconds after each rejection. */
+    for (size_t i = 0; i < 8; i++) {
+        reject_renewal(&node);
+        for (size_t k = 0; k < 4; k++) {
+            (void)await_result(
+                &node, send_write(&node, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1)));
+            run_for(&node, 1000);
+        }
+        cr_expect(i >= 3 || count_local_leases(&node) == 2);
+    }
+    cr_expect_eq(count_local_leases(&node), 1);
+    test_host_close(&node);
+}
+
 Test(shardhost_keyspace, costly_writes_take_turns_without_delaying_other_writes)
 {
     struct test_cluster cluster;

@@ -110,6 +110,9 @@ struct kv_keyspace_review {
     uint64_t history_ms;
     bool checks_leases;
 
+    /* If this is not 0, only the leases with earlier deadlines are revoked. */
+    uint64_t lease_limit_ms;
+
     /* The requests of the KV_OP_KEYSPACE commands to propose, which the caller frees. Each command
      * checks its own conditions, so it is safe to propose it late or more than once. */
     struct nk_buf commands[KV_REVIEW_COMMANDS_MAX];

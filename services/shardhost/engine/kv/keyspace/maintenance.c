@@ -35,7 +35,9 @@ static enum nk_err review_leases(struct kv_keyspace_review *review, struct keysp
     while (expired.n_ids < NK_COUNT_OF(ids) &&
            (err = keyspace_next_lease(&cursor, &lease)) == NK_OK) {
         review->lease_due_ms = nk_min_u64(review->lease_due_ms, lease.deadline_ms);
-        if (lease.deadline_ms <= review->now_ms || NK_BUG_INJECTED(lease_revoked_early)) {
+        bool is_spared = review->lease_limit_ms != 0 && lease.deadline_ms >= review->lease_limit_ms;
+        if ((lease.deadline_ms <= review->now_ms && !is_spared) ||
+            NK_BUG_INJECTED(lease_revoked_early)) {
             ids[expired.n_ids++] = lease.id;
         }
     }
