@@ -174,12 +174,15 @@ void writers_shard_restarted(struct swarm *swarm, uint32_t shard)
 {
     struct shard_writer *writer = &swarm->writers[shard];
     relax_expectations(writer, WRITE_ABSENT);
+
+    /* The operator is still repeating a request that can reopen the shard with an older backup. */
+    bool is_overridden = writers_is_being_restored(swarm, shard) && swarm->job.overrides_backups;
     for (size_t i = 0; i < writer->count; i++) {
         struct write *write = &writer->writes[i];
         if (write->expectation == WRITE_REQUIRED &&
             writers_may_be_rolled_back(swarm, shard, write->position)) {
-            bool in_backup =
-                catalog_has_write(swarm, shard, i, write->position, swarm->disaster.loss_us);
+            bool in_backup = !is_overridden && catalog_has_write(swarm, shard, i, write->position,
+                                                                 swarm->disaster.loss_us);
             bool known = disaster_is_known_missing(swarm, shard, write->position);
             write->expectation = in_backup ? WRITE_IN_BACKUP
                                  : known   ? WRITE_KNOWN_MISSING
