@@ -15,6 +15,10 @@
  * transfer, because the election that ends an outage is often followed by one. */
 #define LEASE_GRACE_US    (10 * NK_US_PER_SEC)
 
+/* A shard does not count as available for this long after it has rejected a renewal, so a client
+ * that keeps retrying keeps its lease. etcd's clients retry twice per second. */
+#define RETRY_PERIOD_US   (LEASE_GRACE_US / 5)
+
 #define INTERVAL_US       (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
 
 /* Later times are clamped to this delay, so that they do not overflow. */
@@ -71,14 +75,16 @@ static uint64_t review_time_us(const struct replica *replica, uint64_t now_us)
     return nk_max_u64(due_us, state->retry_us);
 }
 
-/* Adds up the intervals between applied entries in which no renewal was rejected. A lease is
+/* Adds up the intervals that end with an applied entry and contain no rejected renewal. A lease is
  * abandoned once the shard has been available for a whole grace period after its deadline. Without
  * this rule, one rejection every few seconds would keep every lease forever. */
 static void record_availability(struct replica *replica, uint64_t now_us)
 {
     struct replica_keyspaces *state = &replica->keyspaces;
-    state->available_us += state->applied_us != 0 ? now_us - state->applied_us : 0;
-    state->applied_us = now_us;
+    if (now_us > state->counted_until_us) {
+        state->available_us += now_us - state->counted_until_us;
+        state->counted_until_us = now_us;
+    }
     if (state->available_us >= LEASE_GRACE_US) {
         state->abandoned_before_ms = state->available_since_ms;
         state->available_since_ms = replica_time_ms(replica);
@@ -102,7 +108,8 @@ void keyspace_review_schedule(struct replica *replica)
     if (state->term != replica->term) {
         *state = (struct replica_keyspaces){.term = replica->term,
                                             .grace_until_us = now_us + LEASE_GRACE_US,
-                                            .available_since_ms = replica_time_ms(replica)};
+                                            .available_since_ms = replica_time_ms(replica),
+                                            .counted_until_us = now_us};
         work_queue_add(replica, WORK_KEYSPACES);
     }
     record_availability(replica, now_us);
@@ -130,11 +137,18 @@ static bool is_renewal(const struct request *write)
 
 void keyspace_review_observe_rejection(const struct request *write)
 {
-    struct replica *replica = write->replica;
-    if (is_renewal(write)) {
-        replica->keyspaces.grace_until_us = host_now_us(replica->host) + LEASE_GRACE_US;
-        replica->keyspaces.applied_us = 0;
+    if (!is_renewal(write)) {
+        return;
     }
+    struct replica_keyspaces *state = &write->replica->keyspaces;
+    uint64_t now_us = host_now_us(write->replica->host);
+    state->grace_until_us = now_us + LEASE_GRACE_US;
+
+    /* Other entries may have been applied while the renewal was waiting. */
+    if (write->received_us < state->counted_until_us) {
+        state->available_us -= nk_min_u64(state->available_us, now_us - write->received_us);
+    }
+    state->counted_until_us = now_us + RETRY_PERIOD_US;
 }
 
 /* Returns whether clients have been able to renew their leases. A revocation that is proposed

@@ -164,13 +164,12 @@ struct replica_keyspaces {
     uint64_t grace_until_us;
     uint64_t abandoned_before_ms;
 
-    /* The shard has been available for `available_us` since the log time `available_since_ms`. */
+    /* Since the log time `available_since_ms`, the shard has applied entries without rejecting a
+     * renewal for a total of `available_us`. The next interval to be counted begins at the
+     * monotonic time `counted_until_us`. */
     uint64_t available_since_ms;
     uint64_t available_us;
-
-    /* The monotonic time at which entries were last applied, or 0 if a renewal has been rejected
-     * since. */
-    uint64_t applied_us;
+    uint64_t counted_until_us;
 
     /* The last command that a review has proposed. */
     raft_index proposed_index;

@@ -243,15 +243,36 @@ Test(shardhost_keyspace, recurring_rejections_keep_leases_only_while_the_shard_i
     }
     cr_expect_eq(count_local_leases(&node), 2);
 
-    /* From now on, the shard accepts renewals for three seconds after each rejection. */
+    /* From now on, the shard accepts renewals for six seconds after each rejection. */
     for (size_t i = 0; i < 8; i++) {
         reject_renewal(&node);
-        for (size_t k = 0; k < 4; k++) {
+        for (size_t k = 0; k < 6; k++) {
             (void)await_result(
                 &node, send_write(&node, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1)));
             run_for(&node, 1000);
         }
         cr_expect(i >= 3 || count_local_leases(&node) == 2);
+    }
+    cr_expect_eq(count_local_leases(&node), 1);
+    test_host_close(&node);
+}
+
+Test(shardhost_keyspace, lease_survives_while_other_writes_crowd_out_its_renewals)
+{
+    struct test_host node;
+    test_host_open(&node);
+    (void)await_result(&node, send_write(&node, test_write_grant(1, 3)));
+    uint64_t pending_bytes = node.fake.config.memory.pending_bytes;
+    for (size_t i = 0; i < 40; i++) {
+        node.fake.config.memory.pending_bytes = 0;
+        uint64_t id = send_write(&node, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1));
+        test_host_settle(&node);
+        cr_assert_eq(test_host_err(&node, id), NK_BUSY);
+        node.fake.config.memory.pending_bytes = pending_bytes;
+        for (size_t k = 0; k < 10; k++) {
+            (void)test_host_send_put(&node, "native", "1");
+            run_for(&node, 100);
+        }
     }
     cr_expect_eq(count_local_leases(&node), 1);
     test_host_close(&node);
