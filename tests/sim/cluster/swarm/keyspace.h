@@ -52,6 +52,9 @@ struct keyspace_client {
     uint64_t renewed_us;
     bool abandons_lease;
 
+    /* The time of the last grant or query that found the lease. */
+    uint64_t found_us;
+
     /* The time at which the last successful transaction was sent. */
     uint64_t served_us;
 };

@@ -231,11 +231,11 @@ static void check_size(struct keyspace *keyspace, const struct keyspace_client *
 
 static void handle_missing_lease(struct keyspace *keyspace, struct keyspace_client *client)
 {
-    if (client->granted_us > keyspace->unstable_us) {
-        if (!keyspace->is_replaced &&
-            world_of(keyspace)->now_us < client->renewed_us + LEASE_LIFETIME_US) {
-            sim_fail(world_of(keyspace), SIM_CHECK_LEASE, "a lease was revoked within its TTL");
-        }
+    if (client->granted_us > keyspace->unstable_us && !keyspace->is_replaced &&
+        world_of(keyspace)->now_us < client->renewed_us + LEASE_LIFETIME_US) {
+        sim_fail(world_of(keyspace), SIM_CHECK_LEASE, "a lease was revoked within its TTL");
+    }
+    if (client->found_us > keyspace->unstable_us) {
         swarm_count(keyspace->swarm, EVENT_LEASE_EXPIRED);
         keyspace->expired_count++;
     }
@@ -262,7 +262,7 @@ static void handle_response(struct keyspace *keyspace, struct keyspace_client *c
         const Etcdserverpb__LeaseGrantResponse *grant =
             call_unpack(call, &etcdserverpb__lease_grant_response__descriptor, arena);
         client->lease = grant->id;
-        client->granted_us = client->renewed_us = client->sent.time_us;
+        client->granted_us = client->renewed_us = client->found_us = client->sent.time_us;
         client->abandons_lease = client == &keyspace->clients[0];
     } else if (client->op == GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE) {
         const Etcdserverpb__LeaseKeepAliveResponse *renewal =
@@ -277,6 +277,8 @@ static void handle_response(struct keyspace *keyspace, struct keyspace_client *c
             call_unpack(call, &etcdserverpb__lease_time_to_live_response__descriptor, arena);
         if (query->ttl < 0) {
             handle_missing_lease(keyspace, client);
+        } else {
+            client->found_us = client->sent.time_us;
         }
     }
 }
