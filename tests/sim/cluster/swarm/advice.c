@@ -549,22 +549,24 @@ static void remedy_divergence(struct swarm *swarm, const Norikv__V1__GetProblems
     }
 }
 
-bool advice_unblock_snapshots(struct swarm *swarm)
+shard_set advice_unblock_snapshots(struct swarm *swarm)
 {
     const Norikv__V1__GetProblemsResponse *status = read_status(swarm);
     if (status == NULL) {
-        return false;
+        return 0;
     }
-    bool is_blocked = false;
+    shard_set blocked = 0;
     for (size_t i = 0; i < status->n_problems; i++) {
         bool needs_space = status->problems[i]->code == NK_PROBLEM(SNAPSHOTS_NEED_SPACE);
-        is_blocked |= needs_space || is_divergence(status->problems[i]);
+        if (needs_space || is_divergence(status->problems[i])) {
+            blocked |= shards_of(status->problems[i]);
+        }
         if (needs_space) {
             remedy_problem(swarm, status, status->problems[i]);
         }
     }
     remedy_divergence(swarm, status);
-    return is_blocked;
+    return blocked;
 }
 
 /* Returns the remedy that recommends a recovery from an outage, or NULL. */
@@ -589,13 +591,13 @@ void advice_await_recovery(struct swarm *swarm)
     uint64_t timeout_us = world->options.recovery_ms * NK_US_PER_MS;
     uint64_t started_us = world->now_us;
     uint64_t deadline_us = started_us + timeout_us;
-    while (!replicas_all_shards_available(swarm)) {
+    for (shard_set unavailable; (unavailable = replicas_unavailable_shards(swarm)) != 0;) {
         if (find_recovery(read_status(swarm)) != NULL) {
             swarm_count(swarm, EVENT_ADVICE_RECOVER);
             return;
         }
 
-        if (advice_unblock_snapshots(swarm)) {
+        if ((advice_unblock_snapshots(swarm) & unavailable) != 0) {
             deadline_us = started_us + TIMEOUT_FACTOR * timeout_us;
         }
         if (world->now_us >= deadline_us) {

@@ -231,9 +231,9 @@ static enum operation_phase current_phase(const struct swarm *swarm)
             return PHASE_RECOVERY_RESTARTED;
         }
     }
-    return has_banned_stores(swarm)               ? PHASE_RECOVERY_BANNED
-           : replicas_all_shards_available(swarm) ? PHASE_NONE
-                                                  : PHASE_RECOVERY_PLANNING;
+    return has_banned_stores(swarm)                  ? PHASE_RECOVERY_BANNED
+           : replicas_unavailable_shards(swarm) == 0 ? PHASE_NONE
+                                                     : PHASE_RECOVERY_PLANNING;
 }
 
 /* Loses another survivor. Returns false if there is no such machine to spare. */
@@ -368,7 +368,7 @@ static bool run_recovery_round(struct swarm *swarm)
         return false;
     }
     if (!has_banned_stores(swarm)) {
-        return replicas_all_shards_available(swarm);
+        return replicas_unavailable_shards(swarm) == 0;
     }
     if (response == NULL || response->n_unavailable > 0) {
         return false;
@@ -433,7 +433,7 @@ static void recover_shards(struct swarm *swarm)
     disaster->phase = DISASTER_FINAL_RECOVERY;
     faults_suspend(scenario->faults);
     for_each_lost(scenario, machine_power_off);
-    if (!complete || !replicas_all_shards_available(swarm)) {
+    if (!complete || replicas_unavailable_shards(swarm) != 0) {
         advice_await_recovery(swarm);
         disaster_finish_recovery(swarm);
     }

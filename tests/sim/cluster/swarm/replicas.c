@@ -182,19 +182,20 @@ static bool has_quorum_of_stores(const struct swarm *swarm,
     return raft_has_quorum(configuration, survived);
 }
 
-bool replicas_all_shards_available(const struct swarm *swarm)
+shard_set replicas_unavailable_shards(const struct swarm *swarm)
 {
-    bool available = true;
-    for (uint32_t id = 0; available && id <= swarm->total_shards; id++) {
+    shard_set unavailable = 0;
+    for (uint32_t id = 0; id <= swarm->total_shards; id++) {
         const struct swarm_shard *shard = &swarm->shards[id];
-        available = false;
+        bool available = false;
         for (size_t machine = 0; machine < swarm->scenario.world->node_count; machine++) {
             const struct observed_replica *replica = &shard->replicas[machine];
             available |= is_survivor(swarm, machine) && replica->lease_valid &&
                          has_quorum_of_stores(swarm, &replica->configuration);
         }
+        unavailable |= (shard_set)!available << id;
     }
-    return available;
+    return unavailable;
 }
 
 bool replicas_are_intact(const struct swarm *swarm)

@@ -645,8 +645,8 @@ void advice_note_remedies(struct swarm *swarm, const Norikv__V1__RecoverResponse
 
 /* Remedies only the problems that prevent a snapshot, on which the quorum of a shard may depend.
  * These are a lack of space, and a divergence that several consecutive calls have found. The delay
- * gives the cluster time to repair the shard. Returns whether such a problem is reported. */
-bool advice_unblock_snapshots(struct swarm *swarm);
+ * gives the cluster time to repair the shard. Returns the shards that have such a problem. */
+shard_set advice_unblock_snapshots(struct swarm *swarm);
 
 /* Waits until the cluster recommends a recovery or every shard is available, or fails the run. No
  * fault may be in effect. */
@@ -822,8 +822,8 @@ struct position replicas_last_position(const struct swarm *swarm, uint32_t shard
 /* Returns whether any shard lists the machine. */
 bool replicas_exist_on(const struct swarm *swarm, const struct machine *machine);
 
-/* Returns whether every shard has a leader with a lease and a quorum on the members. */
-bool replicas_all_shards_available(const struct swarm *swarm);
+/* Returns the shards that lack a leader with a lease, or a quorum on the members. */
+shard_set replicas_unavailable_shards(const struct swarm *swarm);
 
 /* Returns whether every data shard is serving and has no replicas with different digests. */
 bool replicas_are_intact(const struct swarm *swarm);
