@@ -75,20 +75,24 @@ static uint64_t review_time_us(const struct replica *replica, uint64_t now_us)
     return nk_max_u64(due_us, state->retry_us);
 }
 
-/* Adds up the intervals that end with an applied entry and contain no rejected renewal. A lease is
- * abandoned once the shard has been available for a whole grace period after its deadline. Without
- * this rule, one rejection every few seconds would keep every lease forever. */
+/* Adds up the intervals that end with an applied entry and contain no rejected renewal. A deferred
+ * write may be a renewal that will be rejected, so the time since its arrival is not counted yet.
+ *
+ * A lease is abandoned once a whole grace period that began after its deadline has been counted.
+ * Without this rule, one rejection every few seconds would keep every lease forever. */
 static void record_availability(struct replica *replica, uint64_t now_us)
 {
     struct replica_keyspaces *state = &replica->keyspaces;
-    if (now_us > state->counted_until_us) {
-        state->available_us += now_us - state->counted_until_us;
-        state->counted_until_us = now_us;
+    uint64_t until_us = nk_min_u64(now_us, replica_deferred_since_us(replica));
+    if (until_us > state->counted_until_us) {
+        state->available_us += until_us - state->counted_until_us;
+        state->counted_until_us = until_us;
     }
     if (state->available_us >= LEASE_GRACE_US) {
         state->abandoned_before_ms = state->available_since_ms;
         state->available_since_ms = replica_time_ms(replica);
         state->available_us = 0;
+        state->counted_until_us = now_us;
     }
 }
 
@@ -143,11 +147,6 @@ void keyspace_review_observe_rejection(const struct request *write)
     struct replica_keyspaces *state = &write->replica->keyspaces;
     uint64_t now_us = host_now_us(write->replica->host);
     state->grace_until_us = now_us + LEASE_GRACE_US;
-
-    /* Other entries may have been applied while the renewal was waiting. */
-    if (write->received_us < state->counted_until_us) {
-        state->available_us -= nk_min_u64(state->available_us, now_us - write->received_us);
-    }
     state->counted_until_us = now_us + RETRY_PERIOD_US;
 }
 

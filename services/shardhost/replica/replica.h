@@ -732,6 +732,10 @@ void replica_record_applied(struct replica *replica, raft_index index);
  * write is to be rejected if it is still waiting at the monotonic time `reject_us`. */
 void replica_defer_write(const struct request *write, uint64_t reject_us);
 
+/* Returns a lower bound on the monotonic times at which the waiting writes were deferred, or
+ * UINT64_MAX if no write is deferred. */
+uint64_t replica_deferred_since_us(struct replica *replica);
+
 /* Queues a copy of the request until the current or imminent election has finished. */
 void replica_await_leader(const struct request *request);
 

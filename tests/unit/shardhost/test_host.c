@@ -216,7 +216,7 @@ uint64_t test_host_send(struct test_host *node, Norikv__Internal__V1__ShardOp op
     message.op = op;
     message.request.data = (uint8_t *)request.data;
     message.request.len = request.size;
-    message.timeout_ms = 1000;
+    message.timeout_ms = node->timeout_ms != 0 ? node->timeout_ms : 1000;
     Norikv__Internal__V1__ShardRequest *list[] = {&message};
     Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     batch.incarnation = node->incarnation;

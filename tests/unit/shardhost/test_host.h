@@ -45,6 +45,9 @@ struct test_host {
     /* The shard to which requests are sent. */
     uint32_t shard;
 
+    /* The timeout of the requests, or 0 for one second. */
+    uint32_t timeout_ms;
+
     /* Makes test_host_key return names unchanged, even if they belong to another shard. */
     bool sends_exact_keys;
 

@@ -6,6 +6,7 @@
 #include "common/service/version.h"
 #include "services/shardhost/engine/kv/kv.h"
 #include "services/shardhost/host/host.h"
+#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/replica/replica.h"
 #include "tests/unit/shardhost/test_cluster.h"
 #include "tests/unit/shardhost/test_keyspace.h"
@@ -211,13 +212,20 @@ Test(shardhost_keyspace, live_clients_keep_their_leases_while_the_leader_cannot_
     test_cluster_close(&cluster);
 }
 
-/* Makes the shard defer writes until it has rejected a renewal of lease 1. */
-static void reject_renewal(struct test_host *node)
+/* Makes the shard defer writes until it has rejected several renewals of lease 1. With
+ * `has_backlog`, the review is notified meanwhile as if the shard were applying earlier entries. */
+static void reject_renewals(struct test_host *node, bool has_backlog)
 {
     struct replica *replica = ((struct host *)node->role)->by_shard[node->shard];
     replica->transferring = true;
-    uint64_t id = send_write(node, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1));
+    uint64_t id = 0;
+    for (size_t i = 0; i < 10; i++) {
+        id = send_write(node, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1));
+    }
     while (test_host_reply(node, id) == NULL) {
+        if (has_backlog) {
+            keyspace_review_schedule(replica);
+        }
         run_for(node, 100);
     }
     cr_assert_eq(test_host_err(node, id), NK_BUSY);
@@ -238,14 +246,14 @@ Test(shardhost_keyspace, recurring_rejections_keep_leases_only_while_the_shard_i
     (void)send_write(&node, test_write_grant(1, 12));
     (void)await_result(&node, send_write(&node, test_write_grant(2, 12)));
     for (size_t i = 0; i < 15; i++) {
-        reject_renewal(&node);
+        reject_renewals(&node, false);
         run_for(&node, 3000);
     }
     cr_expect_eq(count_local_leases(&node), 2);
 
     /* From now on, the shard accepts renewals for six seconds after each rejection. */
     for (size_t i = 0; i < 8; i++) {
-        reject_renewal(&node);
+        reject_renewals(&node, false);
         for (size_t k = 0; k < 6; k++) {
             (void)await_result(
                 &node, send_write(&node, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1)));
@@ -270,10 +278,23 @@ Test(shardhost_keyspace, lease_survives_while_other_writes_crowd_out_its_renewal
         cr_assert_eq(test_host_err(&node, id), NK_BUSY);
         node.fake.config.memory.pending_bytes = pending_bytes;
         for (size_t k = 0; k < 10; k++) {
-            (void)test_host_send_put(&node, "native", "1");
+            id = test_host_send_put(&node, "native", "1");
             run_for(&node, 100);
+            cr_assert_eq(test_host_err(&node, id), NK_OK);
         }
     }
+    cr_expect_eq(count_local_leases(&node), 1);
+    test_host_close(&node);
+}
+
+Test(shardhost_keyspace, lease_survives_a_renewal_that_waits_for_several_grace_periods)
+{
+    struct test_host node;
+    test_host_open(&node);
+    (void)await_result(&node, send_write(&node, test_write_grant(1, 3)));
+    node.timeout_ms = 60000;
+    reject_renewals(&node, true);
+    run_for(&node, 1000);
     cr_expect_eq(count_local_leases(&node), 1);
     test_host_close(&node);
 }
