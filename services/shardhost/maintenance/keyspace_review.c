@@ -139,15 +139,35 @@ static bool is_renewal(const struct request *write)
     return field.number == RENEW_LEASE_FIELD;
 }
 
+static bool has_stalled_renewal(struct nk_list *requests, uint64_t now_us)
+{
+    NK_LIST_FOR_EACH (struct pending, write, requests, link) {
+        if (write->request.received_us + INTERVAL_US <= now_us && is_renewal(&write->request)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void restart_grace_period(struct replica *replica)
+{
+    uint64_t now_us = host_now_us(replica->host);
+    replica->keyspaces.grace_until_us = now_us + LEASE_GRACE_US;
+    replica->keyspaces.counted_until_us = now_us + RETRY_PERIOD_US;
+}
+
 void keyspace_review_observe_rejection(const struct request *write)
 {
-    if (!is_renewal(write)) {
-        return;
+    if (is_renewal(write)) {
+        restart_grace_period(write->replica);
     }
-    struct replica_keyspaces *state = &write->replica->keyspaces;
-    uint64_t now_us = host_now_us(write->replica->host);
-    state->grace_until_us = now_us + LEASE_GRACE_US;
-    state->counted_until_us = now_us + RETRY_PERIOD_US;
+}
+
+void keyspace_review_observe_reads(struct replica *replica)
+{
+    if (has_stalled_renewal(&replica->requests.awaiting_tables, host_now_us(replica->host))) {
+        restart_grace_period(replica);
+    }
 }
 
 /* Returns whether clients have been able to renew their leases. A revocation that is proposed
@@ -155,12 +175,9 @@ void keyspace_review_observe_rejection(const struct request *write)
 static bool may_revoke_leases(struct replica *replica, const struct kv_keyspace_review *review)
 {
     uint64_t now_us = host_now_us(replica->host);
-    NK_LIST_FOR_EACH (struct pending, write, &replica->requests.deferred, link) {
-        if (write->request.received_us + INTERVAL_US <= now_us && is_renewal(&write->request)) {
-            return false;
-        }
-    }
-    return (now_us >= replica->keyspaces.grace_until_us || review->lease_limit_ms != 0) &&
+    return !has_stalled_renewal(&replica->requests.deferred, now_us) &&
+           !has_stalled_renewal(&replica->requests.awaiting_tables, now_us) &&
+           (now_us >= replica->keyspaces.grace_until_us || review->lease_limit_ms != 0) &&
            (replica->log.proposed_at_us == 0 || now_us < replica->log.proposed_at_us + INTERVAL_US);
 }
 

@@ -19,6 +19,10 @@ void keyspace_review_schedule(struct replica *replica);
  * is a renewal, this restarts the grace period of the shard's leases. */
 void keyspace_review_observe_rejection(const struct request *write);
 
+/* Restarts the grace period of the shard's leases if a renewal is stalled by a disk read. Must be
+ * called periodically, because such a renewal times out without being rejected. */
+void keyspace_review_observe_reads(struct replica *replica);
+
 /* Starts a review if one is due. Returns the monotonic time in microseconds at which the function
  * must be called again, or UINT64_MAX if no timer is needed. */
 uint64_t keyspace_review_tick(struct host *host);

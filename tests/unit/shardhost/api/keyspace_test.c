@@ -299,6 +299,29 @@ Test(shardhost_keyspace, lease_survives_a_renewal_that_waits_for_several_grace_p
     test_host_close(&node);
 }
 
+Test(shardhost_keyspace, lease_survives_while_its_renewal_waits_for_a_hung_read)
+{
+    struct test_host node;
+    test_host_open_tables(&node);
+    (void)await_result(&node, send_write(&node, test_write_grant(1, 15)));
+    run_for(&node, 13000);
+
+    /* A flush moves the lease to the disk, and no job runs until the renewal has timed out. */
+    cr_assert_eq(test_host_put_many(&node, 8), 8);
+    node.timeout_ms = 3000;
+    uint64_t id = send_write(&node, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1));
+    for (size_t i = 0; i < 50; i++) {
+        fake_env_advance(&node.fake, 100);
+        test_host_tick(&node);
+    }
+    run_for(&node, 1000);
+    cr_assert_null(test_host_reply(&node, id));
+    cr_expect_eq(count_local_leases(&node), 1);
+    run_for(&node, 11000);
+    cr_expect_eq(count_local_leases(&node), 0);
+    test_host_close(&node);
+}
+
 Test(shardhost_keyspace, costly_writes_take_turns_without_delaying_other_writes)
 {
     struct test_cluster cluster;
