@@ -102,9 +102,12 @@ class Scraping(PrometheusTest):
             node.http("gateway", "DELETE", path)
 
     def has_data(self, query):
-        self.send_requests()
+        """Returns whether the query has a result. If not, sends requests for the next attempt."""
         data = self.api("query", query=query.replace("$__rate_interval", "30s"))
-        return data and any(math.isfinite(float(row["value"][1])) for row in data["result"])
+        if data and any(math.isfinite(float(row["value"][1])) for row in data["result"]):
+            return True
+        self.send_requests()
+        return False
 
     @staticmethod
     def named_metrics():
@@ -127,10 +130,13 @@ class Scraping(PrometheusTest):
             harness.wait_for(lambda query=query: self.has_data(query), f"data for {query}")
         known = {re.sub("_bucket$", "", name) for name in self.api("label/__name__/values")}
         self.assertLessEqual(self.named_metrics(), known)
-        rules = [rule for group in self.api("rules")["groups"] for rule in group["rules"]]
-        self.assertEqual({rule["health"] for rule in rules}, {"ok"})
+        harness.wait_for(lambda: "unknown" not in self.rule_states(), "every rule to be evaluated")
+        self.assertEqual(self.rule_states(), {"ok"})
         self.nodes[2].kill()
         harness.wait_for(self.has_down_alert, "an alert for the node that was killed")
+
+    def rule_states(self):
+        return {rule["health"] for group in self.api("rules")["groups"] for rule in group["rules"]}
 
     def has_down_alert(self):
         """Returns whether the alert for n2 is active. A pending alert counts, because the alert
