@@ -12,10 +12,11 @@ if(NOT NK_PYTHON)
 endif()
 # tests/run divides each core into slots, and a test occupies as many slots as its PROCESSORS
 # property specifies. A CPU-bound test occupies a whole core. A system test often waits, so it
-# occupies half a core. The simulator tests get additional slots (see nk_sim_test), except in the
-# tsan preset, which does not run them.
+# occupies half a core, or a third if it is almost idle. The simulator tests get additional slots
+# (see nk_sim_test), except in the tsan preset, which does not run them.
 set(NK_SLOTS_PER_CORE 6)
 set(NK_SYSTEM_TEST_SLOTS 3)
+set(NK_IDLE_TEST_SLOTS 2)
 set(NK_SIM_SLOTS 2)
 set(extra_slots ${NK_SIM_SLOTS})
 if(NK_SANITIZE MATCHES "thread")

@@ -58,7 +58,7 @@ class Failures(unittest.TestCase):
             "dev: fast", "stage 'tests/run quick' exited with status 1",
             "dev: slow", "stage 'tests/run remaining' exited with status 1",
             "asan: fast",
-            "stage 'tests/run asan quick fuzz stress api security' exited with status 1"]))
+            "stage 'tests/run asan quick fuzz stress frontend' exited with status 1"]))
         self.assertEqual(self.run_script(".ci/run", failing=""), (0, ["All stages passed"]))
 
     def test_ci_continues_after_a_failed_build_but_does_not_test_that_build(self):

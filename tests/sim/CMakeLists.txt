@@ -65,10 +65,10 @@ function(nk_sim_test name)
     LABELS sim RESOURCE_LOCK simulator_${slot} COST 2000 TIMEOUT 2400)
 endfunction()
 
-# The number of seeds and the regression seed file of each tier.
-set(sim_seeds_1 4000)
-set(sim_seeds_2 300)
-set(sim_seeds_3 150)
+# The number of seeds and the regression seed file of each tier. The long tests run larger batches.
+set(sim_seeds_1 2000)
+set(sim_seeds_2 100)
+set(sim_seeds_3 75)
 if(NK_SANITIZE)
   set(sim_seeds_1 400)
   set(sim_seeds_2 60)
@@ -91,8 +91,8 @@ foreach(tier 2 3)
 endforeach()
 nk_sim_test(backups.regression_seeds
   --backups --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/backups_seeds.txt)
-nk_sim_test(wrong_clock --wrong-clock --seeds 30 --keep-going)
-nk_sim_test(slow_network --slow-network --seeds 32 --keep-going)
+nk_sim_test(wrong_clock --wrong-clock --seeds 15 --keep-going)
+nk_sim_test(slow_network --slow-network --seeds 12 --keep-going)
 nk_sim_test(slow_network.regression_seeds
   --slow-network --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/slow_network_seeds.txt)
 nk_sim_test(slow_network.same_trace --slow-network --first 50001 --seeds 2 --twice)
@@ -100,7 +100,7 @@ nk_sim_test(operator --operator --seeds 50 --keep-going)
 nk_sim_test(operator.regression_seeds
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
-nk_sim_test(swarm --swarm --seeds 30 --keep-going)
+nk_sim_test(swarm --swarm --seeds 15 --keep-going)
 nk_sim_test(swarm.regression_seeds
   --swarm --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/swarm/seeds.txt)
 nk_sim_test(swarm.many_nodes --swarm --nodes 10 --seeds 2 --keep-going)

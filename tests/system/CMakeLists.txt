@@ -34,6 +34,11 @@ set(threaded_subjects backup gossip contract key_commands data_http http malform
   misconfiguration ops overload replication startup tls users cluster_view key_watch connections
   lock_queue budget pipeline etcd etcd_json)
 
+# These tests stress the gRPC, HTTP, TLS and ZeroMQ frontends, which the simulator replaces. .ci/run
+# therefore runs them under the sanitizers too.
+set(frontend_subjects budget connections data_http etcd etcd_json hostile_traffic key_watch
+  malformed_http2 overload pipeline security tls)
+
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})
   cmake_path(GET test_file PARENT_PATH area)
@@ -41,6 +46,9 @@ foreach(test_file ${test_files})
   add_test(NAME system.${subject} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${test_file})
   set(labels system ${area})
   set(environment PYTHONPATH=${CMAKE_CURRENT_SOURCE_DIR} NK_BUILD_DIR=${PROJECT_BINARY_DIR})
+  if(subject IN_LIST frontend_subjects)
+    list(APPEND labels frontend)
+  endif()
   if(subject IN_LIST threaded_subjects)
     list(APPEND labels threads)
     # A small machine would otherwise never run the gateway's workers on their own threads.
@@ -57,13 +65,22 @@ nk_quick_tests(system system.smoke_data system.smoke_operations system.contract 
 
 # The longest tests start first, so that they do not run alone at the end.
 set_tests_properties(system.backup system.backup_target system.cluster_upgrade system.containers
-  system.corruption system.degraded_node system.membership system.security
+  system.corruption system.degraded_node system.disaster_recovery system.manual system.membership
+  system.security
   PROPERTIES COST 1000)
 set_tests_properties(system.backup_clone system.backup_faults system.bandwidth system.clone
   system.gossip system.decommission system.full_disk system.latency system.memory
   system.monitoring system.ok_to_stop system.ops system.random_operations system.replication
   system.placement system.routing system.startup system.troubleshooting system.users
   PROPERTIES COST 500)
+
+# These tests spend most of their time waiting for elections and failure detectors.
+set_tests_properties(system.address_reuse system.addresses system.backup system.backup_clone
+  system.backup_encryption system.backup_target system.clone system.cluster_upgrade
+  system.decommission system.disaster_recovery system.gossip system.manual system.membership
+  system.node_id system.ok_to_stop system.placement system.replication_health system.restore_access
+  system.restore_shards system.startup system.troubleshooting
+  PROPERTIES PROCESSORS ${NK_IDLE_TEST_SLOTS})
 
 # This test gets a whole core, because a failover must finish within its 3-second request timeout.
 set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
