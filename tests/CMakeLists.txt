@@ -13,13 +13,19 @@ endif()
 # tests/run divides each core into slots, and a test occupies as many slots as its PROCESSORS
 # property specifies. A CPU-bound test occupies a whole core. A system test often waits, so it
 # occupies half a core, or a third if it is almost idle. The simulator tests get additional slots
-# (see nk_sim_test), except in the tsan preset, which does not run them.
+# (see nk_sim_test).
 set(NK_SLOTS_PER_CORE 6)
 set(NK_SYSTEM_TEST_SLOTS 3)
 set(NK_IDLE_TEST_SLOTS 2)
 set(NK_SIM_SLOTS 2)
 set(extra_slots ${NK_SIM_SLOTS})
+if(NK_SANITIZE)
+  set(NK_IDLE_TEST_SLOTS ${NK_SYSTEM_TEST_SLOTS})
+endif()
+# Under ThreadSanitizer, every system test is CPU-bound, and the simulator tests do not run.
 if(NK_SANITIZE MATCHES "thread")
+  set(NK_SYSTEM_TEST_SLOTS ${NK_SLOTS_PER_CORE})
+  set(NK_IDLE_TEST_SLOTS ${NK_SLOTS_PER_CORE})
   set(extra_slots 0)
 endif()
 file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots.txt CONTENT "${NK_SLOTS_PER_CORE} ${extra_slots}\n")

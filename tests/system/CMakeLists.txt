@@ -77,8 +77,8 @@ set_tests_properties(system.backup_clone system.backup_faults system.bandwidth s
 # These tests spend most of their time waiting for elections and failure detectors.
 set_tests_properties(system.address_reuse system.addresses system.backup system.backup_clone
   system.backup_encryption system.backup_target system.clone system.cluster_upgrade
-  system.decommission system.disaster_recovery system.gossip system.manual system.membership
-  system.node_id system.ok_to_stop system.placement system.replication_health system.restore_access
+  system.decommission system.disaster_recovery system.manual system.membership system.node_id
+  system.ok_to_stop system.placement system.replication_health system.restore_access
   system.restore_shards system.startup system.troubleshooting
   PROPERTIES PROCESSORS ${NK_IDLE_TEST_SLOTS})
 
