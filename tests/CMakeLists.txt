@@ -13,10 +13,11 @@ endif()
 # tests/run divides each core into slots, and a test occupies as many slots as its PROCESSORS
 # property specifies. A CPU-bound test occupies a whole core. A system test often waits, so it
 # occupies half a core, or a third if it is almost idle. The simulator tests get additional slots
-# (see nk_sim_test).
-set(NK_SLOTS_PER_CORE 6)
-set(NK_SYSTEM_TEST_SLOTS 3)
-set(NK_IDLE_TEST_SLOTS 2)
+# (see nk_sim_test). CTest offers those slots to any test while no simulation is running. They never
+# admit another system test, because there are only two and the other sizes are multiples of three.
+set(NK_SLOTS_PER_CORE 18)
+set(NK_SYSTEM_TEST_SLOTS 9)
+set(NK_IDLE_TEST_SLOTS 6)
 set(NK_SIM_SLOTS 2)
 set(extra_slots ${NK_SIM_SLOTS})
 if(NK_SANITIZE)
