@@ -5,6 +5,11 @@
 #include <string.h>
 
 #include "common/base/assert.h"
+#include "common/base/units.h"
+
+/* Blocks up to this size may come from glibc's per-thread cache. The cache holds blocks of up to
+ * 1,032 bytes, and the rest is a margin for other versions. */
+#define CACHED_BLOCK_BYTES_MAX ((size_t)(4 * NK_KIB))
 
 void *nk_alloc_try(size_t size)
 {
@@ -34,6 +39,21 @@ void *nk_realloc(void *memory, size_t size)
     return moved;
 }
 
+/* glibc caches small blocks in the thread that frees them, so a small block may belong to the heap
+ * of any thread, and realloc() would grow the block in that heap. Every heap would eventually
+ * retain the largest buffer of every thread, and the event loop would wait for the heap locks of
+ * low-priority workers. A small block is therefore replaced. */
+void *nk_enlarge(void *memory, size_t old_size, size_t size)
+{
+    NK_ASSERT(old_size < size);
+    if (memory == NULL || old_size > CACHED_BLOCK_BYTES_MAX) {
+        return nk_realloc(memory, size);
+    }
+    void *copy = memcpy(nk_alloc(size), memory, old_size);
+    nk_free(memory);
+    return copy;
+}
+
 void nk_free(void *memory)
 {
     free(memory);
@@ -55,5 +75,5 @@ void *nk_grow(void *items, size_t count, size_t *capacity, size_t size)
     }
     NK_ASSERT(*capacity <= SIZE_MAX / 2 / size);
     *capacity = *capacity == 0 ? 16 : 2 * *capacity;
-    return nk_realloc(items, *capacity * size);
+    return nk_enlarge(items, count * size, *capacity * size);
 }

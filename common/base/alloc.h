@@ -15,6 +15,12 @@ void *nk_alloc_zero(size_t count, size_t size);
 
 /* Resizes an allocation. `size` must be positive. */
 void *nk_realloc(void *memory, size_t size);
+
+/* Enlarges an allocation from `old_size` to `size` bytes, and returns the allocation, which may
+ * have moved. Unlike nk_realloc, it does not grow a small block in the heap of another thread. Use
+ * it for buffers that start small and can become large. */
+NK_MUST_CHECK void *nk_enlarge(void *memory, size_t old_size, size_t size);
+
 void nk_free(void *memory);
 
 /* Returns NULL if the allocation fails. Use it for sizes that have no budget, such as a whole

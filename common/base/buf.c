@@ -41,7 +41,7 @@ void nk_buf_reserve(struct nk_buf *buf, size_t extra)
     if (capacity < needed) {
         capacity = needed;
     }
-    buf->data = nk_realloc(buf->data, capacity);
+    buf->data = nk_enlarge(buf->data, buf->capacity, capacity);
     buf->capacity = capacity;
 }
 

@@ -1,9 +1,14 @@
+#include <pthread.h>
 #include <signal.h>
 #include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
 
 #include <criterion/criterion.h>
 
 #include "common/base/alloc.h"
+#include "common/base/buf.h"
 
 TestSuite(base_alloc, .timeout = 5);
 
@@ -30,8 +35,39 @@ Test(base_alloc, realloc_preserves_zeroed_memory)
     nk_free(block);
 }
 
-/* ASan reports such a large allocation as an error. */
+/* ASan replaces the heaps of glibc, and reports a huge allocation as an error. */
 #ifndef __SANITIZE_ADDRESS__
+/* The size of the largest block that glibc keeps in a thread's cache. */
+#define CACHED_BYTES 1032
+
+static void *fill_buffer(void *buf)
+{
+    memset(nk_buf_extend(buf, CACHED_BYTES), 7, CACHED_BYTES);
+    return NULL;
+}
+
+/* The main thread's heap lies between the end of the program's data and the break. See end(3). */
+static bool is_in_main_heap(const void *block)
+{
+    extern char end;
+    return (uintptr_t)&end <= (uintptr_t)block && (uintptr_t)block < (uintptr_t)sbrk(0);
+}
+
+Test(base_alloc, small_buffer_grows_in_heap_of_calling_thread)
+{
+    struct nk_buf buf = {0};
+    pthread_t thread;
+    cr_assert_eq(pthread_create(&thread, NULL, fill_buffer, &buf), 0);
+    cr_assert_eq(pthread_join(thread, NULL), 0);
+    if (getenv("MALLOC_ARENA_MAX") == NULL) {
+        cr_assert_not(is_in_main_heap(buf.data));
+    }
+    nk_buf_reserve(&buf, 65536);
+    cr_expect(is_in_main_heap(buf.data));
+    cr_expect_eq(buf.data[CACHED_BYTES - 1], 7);
+    nk_buf_deinit(&buf);
+}
+
 Test(base_alloc, alloc_try_returns_null_on_failure)
 {
     void *block = nk_alloc_try(100);
