@@ -271,17 +271,33 @@ void tls_stream_configure(struct tls_files *files)
     SSL_CTX_set_alpn_select_cb(context, select_protocol, NULL);
 }
 
+/* Responds to a client that has sent plaintext, for which OpenSSL would send nothing. Our gRPC
+ * clients recognize TLS by an alert. An HTTP client receives an error that it can display. */
+static void respond_to_plaintext(const struct nk_tls_stream *stream)
+{
+    static const uint8_t alert[] = {
+        SSL3_RT_ALERT, 3, 3, 0, 2, SSL3_AL_FATAL, SSL3_AD_UNEXPECTED_MESSAGE};
+    static const char head[] = "HTTP/1.1 400 Bad Request\r\n"
+                               "Connection: close\r\n"
+                               "Content-Type: application/json\r\n"
+                               "Content-Length: 81\r\n\r\n";
+    static const char body[] =
+        "{\"error\":\"this port requires TLS; use an https:// URL\",\"code\":\"INVALID_ARGUMENT\"}";
+    static_assert(sizeof body - 1 == 81, "Content-Length must match the body");
+    if (stream->protocol == NK_TLS_HTTP2) {
+        nk_buf_append(stream->output, nk_bytes_of(alert, sizeof alert));
+    } else {
+        nk_buf_append_string(stream->output, head);
+        nk_buf_append_string(stream->output, body);
+    }
+}
+
 /* Continues the handshake. Returns the reason why it has failed, or NULL. */
 static const char *continue_handshake(struct nk_tls_stream *stream)
 {
     if (!stream->has_received && stream->input.size > 0 &&
         stream->input.data[0] != SSL3_RT_HANDSHAKE) {
-        /* OpenSSL sends no alert in this case, but our gRPC clients need one to recognize TLS. */
-        static const uint8_t alert[] = {
-            SSL3_RT_ALERT, 3, 3, 0, 2, SSL3_AL_FATAL, SSL3_AD_UNEXPECTED_MESSAGE};
-        if (stream->protocol == NK_TLS_HTTP2) {
-            nk_buf_append(stream->output, nk_bytes_of(alert, sizeof alert));
-        }
+        respond_to_plaintext(stream);
         return "the client did not start a TLS handshake";
     }
     stream->has_received |= stream->input.size > 0;

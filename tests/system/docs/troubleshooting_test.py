@@ -46,7 +46,7 @@ ELSEWHERE = {
     "grpc-port": ("security/malformed_http2_test.py", "grpc-port"),
     "NOT_LEADER": ("api/contract_test.py", "NOT_LEADER"),
     "A clock is wrong": ("faults/clocks_test.py", "shardhost_clock_offset_seconds"),
-    "Empty reply from server": ("security/tls_test.py", "Empty reply from server"),
+    "this port requires TLS": ("security/tls_test.py", "this port requires TLS"),
     "Requests fail with unknown token": ("security/users_test.py", "unknown token"),
     "no-users": ("security/users_test.py", "no-users"),
     "the cluster is not empty": ("backup/backup_test.py", "the cluster is not empty"),

@@ -222,7 +222,8 @@ class Server(unittest.TestCase):
     def test_plaintext_clients_report_the_documented_errors(self):
         curl = subprocess.run(("curl", "--noproxy", "*", f"http://{self.node.http_address()}/"),
                               capture_output=True, text=True, check=False)
-        self.assertRegex(curl.stderr, "Empty reply from server|Connection reset by peer")
+        self.assertEqual((curl.returncode, json.loads(curl.stdout)), (0, {
+            "error": "this port requires TLS; use an https:// URL", "code": "INVALID_ARGUMENT"}))
         ctl = subprocess.run((harness.CTL, "get", "a", "--timeout", "2s", "--addr",
                               self.node.rpc_address), capture_output=True, text=True, check=False)
         self.assertIn("the node uses TLS; specify --ca-file", ctl.stderr)
@@ -262,7 +263,7 @@ class Server(unittest.TestCase):
 
     def test_rejects_plaintext_and_old_tls_versions(self):
         for address in (self.node.rpc_address, self.node.http_address()):
-            for command in (("curl", "--noproxy", "*", f"http://{address}/readyz"),
+            for command in (("curl", "-f", "--noproxy", "*", f"http://{address}/readyz"),
                             ("openssl", "s_client", "-connect", address, "-tls1_1", "-cipher",
                              "DEFAULT@SECLEVEL=0")):
                 before = rejections(self.node, "tls")

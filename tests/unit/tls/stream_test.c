@@ -176,12 +176,13 @@ Test(tls_stream, rejects_renegotiation)
     close_connection();
 }
 
-Test(tls_stream, only_http2_responds_to_plaintext_with_an_alert)
+Test(tls_stream, responds_to_plaintext_with_an_alert_or_an_http_error)
 {
     for (enum nk_tls_protocol protocol = NK_TLS_HTTP2; protocol <= NK_TLS_HTTP1; protocol++) {
         open_connection(protocol, TLS1_3_VERSION, NULL);
         cr_expect_eq(receive_bytes("PRI * HTTP/2.0", 14), NK_DENIED);
-        cr_expect_eq(reply.size > 0 && reply.data[0] == SSL3_RT_ALERT, protocol == NK_TLS_HTTP2);
+        const char *expected = protocol == NK_TLS_HTTP2 ? "\x15\x03" : "HTTP/1.1 400 ";
+        cr_expect(nk_bytes_starts_with(nk_buf_bytes(&reply), nk_bytes_of_string(expected)));
         close_connection();
     }
 }
