@@ -91,6 +91,17 @@ void nk_text_add_escaped(struct nk_text *text, struct nk_bytes bytes)
     }
 }
 
+void nk_text_add_printable(struct nk_text *text, struct nk_bytes message)
+{
+    for (size_t i = 0; i < message.size; i++) {
+        if (message.data[i] == '\\') {
+            nk_text_add(text, "\\");
+        } else {
+            nk_text_add_escaped(text, nk_bytes_of(message.data + i, 1));
+        }
+    }
+}
+
 bool nk_text_parse_u64(struct nk_bytes digits, uint64_t *out_number)
 {
     if (digits.size == 0) {

@@ -35,6 +35,10 @@ void nk_text_add_hex(struct nk_text *text, uint64_t number, unsigned digits);
 /* Appends `bytes`, escaping backslashes and all bytes outside printable ASCII as \xNN. */
 void nk_text_add_escaped(struct nk_text *text, struct nk_bytes bytes);
 
+/* Appends a message that may already contain escapes. It is like nk_text_add_escaped, but preserves
+ * backslashes. */
+void nk_text_add_printable(struct nk_text *text, struct nk_bytes message);
+
 /* Parses a decimal number. Returns false if the input is empty, contains anything other than digits
  * or overflows 64 bits. */
 bool nk_text_parse_u64(struct nk_bytes digits, uint64_t *out_number);

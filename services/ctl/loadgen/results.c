@@ -72,7 +72,7 @@ void loadgen_results_add(struct loadgen_results *results, enum loadgen_operation
     if (outcome->status != 0 && error->count++ == 0) {
         struct nk_text message;
         nk_text_init(&message, error->message, sizeof error->message);
-        nk_text_add_escaped(&message, outcome->message);
+        nk_text_add_printable(&message, outcome->message);
     }
 }
 

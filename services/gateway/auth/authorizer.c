@@ -23,6 +23,9 @@
 /* The interval at which the metrics of expiring tokens are updated. */
 #define TOKEN_COUNT_INTERVAL_US NK_US_PER_SEC
 
+/* A denial truncates a key after about this many characters, so that the advice after it fits. */
+#define QUOTED_KEY_CHARS        40
+
 static const char *const actions[] = {
     [GATEWAY_PERMISSION_VIEW] = "view the cluster",
     [GATEWAY_PERMISSION_READ] = "read this key",
@@ -314,11 +317,10 @@ bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
            verify_built_in(authorizer->context, caller, &kind) == NK_NOT_FOUND;
 }
 
-static enum nk_err deny_access(const struct gateway_authorizer *authorizer,
-                               const struct access_check *check, enum nk_err err,
-                               const char *reason, struct nk_text *text)
+static enum nk_err audit_denial(const struct gateway_authorizer *authorizer,
+                                const struct access_check *check, enum nk_err err,
+                                const char *reason)
 {
-    nk_text_add(text, reason);
     nk_audit(authorizer->context->audit,
              &(struct nk_audit_event){
                  .check = err == NK_DENIED ? NK_AUDIT_AUTHORIZATION : NK_AUDIT_AUTHENTICATION,
@@ -328,6 +330,82 @@ static enum nk_err deny_access(const struct gateway_authorizer *authorizer,
                  .reason = reason,
              });
     return err;
+}
+
+static enum nk_err deny_access(const struct gateway_authorizer *authorizer,
+                               const struct access_check *check, enum nk_err err,
+                               const char *reason, struct nk_text *text)
+{
+    nk_text_add(text, reason);
+    return audit_denial(authorizer, check, err, reason);
+}
+
+/* Returns whether the range can contain only one key, like that of a watch on a key. */
+static bool is_single_key(struct nk_key_range range)
+{
+    return range.end.size == range.start.size + 1 && range.end.data[range.start.size] == 0 &&
+           nk_bytes_starts_with(range.end, range.start);
+}
+
+/* Returns whether the bounds differ only by one in their last byte, like those of a prefix. */
+static bool is_prefix(struct nk_key_range range)
+{
+    size_t size = range.start.size;
+    return size > 0 && range.end.size == size &&
+           memcmp(range.start.data, range.end.data, size - 1) == 0 &&
+           range.end.data[size - 1] == range.start.data[size - 1] + 1;
+}
+
+static void add_quoted_key(struct nk_text *text, struct nk_bytes key)
+{
+    nk_text_add(text, "\"");
+    size_t end = text->size + QUOTED_KEY_CHARS;
+    size_t i = 0;
+    for (; i < key.size && text->size < end && !text->truncated; i++) {
+        if (key.data[i] == '"') {
+            nk_text_add(text, "\\x22");
+        } else {
+            nk_text_add_escaped(text, nk_bytes_of(key.data + i, 1));
+        }
+    }
+    nk_text_add(text, i < key.size ? "\"..." : "\"");
+}
+
+/* Appends the key or the range of a check, unless it is empty. */
+static void add_denied_keys(struct nk_text *text, const struct access_check *check)
+{
+    const struct nk_key_range *range = check->range;
+    if (range == NULL ? check->key.size == 0
+                      : range->end.size > 0 && nk_bytes_equal(range->start, range->end)) {
+        return;
+    }
+    nk_text_add(text, range != NULL && is_prefix(*range) ? ": prefix " : ": ");
+    add_quoted_key(text, range != NULL ? range->start : check->key);
+    if (range == NULL || is_single_key(*range) || is_prefix(*range)) {
+        return;
+    }
+    if (range->end.size == 0) {
+        nk_text_add(text, " to the end");
+    } else {
+        nk_text_add(text, " to ");
+        add_quoted_key(text, range->end);
+    }
+}
+
+/* Appends the reason why a user lacks a permission, if the user might not expect the denial. */
+static void add_denial_advice(struct nk_text *text, const struct access_check *check,
+                              const struct gateway_user *user)
+{
+    if (user->anonymous && check->caller->certificate_name[0] != '\0') {
+        nk_text_add(text, ", and no user has the certificate of ");
+        nk_text_add_escaped(text, nk_bytes_of_string(check->caller->certificate_name));
+    } else if (user->anonymous) {
+        nk_text_add(text, "; provide a token or a client certificate");
+    } else if (user->keyspace[0] != '\0' && (check->permission == GATEWAY_PERMISSION_READ ||
+                                             check->permission == GATEWAY_PERMISSION_WRITE ||
+                                             check->permission == GATEWAY_PERMISSION_READ_WRITE)) {
+        nk_text_add(text, "; the user is bound to a keyspace and must use an etcd client");
+    }
 }
 
 static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
@@ -354,18 +432,14 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
     nk_text_printf(&message, "%s may not %s", user->name,
                    check->denied_action != NULL ? check->denied_action
                                                 : actions[check->permission]);
-    if (user->anonymous && check->caller->certificate_name[0] != '\0') {
-        nk_text_add(&message, ", and no user has the certificate of ");
-        nk_text_add_escaped(&message, nk_bytes_of_string(check->caller->certificate_name));
-    } else if (user->anonymous) {
-        nk_text_add(&message, "; provide a token or a client certificate");
-    } else if (user->keyspace[0] != '\0' && (check->permission == GATEWAY_PERMISSION_READ ||
-                                             check->permission == GATEWAY_PERMISSION_WRITE ||
-                                             check->permission == GATEWAY_PERMISSION_READ_WRITE)) {
-        nk_text_add(&message, "; the user is bound to a keyspace and must use an etcd client");
-    }
-    return deny_access(authorizer, check, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED, reason,
-                       text);
+
+    /* Only the client's message has the key, because the audit log must not contain keys. */
+    nk_text_add(text, reason);
+    add_denied_keys(text, check);
+    add_denial_advice(text, check, user);
+    add_denial_advice(&message, check, user);
+    return audit_denial(authorizer, check, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED,
+                        reason);
 }
 
 /* Returns whether a credential with this expiration time, or 0 for none, is still valid. If it is
@@ -569,13 +643,6 @@ enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
     struct access_check check = {
         .caller = caller, .permission = permission, .key = key, .action = actions[permission]};
     return authenticate_and_authorize(authorizer, &check, text);
-}
-
-/* Returns whether the range can contain only one key, like that of a watch on a key. */
-static bool is_single_key(struct nk_key_range range)
-{
-    return range.end.size == range.start.size + 1 && range.end.data[range.start.size] == 0 &&
-           nk_bytes_starts_with(range.end, range.start);
 }
 
 enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer,

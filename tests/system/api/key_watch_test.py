@@ -358,7 +358,7 @@ class Frontends(Watches, harness.NodeTest):
                          "PERMISSION_DENIED")
         denied = self.watch(token=token, key=b"c")
         self.assertEqual((final_status(denied), denied.details()),
-                         ("PERMISSION_DENIED", "alice may not read this key"))
+                         ("PERMISSION_DENIED", 'alice may not read this key: "c"'))
         self.assertEqual(final_status(self.multi_watch(token="wrong").call), "UNAUTHENTICATED")
         stream = self.watch(token=token, key=b"a/1")
         events = self.event_stream("prefix=a/", keys.bearer(token))

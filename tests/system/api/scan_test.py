@@ -194,6 +194,10 @@ class Permissions(clients.Assertions):
                        {"start": b"b", "end": b"d\0"}, {"start": b"c", "end": b"f"}):
             self.expect_status("PERMISSION_DENIED", "reader may not read this entire range", scan,
                                range=denied)
+        for start, end, text in ((b"b", b"", ': "b" to the end'), (b"x/", b"x0", ': prefix "x/"'),
+                                 (b"x" * 38 + b"\xff\xff", b"y", r'xx\xff"... to "y"'),
+                                 (b"a\xff", b"c" * 1000, rf': "a\xff" to "{"c" * 40}"...')):
+            self.expect_status("PERMISSION_DENIED", text, scan, range={"start": start, "end": end})
         self.expect_status("UNAUTHENTICATED", "", client.scan, range=allowed)
         harness.wait_for(lambda: any(event.get("user") == "reader" and
                                      event.get("action") == "read this entire range"

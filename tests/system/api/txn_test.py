@@ -205,8 +205,8 @@ class Settings(Case):
         for key in (b"{t}r", b"{t}w"):
             self.expect_status("PERMISSION_DENIED", "both read and write", call, method="Increment",
                                key=key)
-        self.expect_status("PERMISSION_DENIED", "may not write", call, method="Txn",
-                           ops=[op("put", b"{t}both"), op("put", b"{t}r")])
+        self.expect_status("PERMISSION_DENIED", 'may not write this key: "{t}r" (ops[1])', call,
+                           method="Txn", ops=[op("put", b"{t}both"), op("put", b"{t}r")])
         self.assertFalse(call("Get", key=b"{t}both").HasField("version"))
         add = op("increment", b"{t}both", delta=1)
         responses = [call("Txn", user, ops=[add], idempotency_key="a")

@@ -361,6 +361,8 @@ class Permissions(DataCtlTest):
         token_file.write_text(token, "utf-8")
         user = ("--token-file", token_file)
         harness.wait_for(lambda: self.ctl("delete", *user, "app/")[0] == 0, "the user to exist")
+        self.assertIn(r'app may not write this key: "caf\xc3\xa9\x22"',
+                      self.ctl("put", *user, 'café"', "1")[2])
         items = numbered("app/", MANY)
         for line in (1500, 1501, 1502, 2100):
             items[line - 1]["key"] = f"denied/{line}"

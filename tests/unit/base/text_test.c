@@ -35,6 +35,9 @@ Test(base_text, escapes_unprintable_bytes)
     nk_text_init(&text, memory, sizeof memory);
     nk_text_add_escaped(&text, nk_bytes_of("a \\~\0\n\x7f\xff", 8));
     cr_expect_str_eq(text.data, "a \\x5c~\\x00\\x0a\\x7f\\xff");
+    nk_text_init(&text, memory, sizeof memory);
+    nk_text_add_printable(&text, nk_bytes_of_string("\\xff\x1b"));
+    cr_expect_str_eq(text.data, "\\xff\\x1b");
 }
 
 Test(base_text, truncates_and_sets_flag)

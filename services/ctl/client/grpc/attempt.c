@@ -312,7 +312,7 @@ void attempt_describe(const struct client *client, const struct client_node *nod
     } else if (failure >= FAILURE_TRANSIENT && client->nodes->count > 1) {
         nk_text_printf(reason, "%s: ", address);
     }
-    nk_text_add_escaped(reason, text);
+    nk_text_add_printable(reason, text);
     if (failure == FAILURE_CONNECT) {
         nk_text_add(reason, connection_hint(client, attempt));
     } else if (attempt->status == GRPC_STATUS_UNAUTHENTICATED && client->files.token == NULL &&
