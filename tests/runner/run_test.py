@@ -20,10 +20,11 @@ enable_testing()
 file(WRITE ${PROJECT_BINARY_DIR}/slots.txt "1 0\\n")
 cmake_path(GET PROJECT_BINARY_DIR FILENAME preset)
 add_custom_target(programs ALL sh ${PROJECT_SOURCE_DIR}/step ${preset}.build)
-foreach(name fast slow)
+foreach(name fast other slow)
   add_test(NAME ${name} COMMAND sh ${PROJECT_SOURCE_DIR}/step ${preset}.${name})
 endforeach()
 set_tests_properties(fast PROPERTIES LABELS quick)
+set_tests_properties(slow PROPERTIES LABELS slow)
 """
 STEP = 'case " $FAILING " in *" $1 "*) exit 1 ;; esac\n'
 
@@ -53,10 +54,10 @@ class Failures(unittest.TestCase):
         return result.returncode, result.stdout.rpartition("== ")[2].splitlines()
 
     def test_ci_lists_the_failed_tests_of_every_stage(self):
-        self.assertEqual(self.run_script(".ci/run", failing="dev.fast dev.slow asan.fast"), (1, [
+        self.assertEqual(self.run_script(".ci/run", failing="dev.fast dev.other asan.fast"), (1, [
             "Failures of all stages",
             "dev: fast", "stage 'tests/run quick' exited with status 1",
-            "dev: slow", "stage 'tests/run remaining' exited with status 1",
+            "dev: other", "stage 'tests/run remaining' exited with status 1",
             "asan: fast",
             "stage 'tests/run asan quick fuzz stress frontend' exited with status 1"]))
         self.assertEqual(self.run_script(".ci/run", failing=""), (0, ["All stages passed"]))
@@ -67,10 +68,16 @@ class Failures(unittest.TestCase):
                          (1, ["dev: the build", "dev: the build", "asan: fast"]))
 
     def test_all_runs_the_remaining_tests_after_a_failure_in_the_quick_tier(self):
-        self.assertEqual(self.run_script("tests/run", "all", failing="dev.fast dev.slow"),
-                         (1, ["Failures", "dev: fast", "dev: slow"]))
+        self.assertEqual(self.run_script("tests/run", "all", failing="dev.fast dev.other"),
+                         (1, ["Failures", "dev: fast", "dev: other"]))
         self.assertEqual(self.run_script("tests/run", "all", failing="dev.fast"),
                          (1, ["Failures", "dev: fast"]))
+
+    def test_all_includes_the_slow_tier_but_ci_does_not(self):
+        for tier in ("all", "slow"):
+            self.assertEqual(self.run_script("tests/run", tier, failing="dev.slow"),
+                             (1, ["Failures", "dev: slow"]))
+        self.assertEqual(self.run_script(".ci/run", failing="dev.slow"), (0, ["All stages passed"]))
 
 
 if __name__ == "__main__":

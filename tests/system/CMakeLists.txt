@@ -39,6 +39,12 @@ set(threaded_subjects backup gossip contract key_commands data_http http malform
 set(frontend_subjects budget connections data_http etcd etcd_json hostile_traffic key_watch
   malformed_http2 overload pipeline security tls)
 
+# These tests form the slow tier, which .ci/run omits. They mostly wait for faults and recoveries.
+set(slow_subjects backup_faults backup_target bandwidth client_faults client_locks client_scale
+  containers corruption degraded_node disaster_recovery disk_space false_divergence
+  key_watch_faults large_shard latency manual memory memory_limit monitoring placement
+  random_operations salvage)
+
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})
   cmake_path(GET test_file PARENT_PATH area)
@@ -48,6 +54,9 @@ foreach(test_file ${test_files})
   set(environment PYTHONPATH=${CMAKE_CURRENT_SOURCE_DIR} NK_BUILD_DIR=${PROJECT_BINARY_DIR})
   if(subject IN_LIST frontend_subjects)
     list(APPEND labels frontend)
+  endif()
+  if(subject IN_LIST slow_subjects)
+    list(APPEND labels slow)
   endif()
   if(subject IN_LIST threaded_subjects)
     list(APPEND labels threads)
