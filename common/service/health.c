@@ -325,6 +325,10 @@ void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *no
         nk_json_text(json, nodes[i].id);
         nk_json_name(json, "addr");
         nk_json_text(json, nodes[i].addr);
+        if (nodes[i].own_addr[0] != '\0') {
+            nk_json_name(json, "own_addr");
+            nk_json_text(json, nodes[i].own_addr);
+        }
         nk_json_name(json, "role");
         nk_json_text(json, nodes[i].role);
         if (nodes[i].has_details) {

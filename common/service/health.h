@@ -47,6 +47,10 @@ struct nk_health_node {
     char id[65];
     char addr[256];
 
+    /* The address of the node's own gateway if the node is not up, because `addr` may belong to
+     * another gateway. It is empty if the node is up or no gateway of the node is known. */
+    char own_addr[256];
+
     /* One of "leader", "follower", "suspect" or "failed". */
     char role[16];
 

@@ -104,9 +104,9 @@ size_t ctl_view_leaderless(const Norikv__V1__ClusterView *cluster);
 /* Returns true if every node is up. */
 bool ctl_view_all_nodes_up(const Norikv__V1__ClusterView *cluster);
 
-/* Returns the node's address for display, or "-" if the node is not up. For such a node, the view
- * contains the address of another gateway. */
-const char *ctl_view_address(const Norikv__V1__ClusterNode *node);
+/* Returns the node's address for display, or "-" if it is unknown. The address of a node that is
+ * not up comes from /health, because the view lists such a node under another gateway's address. */
+const char *ctl_view_address(const struct ctl_health *health, const Norikv__V1__ClusterNode *node);
 
 /* Appends the output of "status --json" for the view. Implemented in commands/status.c. */
 void ctl_status_json(const struct ctl_common *common, const struct ctl_view *view,

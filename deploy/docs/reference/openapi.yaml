@@ -889,12 +889,17 @@ components:
           type: array
           items: {type: integer}
     Node:
-      description: Only the /health route of a gateway includes the optional fields.
+      description: Only the /health route of a gateway includes the fields after role.
       type: object
       required: [id, addr, role]
       properties:
         id: {type: string}
         addr: {type: string, description: The gRPC address for clients.}
+        own_addr:
+          type: string
+          description: >-
+            The address of a suspect or failed node's own gateway, if it is known. The addr of such
+            a node may belong to another gateway.
         role:
           description: A node is a leader if it leads at least one shard.
           enum: [leader, follower, suspect, failed]

@@ -95,7 +95,7 @@ static void print_table(const struct ctl_view *view, const Norikv__V1__Placement
         size_t replicas;
         count_shards(cluster, node->id, &leads, &replicas);
         ctl_table_add(&table, node->id);
-        ctl_table_add(&table, ctl_view_address(node));
+        ctl_table_add(&table, ctl_view_address(view->health, node));
         char cell[CTL_CELL_SIZE];
         (void)snprintf(cell, sizeof cell, "%s%s", ctl_view_node_state(node),
                        is_decommissioning(placement, node->id) ? ",decommissioning" : "");

@@ -411,9 +411,9 @@ static void print_node(const struct status *status, const Norikv__V1__ClusterNod
     const struct ctl_health_node *state = ctl_health_node(status->health, node->id);
     char sync[24];
     ctl_view_sync(state, sync);
-    (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
-                 ctl_view_node_state(node), sync, state->degraded_reason[0] != '\0' ? ": " : "",
-                 state->degraded_reason);
+    (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id,
+                 ctl_view_address(status->health, node), ctl_view_node_state(node), sync,
+                 state->degraded_reason[0] != '\0' ? ": " : "", state->degraded_reason);
 }
 
 static void print_nodes(const struct status *status)

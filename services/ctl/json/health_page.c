@@ -32,6 +32,7 @@ static struct ctl_health_node parse_node(json_t *object)
 {
     return (struct ctl_health_node){
         .id = text_field(object, "id", ""),
+        .own_address = text_field(object, "own_addr", NULL),
         .described = json_is_integer(json_object_get(object, "sync_us")),
         .sync_us = count_field(object, "sync_us"),
         .degraded_reason = text_field(object, "degraded_reason", ""),

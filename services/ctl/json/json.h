@@ -14,6 +14,9 @@
 struct ctl_health_node {
     const char *id;
 
+    /* The address of a node that is not up, or NULL. */
+    const char *own_address;
+
     /* Whether the gateway has received details from the node's shardhost. If not, the following
      * fields are zero or empty. The string is intended for display only. */
     bool described;

@@ -204,6 +204,8 @@ class ThreeNodes(ConsoleTest):
         self.cluster.put("quorum", "before")
         harness.wait_for(lambda: self.rows("#nodes")[2][1] == "down", "n2 to be down")
         self.assertEqual(self.rows("#nodes")[2][5], "–")
+        harness.wait_for(lambda: self.rows("#nodes")[2][2] == self.others[1].rpc_address,
+                         "the address of n2")
         self.expect_narrow_and_dark("node-down")
 
         self.open_key("quorum")

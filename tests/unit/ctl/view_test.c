@@ -139,7 +139,7 @@ Test(ctl_view, uses_an_unhealthy_report_if_no_node_has_a_better_one)
 static void expect_nodes_output(const char *option, enum ctl_exit code, const char *fragment)
 {
     char *arguments[] = {(char *)"--addr=n0:7000", (char *)option};
-    cluster.health[0] = HEALTHY;
+    cluster.health[0] = cluster.health[0] != NULL ? cluster.health[0] : HEALTHY;
     cr_expect_eq(ctl_nodes((int)NK_COUNT_OF(arguments), arguments), code);
     (void)fclose(stdout);
     char output[1024] = "";
@@ -152,7 +152,7 @@ Test(ctl_view, nodes_succeeds_if_all_nodes_are_up, .init = cr_redirect_stdout)
     expect_nodes_output("--timeout=1h", CTL_OK, "n2    n2:7000  up");
 }
 
-Test(ctl_view, nodes_lists_a_suspect_node_without_its_address, .init = cr_redirect_stdout)
+Test(ctl_view, nodes_omits_the_unknown_address_of_a_suspect_node, .init = cr_redirect_stdout)
 {
     cluster.last_role = "suspect";
     expect_nodes_output("--timeout=1h", CTL_BAD, "n2    -        suspect");
@@ -164,8 +164,10 @@ Test(ctl_view, nodes_reports_a_suspect_node_in_json, .init = cr_redirect_stdout)
     expect_nodes_output("--json", CTL_BAD, "\"state\":\"suspect\"");
 }
 
-Test(ctl_view, nodes_lists_a_failed_node_as_down, .init = cr_redirect_stdout)
+Test(ctl_view, nodes_lists_a_failed_node_under_its_own_address, .init = cr_redirect_stdout)
 {
     cluster.last_role = "failed";
-    expect_nodes_output("--timeout=1h", CTL_BAD, "n2    -        down");
+    cluster.health[0] =
+        "{\"status\":\"degraded\",\"nodes\":[{\"id\":\"n2\",\"own_addr\":\"n2:7002\"}]}";
+    expect_nodes_output("--timeout=1h", CTL_BAD, "n2    n2:7002  down");
 }

@@ -136,7 +136,7 @@ subscribe([feeds.health, feeds.cluster], () => {
     if (leader) leaders.set(node_id, (leaders.get(node_id) ?? 0) + 1);
   }
 
-  // The view lists a node that is down under another node's address, so that address is omitted.
+  // The view lists a node that is down under another node's address.
   const addresses = new Map(view?.nodes.filter(({role}) => role !== "failed" && role !== "suspect")
     .map(node => [node.id, node.addr]));
   const nodes = [...feeds.health.data?.nodes ?? []].sort((a, b) => compareNames(a.id, b.id));
@@ -153,7 +153,7 @@ subscribe([feeds.health, feeds.cluster], () => {
     const hasLag = state !== "down" && node.replicas_following + node.replicas_not_following > 0;
     return row(node.id,
       cell(html("span", {class: `badge ${NODE_STATES[state]}`}, state)),
-      cell(addresses.get(node.id) ?? MISSING, "muted wide"),
+      cell(addresses.get(node.id) ?? node.own_addr ?? MISSING, "muted wide"),
       numberCell(view ? formatCount(leaders.get(node.id) ?? 0) : MISSING),
       numberCell(view ? formatCount(replicas.get(node.id) ?? 0) : MISSING, "wide"),
       numberCell(hasLag ? formatCount(node.lag_entries) : MISSING,
