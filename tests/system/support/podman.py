@@ -252,7 +252,8 @@ class Test(unittest.TestCase):
     def expect_secured(self, address, metrics_token=None):
         """Checks that the gateway at `address` requires TLS and authentication and reports no
         insecure listeners. If `metrics_token` is given, the metrics must require a token."""
-        self.assertIsNone(http_get(address, 8080, "/kv/a", 5)[0])
+        status, body = http_get(address, 8080, "/kv/a", 5)
+        self.assertEqual((status, "this port requires TLS" in body), (400, True), body)
         self.assertEqual(http_get(address, 8080, "/kv/a", 5, tls=True)[0], 401)
         if metrics_token is not None:
             self.assertEqual(http_get(address, 8080, "/metrics", 5, tls=True)[0], 401)
