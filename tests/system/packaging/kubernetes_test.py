@@ -274,10 +274,12 @@ class DefaultValues(ReleaseTest):
 
     def expect_secured(self):
         self.assertEqual(self.get("/kv/key")[0], 401)
-        with self.assertRaises(OSError), contextlib.closing(
+        with contextlib.closing(
                 http.client.HTTPConnection(self.address, 8080, timeout=30)) as connection:
             connection.request("GET", "/kv/key")
-            connection.getresponse()
+            response = connection.getresponse()
+            self.assertEqual(response.status, 400)
+            self.assertIn(b"this port requires TLS", response.read())
         token = self.release.secret("norikv-auth", "metrics.token")
         self.assertEqual(self.get("/kv/key", token)[0], 401)
         for name, pod in self.release.pods().items():
