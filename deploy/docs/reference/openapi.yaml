@@ -889,7 +889,8 @@ components:
           type: array
           items: {type: integer}
     Node:
-      description: Only the /health route of a gateway includes the fields after role.
+      description: >-
+        Only the /health route of a gateway includes fields other than id, addr, own_addr and role.
       type: object
       required: [id, addr, role]
       properties:

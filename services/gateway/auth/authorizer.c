@@ -347,13 +347,12 @@ static bool is_single_key(struct nk_key_range range)
            nk_bytes_starts_with(range.end, range.start);
 }
 
-/* Returns whether the bounds differ only by one in their last byte, like those of a prefix. */
+/* Returns whether the range contains exactly the keys that start with a nonempty prefix. */
 static bool is_prefix(struct nk_key_range range)
 {
-    size_t size = range.start.size;
-    return size > 0 && range.end.size == size &&
-           memcmp(range.start.data, range.end.data, size - 1) == 0 &&
-           range.end.data[size - 1] == range.start.data[size - 1] + 1;
+    struct nk_key_bound storage;
+    return range.start.size > 0 && range.start.size <= NK_KEY_BYTES_MAX &&
+           nk_bytes_equal(range.end, nk_key_range_of_prefix(range.start, &storage).end);
 }
 
 static void add_quoted_key(struct nk_text *text, struct nk_bytes key)

@@ -195,6 +195,8 @@ class Permissions(clients.Assertions):
             self.expect_status("PERMISSION_DENIED", "reader may not read this entire range", scan,
                                range=denied)
         for start, end, text in ((b"b", b"", ': "b" to the end'), (b"x/", b"x0", ': prefix "x/"'),
+                                 (b"x\xff", b"y", r': prefix "x\xff"'),
+                                 (b"x" * 1025, b"", '"... to the end'),
                                  (b"x" * 38 + b"\xff\xff", b"y", r'xx\xff"... to "y"'),
                                  (b"a\xff", b"c" * 1000, rf': "a\xff" to "{"c" * 40}"...')):
             self.expect_status("PERMISSION_DENIED", text, scan, range={"start": start, "end": end})

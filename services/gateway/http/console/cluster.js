@@ -136,7 +136,8 @@ subscribe([feeds.health, feeds.cluster], () => {
     if (leader) leaders.set(node_id, (leaders.get(node_id) ?? 0) + 1);
   }
 
-  // The view lists a node that is down under another node's address.
+  // The view lists a node that is down under the address of another node's gateway, so that clients
+  // can still connect. The table shows the own_addr of the health report for such a node instead.
   const addresses = new Map(view?.nodes.filter(({role}) => role !== "failed" && role !== "suspect")
     .map(node => [node.id, node.addr]));
   const nodes = [...feeds.health.data?.nodes ?? []].sort((a, b) => compareNames(a.id, b.id));
