@@ -470,6 +470,8 @@ void models_shard_restarted(struct swarm *swarm, uint32_t shard)
             break;
         }
     }
+    struct position last_surviving =
+        surviving > 0 ? model->mutations[surviving - 1].acknowledged : (struct position){0};
     for (size_t i = 0; i < model->count; i++) {
         struct mutation *mutation = &model->mutations[i];
         mutation->recorded &= mutation->recorded_anchor < surviving;
@@ -481,6 +483,12 @@ void models_shard_restarted(struct swarm *swarm, uint32_t shard)
             if (state->superseded_anchor >= surviving) {
                 state->superseded_anchor = SIZE_MAX;
                 state->superseded_us = UINT64_MAX;
+            }
+
+            /* An isolated leader appends an attempt to its own log, in its old term. That entry
+             * follows the surviving entries, but not those that the lost nodes have committed. */
+            if (!state->exact && position_precedes(last_surviving, state->version)) {
+                state->version = last_surviving;
             }
         }
     }
