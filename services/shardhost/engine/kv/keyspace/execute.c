@@ -170,13 +170,13 @@ uint64_t keyspace_outcome_hash(const struct keyspace_outcome *outcome)
     return outcome->hash;
 }
 
-void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version)
+void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version, uint64_t wall_ms)
 {
     if (NK_BUG_INJECTED(revision_reused)) {
         return;
     }
     struct kv_keyspaces *shard = &kv->keyspaces;
-    shard->floor = keyspace_unused_revision(shard->highest_revision, kv->time.wall_ms);
+    shard->floor = keyspace_unused_revision(shard->highest_revision, wall_ms);
     shard->floor_ms = kv->time.log_ms;
     shard->highest_revision = shard->floor;
     kv->keyspace_change_index = version.index;

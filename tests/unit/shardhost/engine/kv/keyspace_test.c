@@ -578,6 +578,17 @@ KEYSPACE_TEST(no_revision_is_reused)
     cr_expect_eq(store_count(&store, 'e'), 3);
 }
 
+/* A survivor stamps the first command of a recovery before it leads, so the log time may be
+ * outdated. The lost replicas may have raised their floor since the survivor's last entry. */
+KEYSPACE_TEST(the_floor_follows_the_wall_clock_of_a_command_with_an_outdated_log_time)
+{
+    (void)put("a", "1");
+    store.stamp.time.log_ms -= 1;
+    store.stamp.time.wall_ms += 1000;
+    apply_restore(STEP(RAISE_FLOOR), 0, NULL);
+    cr_expect_eq(run_read(test_read_status())->revision, 22216320100000);
+}
+
 /* The lost replicas may have committed other changes with the revisions of a survivor's keys. */
 KEYSPACE_TEST(a_recovery_invalidates_the_revisions_of_all_keys)
 {
