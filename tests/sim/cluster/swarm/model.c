@@ -141,9 +141,11 @@ static bool matches(const struct shard_model *model, const struct key_state *sta
     if (reading.value == MODEL_MISSING) {
         return state->value == MODEL_MISSING || model_may_have_expired(model, state->value);
     }
+    struct position bound =
+        reading.version.term < state->version.term ? state->earlier_term_bound : state->version;
     return state->value == reading.value &&
            (state->exact ? position_equals(state->version, reading.version)
-                         : position_precedes(state->version, reading.version));
+                         : position_precedes(bound, reading.version));
 }
 
 /* Adds a possible state, unless an equivalent one exists. */
@@ -157,6 +159,7 @@ static void add_state(struct shard_model *model, size_t key, struct key_state st
             return;
         }
     }
+    state.earlier_term_bound = state.version;
     state.superseded_anchor = SIZE_MAX;
     state.superseded_us = UINT64_MAX;
     history->states = nk_grow(history->states, history->count, &history->capacity, sizeof state);
@@ -484,11 +487,8 @@ void models_shard_restarted(struct swarm *swarm, uint32_t shard)
                 state->superseded_anchor = SIZE_MAX;
                 state->superseded_us = UINT64_MAX;
             }
-
-            /* An isolated leader appends an attempt to its own log, in its old term. That entry
-             * follows the surviving entries, but not those that the lost nodes have committed. */
-            if (!state->exact && position_precedes(last_surviving, state->version)) {
-                state->version = last_surviving;
+            if (position_precedes(last_surviving, state->earlier_term_bound)) {
+                state->earlier_term_bound = last_surviving;
             }
         }
     }

@@ -73,6 +73,11 @@ struct key_state {
     struct position version;
     bool exact;
 
+    /* A lower bound for a version of an earlier term than `version`, which a recovery can commit.
+     * An isolated leader appends an attempt in its old term, so the entry follows the surviving
+     * entries, but may precede the entries that the lost nodes have committed. */
+    struct position earlier_term_bound;
+
     /* The anchor and the time at which the state was superseded, or SIZE_MAX and UINT64_MAX. */
     size_t superseded_anchor;
     uint64_t superseded_us;
