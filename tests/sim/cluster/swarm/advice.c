@@ -176,11 +176,12 @@ static bool add_node(struct swarm *swarm, const struct advice *advice)
     return added;
 }
 
+/* An outage cannot wait for the alternative, which is to release data after the faults. */
 static bool enlarge_disks(struct swarm *swarm, const struct advice *advice)
 {
     const Norikv__V1__Problem *problem = advice->problem;
-    bool applies =
-        !swarm->has_fixed_disks || advice->remedy == problem->remedies[problem->n_remedies - 1];
+    bool applies = !swarm->has_fixed_disks || swarm->disaster.phase == DISASTER_FINAL_RECOVERY ||
+                   advice->remedy == problem->remedies[problem->n_remedies - 1];
     if (applies) {
         actions_enlarge_disks(swarm, machines_of_problem(swarm, problem));
     }
@@ -557,7 +558,8 @@ shard_set advice_unblock_snapshots(struct swarm *swarm)
     }
     shard_set blocked = 0;
     for (size_t i = 0; i < status->n_problems; i++) {
-        bool needs_space = status->problems[i]->code == NK_PROBLEM(SNAPSHOTS_NEED_SPACE);
+        bool needs_space = status->problems[i]->code == NK_PROBLEM(SNAPSHOTS_NEED_SPACE) ||
+                           status->problems[i]->code == NK_PROBLEM(OUTDATED_TABLES_RETAINED);
         if (needs_space || is_divergence(status->problems[i])) {
             blocked |= shards_of(status->problems[i]);
         }
