@@ -75,6 +75,10 @@
 #define NK_KEYSPACE_LEASES_MAX          ((size_t)100000)
 #define NK_KEYSPACE_LEASE_TTL_S_MAX     ((int64_t)9000000000)
 
+/* A recovery assumes that the lost replicas are fewer than this many terms ahead of the survivors
+ * or of the Unix time, whichever is higher. A shard with a lower term has never been recovered. */
+#define NK_RECOVERY_TERM_MARGIN         ((uint64_t)1 << 20)
+
 /* The revision floor of a shard follows its highest revision, and must remain exact in a double. */
 #define NK_KEYSPACE_IMPORT_REVISION_MAX ((int64_t)999999999999999)
 

@@ -4,14 +4,11 @@
 
 #include "common/base/codec.h"
 #include "common/base/hash.h"
+#include "common/base/limits.h"
 #include "common/registry/users.h"
 #include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
-
-/* The lost replicas are assumed to be fewer than this many terms ahead of the survivors or of the
- * Unix time, whichever is higher. */
-#define TERM_MARGIN    ((uint64_t)1 << 20)
 
 #define LINEAGE_OFFSET 8
 
@@ -38,7 +35,8 @@ bool nk_cluster_id_descends_from(const uint8_t id[16], const uint8_t origin[16])
  * applies to that time, because elections can advance a term faster than the clock. */
 uint64_t nk_recovery_term(uint64_t highest_term, uint64_t wall_ms)
 {
-    return nk_max_u64(wall_ms / 1000, nk_min_u64(highest_term, UINT32_MAX)) + TERM_MARGIN;
+    return nk_max_u64(wall_ms / 1000, nk_min_u64(highest_term, UINT32_MAX)) +
+           NK_RECOVERY_TERM_MARGIN;
 }
 
 /* A survivor may have missed a change to a retention policy, and a deletion cannot be undone.

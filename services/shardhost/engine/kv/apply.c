@@ -121,6 +121,7 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         return NK_OK;
     }
     if (command->op == KV_OP_KEYSPACE) {
+        keyspace_raise_omitted_floor(kv, version, command->stamp.time.wall_ms);
         return keyspace_execute(kv, version, command->keyspace, command->packed_keyspace, result);
     }
     if (command->idempotency_key.size == 0 ||

@@ -183,6 +183,14 @@ void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version, uint64_t w
     kv->changed_keyspaces = UINT64_MAX;
 }
 
+void keyspace_raise_omitted_floor(struct kv *kv, struct lsm_sequence version, uint64_t wall_ms)
+{
+    if (version.term >= NK_RECOVERY_TERM_MARGIN && kv->keyspaces.floor == 0 &&
+        !kv_has_keyspaces(kv)) {
+        keyspace_raise_floor(kv, version, wall_ms);
+    }
+}
+
 enum nk_err keyspace_find_any(const struct kv_reader *reader)
 {
     struct keyspace_view view = {.reader = reader, .reach = LSM_DISK};

@@ -23,10 +23,15 @@ uint64_t keyspace_outcome_hash(const struct keyspace_outcome *outcome);
 void keyspace_prefetch(struct kv *kv, const write_message *request, struct nk_buf *out_keys);
 
 /* Raises the revision floor above every revision that the shard may have issued, including those
- * that it has lost. `wall_ms` must come from the stamp of the command at `version`. The time of the
- * state machine may be much earlier, because it ignores a stamp whose log time is outdated, as in
- * the first command of a recovery. */
+ * that it has lost. `wall_ms` must come from the stamp of the command at `version`. The state
+ * machine's wall clock time may be much earlier, because the state machine ignores a stamp whose
+ * log time is outdated, as in the first command of a recovery. */
 void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version, uint64_t wall_ms);
+
+/* Raises the floor before the shard's first keyspace is written, if the term shows that the shard
+ * may have been recovered at cluster version 0.10.0, which has no floor. Has no further effect if
+ * the command is repeated after NK_WOULD_BLOCK. */
+void keyspace_raise_omitted_floor(struct kv *kv, struct lsm_sequence version, uint64_t wall_ms);
 
 /* Returns NK_OK if any keyspace exists, NK_NOT_FOUND if none does, or a read error. Blocks on disk
  * I/O, and may be called on any thread. */

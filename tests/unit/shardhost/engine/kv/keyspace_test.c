@@ -589,6 +589,23 @@ KEYSPACE_TEST(the_floor_follows_the_wall_clock_of_a_command_with_an_outdated_log
     cr_expect_eq(run_read(test_read_status())->revision, 22216320100000);
 }
 
+/* The lost replicas may have advanced the cluster version and created the keyspace. */
+KEYSPACE_TEST(the_first_keyspace_after_a_recovery_at_version_0_10_starts_at_a_floor)
+{
+    store.term += NK_RECOVERY_TERM_MARGIN;
+    cr_expect_eq(put("a", "1"), 22216320000001);
+    cr_expect_eq(put("a", "2"), 22216320000002);
+    EXPECT_READ(test_read_events(2, 0), "COMPACTED");
+}
+
+/* A restore that is abandoned also skips terms. */
+KEYSPACE_TEST(a_high_term_does_not_affect_an_existing_keyspace)
+{
+    (void)put("a", "1");
+    store.term += NK_RECOVERY_TERM_MARGIN;
+    cr_expect_eq(put("a", "2"), 3);
+}
+
 /* The lost replicas may have committed other changes with the revisions of a survivor's keys. */
 KEYSPACE_TEST(a_recovery_invalidates_the_revisions_of_all_keys)
 {
