@@ -8,7 +8,7 @@
  * session. All records of a command carry the command's version, and become visible and durable
  * with a single lsm_commit.
  *
- * All reads happen before the first write, so a command that fails to read has no effect.
+ * All reads happen before the first write, so a command that fails to read changes no record.
  *
  * The result depends only on the contents of the tree and on log time, so the same commands produce
  * the same records on every replica. */

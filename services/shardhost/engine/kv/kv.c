@@ -41,6 +41,11 @@ static struct kv_keyspaces read_keyspaces(struct nk_reader *reader)
     return keyspaces;
 }
 
+bool kv_has_revisions(const struct kv *kv)
+{
+    return kv->keyspaces.highest_revision != 0;
+}
+
 struct kv_keyspaces kv_keyspaces_of_tree(const struct lsm_db *db)
 {
     struct lsm_sequence applied;
@@ -397,7 +402,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         nk_put_u64(image + 136, kv->restore.survivor_wall_ms);
         size += SURVIVOR_BYTES;
     }
-    if (kv->keyspaces.highest_revision != 0) {
+    if (kv_has_revisions(kv)) {
         image[0] = STATE_VERSION_KEYSPACES;
         nk_put_u64(image + size, kv->keyspaces.last_id);
         nk_put_u64(image + size + 8, kv->keyspaces.closed_id);

@@ -85,6 +85,9 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
 /* Returns whether the payload begins with the header of a command of type `op`. */
 bool kv_command_has_op(struct nk_bytes payload, enum kv_op op);
 
+/* Returns whether the payload is a command that release 0.10.0 cannot read. */
+bool kv_command_uses_0_11_format(struct nk_bytes payload);
+
 /* Advances *last to the timestamp of the command in `payload`, unless that timestamp is earlier
  * than *last. Does nothing if the payload is not a command. */
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload);

@@ -303,7 +303,7 @@ static void update_keyspaces(struct kv *kv, struct lsm_sequence version,
     if (was_open && kv->restore.phase != KV_PHASE_OPEN) {
         kv->keyspaces.closed_id = kv->keyspaces.last_id;
     } else if ((opens || command->restore->step == KV_RESTORE_STEP(RAISE_FLOOR)) &&
-               (command->stamp.uses_0_11_format || kv_has_keyspaces(kv))) {
+               (command->stamp.uses_0_11_format || kv_has_revisions(kv))) {
         keyspace_raise_floor(kv, version, command->stamp.time.wall_ms);
     }
 }

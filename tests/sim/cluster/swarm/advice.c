@@ -176,7 +176,8 @@ static bool add_node(struct swarm *swarm, const struct advice *advice)
     return added;
 }
 
-/* An outage cannot wait for the alternative, which is to release data after the faults. */
+/* Enlarges fixed disks only if no other remedy exists, or during the final recovery, because the
+ * operator releases data only after all faults have ended. */
 static bool enlarge_disks(struct swarm *swarm, const struct advice *advice)
 {
     const Norikv__V1__Problem *problem = advice->problem;

@@ -185,8 +185,7 @@ void keyspace_raise_floor(struct kv *kv, struct lsm_sequence version, uint64_t w
 
 void keyspace_raise_omitted_floor(struct kv *kv, struct lsm_sequence version, uint64_t wall_ms)
 {
-    if (version.term >= NK_RECOVERY_TERM_MARGIN && kv->keyspaces.floor == 0 &&
-        !kv_has_keyspaces(kv)) {
+    if (version.term >= NK_RECOVERY_TERM_MARGIN && !kv_has_revisions(kv)) {
         keyspace_raise_floor(kv, version, wall_ms);
     }
 }

@@ -43,6 +43,10 @@ struct kv_keyspaces {
 /* Returns whether the shard has ever stored a keyspace. */
 bool kv_has_keyspaces(const struct kv *kv);
 
+/* Returns whether the shard has ever had a keyspace or a revision floor. Release 0.10.0 cannot read
+ * such a shard. */
+bool kv_has_revisions(const struct kv *kv);
+
 /* Returns the index of the last entry that has raised the revision of any keyspace, or 0 if there
  * has been no such entry since kv_open. */
 uint64_t kv_keyspace_change_index(const struct kv *kv);

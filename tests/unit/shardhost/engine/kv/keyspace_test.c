@@ -598,6 +598,15 @@ KEYSPACE_TEST(the_first_keyspace_after_a_recovery_at_version_0_10_starts_at_a_fl
     EXPECT_READ(test_read_events(2, 0), "COMPACTED");
 }
 
+/* The survivor has missed the advance of the cluster version, and the creation of a keyspace. */
+KEYSPACE_TEST(a_shard_with_a_floor_raises_it_at_any_cluster_version)
+{
+    apply_restore(STEP(RAISE_FLOOR), 0, NULL);
+    store.stamp.uses_0_11_format = false;
+    restore_backup(&(struct backup){0}, true);
+    EXPECT_READ(READ_ALL(0), "22216320100000: []");
+}
+
 /* A restore that is abandoned also skips terms. */
 KEYSPACE_TEST(a_high_term_does_not_affect_an_existing_keyspace)
 {
