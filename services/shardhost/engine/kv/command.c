@@ -74,7 +74,9 @@ bool kv_command_has_op(struct nk_bytes payload, enum kv_op op)
 
 bool kv_command_uses_0_11_format(struct nk_bytes payload)
 {
-    return payload.size > 0 && payload.data[0] == COMMAND_VERSION_0_11;
+    struct kv_command command = {0};
+    struct nk_bytes request;
+    return decode_header(payload, &command, &request) == NK_OK && command.stamp.uses_0_11_format;
 }
 
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload)
