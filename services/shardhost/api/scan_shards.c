@@ -143,7 +143,7 @@ static void begin_shard(struct scan_shards *set, struct shard *shard, uint64_t n
 }
 
 /* Returns whether the state machine's time has reached the time at which the request arrived. Until
- * then, ensures that a CLOCK command is in progress. */
+ * then, proposes a CLOCK command whenever that is necessary and possible. */
 static bool poll_clock(struct scan_shards *set, struct shard *shard, struct replica *replica)
 {
     struct read_clock clock =

@@ -12,7 +12,9 @@ enum nk_err replica_await_clock(const struct request *get, const char **out_mess
     struct replica *replica = get->replica;
     struct host *host = replica->host;
     enum nk_err err = replica_propose_clock(replica, out_message);
-    if (err == NK_OK) {
+    if (err == NK_OK && replica->log.clock_index == 0) {
+        replica_await_leader(get);
+    } else if (err == NK_OK) {
         replica_enqueue_by_index(pending_new(&host->pending, get), replica->log.clock_index);
     }
     return err;
@@ -40,7 +42,7 @@ enum nk_err replica_propose_clock(struct replica *replica, const char **out_mess
     /* The group commit's size limit is ignored, because a CLOCK is small and each shard has at most
      * one pending. */
     enum nk_err err = group_commit_check_writable(replica->host->group_commit, out_message);
-    if (err == NK_OK && replica->log.clock_index == 0) {
+    if (err == NK_OK && replica->log.clock_index == 0 && !replica->transferring) {
         err = replica_propose_internal(replica, KV_OP_CLOCK, nk_bytes_of(NULL, 0),
                                        &replica->log.clock_index);
         *out_message =

@@ -32,7 +32,8 @@ struct replica_requests {
     /* Writes that have not been proposed yet. */
     struct nk_list deferred;
 
-    /* Requests of any type that are waiting for an election, in order of arrival. */
+    /* Requests of any type that are waiting for an election, and reads that are waiting for the end
+     * of a leader transfer, in order of arrival. */
     struct nk_list awaiting_leader;
 
     /* Writes and reads, ordered by log index. */
@@ -708,13 +709,15 @@ NK_MUST_CHECK enum nk_err replica_begin_read_index(struct replica *replica,
 
 /* ---- CLOCK commands (clock_command.c) ---- */
 
-/* Proposes a CLOCK command, unless one is already in progress. Fails like replica_await_clock. */
+/* Proposes a CLOCK command, unless one is already in progress. During a leader transfer, succeeds
+ * without proposing a command, so the caller must repeat the call while it waits. Fails like
+ * replica_await_clock. */
 NK_MUST_CHECK enum nk_err replica_propose_clock(struct replica *replica, const char **out_message);
 
-/* Queues a copy of the request until a CLOCK command has advanced log time. All reads share one
- * such command, which may predate this call, so a resumed read may have to wait again. On
- * NK_NO_SPACE, NK_BUSY or NK_NOT_LEADER, nothing is queued and *out_message is the error message
- * for the client. */
+/* Queues a copy of the request until a CLOCK command has advanced log time, or until the end of a
+ * leader transfer that prevents the command. All reads share one such command, which may predate
+ * this call, so a resumed read may have to wait again. On NK_NO_SPACE, NK_BUSY or NK_NOT_LEADER,
+ * nothing is queued and *out_message is the error message for the client. */
 NK_MUST_CHECK enum nk_err replica_await_clock(const struct request *get, const char **out_message);
 
 /* Proposes a CLOCK command if an idle shard needs a new timestamp, either because log time would be
@@ -736,7 +739,8 @@ void replica_defer_write(const struct request *write, uint64_t reject_us);
  * UINT64_MAX if no write is deferred. */
 uint64_t replica_deferred_since_us(struct replica *replica);
 
-/* Queues a copy of the request until the current or imminent election has finished. */
+/* Queues a copy of the request until the current or imminent election, or the current leader
+ * transfer, has finished. */
 void replica_await_leader(const struct request *request);
 
 /* Queues and returns a copy of a request for which a worker is reading the tables. */

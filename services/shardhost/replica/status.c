@@ -94,7 +94,7 @@ void replica_update_status(struct replica *replica)
     if (replica->metrics != NULL) {
         metrics_shard_raft(replica->metrics, &status);
     }
-    if (is_leader || !replica->may_lead) {
+    if ((is_leader && !replica->transferring) || !replica->may_lead) {
         replica_resume_waiting(replica);
     }
 }

@@ -516,3 +516,43 @@ Test(shardhost_scan_snapshot_cluster, a_snapshot_does_not_delay_the_destruction_
     cr_expect_null(replica_at(2));
     cr_expect_str_eq(page_at(2, &listing), "not_leader");
 }
+
+/* Sends a get and a scan to host 0 while it is transferring the leadership to host 1, whose disk is
+ * stalled. Both need a CLOCK command, because "a" has expired. Writes their IDs to `out_ids`. */
+static void read_expired_key_during_transfer(struct listing *listing, uint64_t out_ids[2])
+{
+    struct test_host *leader = &cluster.hosts[0];
+    leader->timeout_ms = 10000;
+    cluster.disk_stalled[1] = true;
+    uint64_t put = test_host_send_put_with_ttl(leader, "a", 20);
+    test_cluster_run(&cluster, 10);
+    cr_assert_eq(test_host_err(leader, put), NK_OK);
+    cr_assert_eq(replica_transfer_leadership(replica_at(0), replica_at(1)->replica_id), NK_OK);
+    test_cluster_run(&cluster, 20);
+    out_ids[0] = test_host_send_get(leader, "a", "");
+    out_ids[1] = request_page(leader, listing);
+    test_cluster_run(&cluster, 10);
+    cr_assert(replica_at(0)->transferring);
+}
+
+Test(shardhost_scan_snapshot_cluster, reads_of_an_expired_key_are_redirected_after_a_transfer)
+{
+    struct listing listing = {.shard = TEST_HOST_SHARD};
+    uint64_t ids[2];
+    read_expired_key_during_transfer(&listing, ids);
+    cluster.disk_stalled[1] = false;
+    test_cluster_run(&cluster, 100);
+    cr_assert(replica_at(1)->is_leader);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], ids[0]), NK_NOT_LEADER);
+    cr_expect_str_eq(receive_page(&cluster.hosts[0], &listing, ids[1]), "not_leader");
+}
+
+Test(shardhost_scan_snapshot_cluster, reads_of_an_expired_key_are_served_after_a_failed_transfer)
+{
+    struct listing listing = {.shard = TEST_HOST_SHARD};
+    uint64_t ids[2];
+    read_expired_key_during_transfer(&listing, ids);
+    test_cluster_run(&cluster, 5000);
+    cr_expect_str_eq(receive_page(&cluster.hosts[0], &listing, ids[1]), "b=1");
+    cr_expect_str_eq(test_host_value(&cluster.hosts[0], ids[0]), "");
+}
