@@ -176,20 +176,20 @@ static bool add_node(struct swarm *swarm, const struct advice *advice)
     return added;
 }
 
-/* Enlarges fixed disks only if no other remedy exists, or during the final recovery, because the
- * operator releases data only after all faults have ended. */
+/* Enlarges fixed disks only if no other remedy exists. */
 static bool enlarge_disks(struct swarm *swarm, const struct advice *advice)
 {
     const Norikv__V1__Problem *problem = advice->problem;
-    bool applies = !swarm->has_fixed_disks || swarm->disaster.phase == DISASTER_FINAL_RECOVERY ||
-                   advice->remedy == problem->remedies[problem->n_remedies - 1];
+    bool applies =
+        !swarm->has_fixed_disks || advice->remedy == problem->remedies[problem->n_remedies - 1];
     if (applies) {
         actions_enlarge_disks(swarm, machines_of_problem(swarm, problem));
     }
     return applies;
 }
 
-/* The command gives up a copy of the data, so the operator first waits for the faults to end. */
+/* The command gives up a copy of the data, so the operator first waits for the faults to end,
+ * unless a recovery is waiting for the space. */
 static bool run_release_data(struct swarm *swarm, const struct advice *advice)
 {
     Norikv__V1__ReleaseDataRequest request = NORIKV__V1__RELEASE_DATA_REQUEST__INIT;
@@ -198,8 +198,9 @@ static bool run_release_data(struct swarm *swarm, const struct advice *advice)
     request.data = strcmp(data, "lost") == 0     ? NORIKV__V1__RELEASE_DATA_REQUEST__DATA__LOST
                    : strcmp(data, "tables") == 0 ? NORIKV__V1__RELEASE_DATA_REQUEST__DATA__TABLES
                                                  : NORIKV__V1__RELEASE_DATA_REQUEST__DATA__SALVAGED;
-    return swarm->faults_stopped && send_command(swarm, GATEWAY_OP_RELEASE_DATA, &request.base,
-                                                 &norikv__v1__release_data_response__descriptor);
+    bool applies = swarm->faults_stopped || swarm->disaster.phase == DISASTER_FINAL_RECOVERY;
+    return applies && send_command(swarm, GATEWAY_OP_RELEASE_DATA, &request.base,
+                                   &norikv__v1__release_data_response__descriptor);
 }
 
 static bool run_remove(struct swarm *swarm, const struct advice *advice)
