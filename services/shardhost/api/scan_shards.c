@@ -143,7 +143,7 @@ static void begin_shard(struct scan_shards *set, struct shard *shard, uint64_t n
 }
 
 /* Returns whether the state machine's time has reached the time at which the request arrived. Until
- * then, proposes a CLOCK command whenever that is necessary and possible. */
+ * then, proposes a CLOCK command unless another one or a leader transfer is in progress. */
 static bool poll_clock(struct scan_shards *set, struct shard *shard, struct replica *replica)
 {
     struct read_clock clock =

@@ -47,7 +47,8 @@ static int64_t write_key(void)
         0, test_host_send_message(&cluster.hosts[0], OP(KEYSPACE_WRITE), &request->base));
 }
 
-/* Loses one write and both other hosts, and returns the revision of that write. */
+/* Isolates the survivor, writes a key and kills the other hosts. Returns the revision of the lost
+ * write. */
 static int64_t lose_write(void)
 {
     test_cluster_isolate(&cluster, SURVIVOR, true);

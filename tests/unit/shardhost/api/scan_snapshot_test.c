@@ -517,9 +517,23 @@ Test(shardhost_scan_snapshot_cluster, a_snapshot_does_not_delay_the_destruction_
     cr_expect_str_eq(page_at(2, &listing), "not_leader");
 }
 
-/* Sends a get and a scan to host 0 while it is transferring the leadership to host 1, whose disk is
- * stalled. Both need a CLOCK command, because "a" has expired. Writes their IDs to `out_ids`. */
-static void read_expired_key_during_transfer(struct listing *listing, uint64_t out_ids[2])
+static uint64_t send_txn_read(struct test_host *host, const char *key)
+{
+    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
+    get.key = test_host_key(host, key);
+    Norikv__V1__Op op = NORIKV__V1__OP__INIT;
+    op.op_case = NORIKV__V1__OP__OP_GET;
+    op.get = &get;
+    Norikv__V1__TxnRequest txn = NORIKV__V1__TXN_REQUEST__INIT;
+    txn.ops = (Norikv__V1__Op *[]){&op};
+    txn.n_ops = 1;
+    return test_host_send_message(host, OP(TXN_READ), &txn.base);
+}
+
+/* Sends a get, a scan and a read-only transaction to host 0 while it is transferring the leadership
+ * to host 1, whose disk is stalled. Each request needs a CLOCK command, because "a" has expired.
+ * Writes their IDs to `out_ids`. */
+static void read_expired_key_during_transfer(struct listing *listing, uint64_t out_ids[3])
 {
     struct test_host *leader = &cluster.hosts[0];
     leader->timeout_ms = 10000;
@@ -531,6 +545,7 @@ static void read_expired_key_during_transfer(struct listing *listing, uint64_t o
     test_cluster_run(&cluster, 20);
     out_ids[0] = test_host_send_get(leader, "a", "");
     out_ids[1] = request_page(leader, listing);
+    out_ids[2] = send_txn_read(leader, "a");
     test_cluster_run(&cluster, 10);
     cr_assert(replica_at(0)->transferring);
 }
@@ -538,21 +553,23 @@ static void read_expired_key_during_transfer(struct listing *listing, uint64_t o
 Test(shardhost_scan_snapshot_cluster, reads_of_an_expired_key_are_redirected_after_a_transfer)
 {
     struct listing listing = {.shard = TEST_HOST_SHARD};
-    uint64_t ids[2];
+    uint64_t ids[3];
     read_expired_key_during_transfer(&listing, ids);
     cluster.disk_stalled[1] = false;
     test_cluster_run(&cluster, 100);
     cr_assert(replica_at(1)->is_leader);
     cr_expect_eq(test_host_err(&cluster.hosts[0], ids[0]), NK_NOT_LEADER);
     cr_expect_str_eq(receive_page(&cluster.hosts[0], &listing, ids[1]), "not_leader");
+    cr_expect_eq(test_host_err(&cluster.hosts[0], ids[2]), NK_NOT_LEADER);
 }
 
 Test(shardhost_scan_snapshot_cluster, reads_of_an_expired_key_are_served_after_a_failed_transfer)
 {
     struct listing listing = {.shard = TEST_HOST_SHARD};
-    uint64_t ids[2];
+    uint64_t ids[3];
     read_expired_key_during_transfer(&listing, ids);
     test_cluster_run(&cluster, 5000);
     cr_expect_str_eq(receive_page(&cluster.hosts[0], &listing, ids[1]), "b=1");
     cr_expect_str_eq(test_host_value(&cluster.hosts[0], ids[0]), "");
+    cr_expect_eq(test_host_err(&cluster.hosts[0], ids[2]), NK_OK);
 }

@@ -43,8 +43,8 @@ struct kv_keyspaces {
 /* Returns whether the shard has ever stored a keyspace. */
 bool kv_has_keyspaces(const struct kv *kv);
 
-/* Returns whether the shard has ever had a keyspace or a revision floor. Release 0.10.0 cannot read
- * such a shard. */
+/* Returns whether the shard has a revision floor, or has had a keyspace since a restore last
+ * cleared it. Release 0.10.0 cannot read such a shard. */
 bool kv_has_revisions(const struct kv *kv);
 
 /* Returns the index of the last entry that has raised the revision of any keyspace, or 0 if there
