@@ -327,8 +327,14 @@ static void reject_deferred_writes(struct host *host)
     while ((first = nk_heap_peek(&host->pending.deferred)) != NULL &&
            first->order <= host_now_us(host)) {
         struct pending *pending = NK_CONTAINER_OF(first, struct pending, defer);
-        reject_write(&pending->request, NK_BUSY,
-                     "OVERLOADED: the disk cannot keep up with the write rate");
+        if (pending->request.replica->transferring) {
+            /* The gateway retries the write for the rest of its timeout. */
+            reject_write(&pending->request, NK_UNAVAILABLE,
+                         "the shard's leadership is being transferred");
+        } else {
+            reject_write(&pending->request, NK_BUSY,
+                         "OVERLOADED: the disk cannot keep up with the write rate");
+        }
         pending_free(&host->pending, &pending);
     }
 }

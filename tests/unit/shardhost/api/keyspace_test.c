@@ -228,7 +228,7 @@ static void reject_renewals(struct test_host *node, bool has_backlog)
         }
         run_for(node, 100);
     }
-    cr_assert_eq(test_host_err(node, id), NK_BUSY);
+    cr_assert_eq(test_host_err(node, id), NK_UNAVAILABLE);
     replica->transferring = false;
 }
 

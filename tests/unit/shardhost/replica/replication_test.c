@@ -497,6 +497,30 @@ Test(shardhost_replication, graceful_shutdown_transfers_leadership)
     test_cluster_close(&cluster);
 }
 
+/* Stalls the disks of both followers, so that no leader transfer from host 0 can complete. */
+static void open_with_stalled_followers(struct test_cluster *cluster)
+{
+    test_cluster_open(cluster);
+    cluster->disk_stalled[1] = cluster->disk_stalled[2] = true;
+    (void)test_host_send_put(&cluster->hosts[0], "a", "1");
+    test_cluster_run(cluster, 5);
+}
+
+/* The gateway retries NK_UNAVAILABLE, whereas it would return NK_BUSY to the client. */
+Test(shardhost_replication, slow_transfer_is_not_reported_as_overload)
+{
+    struct test_cluster cluster;
+    open_with_stalled_followers(&cluster);
+    struct test_host *node = &cluster.hosts[0];
+    struct replica *replica = ((struct host *)node->role)->by_shard[TEST_HOST_SHARD];
+    cr_assert_eq(replica_transfer_leadership(replica, 0), NK_OK);
+    node->timeout_ms = 100;
+    uint64_t put = test_host_send_put(node, "b", "1");
+    test_cluster_run(&cluster, 100);
+    cr_expect_eq(test_host_err(node, put), NK_UNAVAILABLE);
+    test_cluster_close(&cluster);
+}
+
 /* The followers commit the put, but the old leader cannot apply it until its own log has the
  * entry. */
 Test(shardhost_replication, stalled_leader_transfers_leadership)
