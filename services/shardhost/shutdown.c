@@ -21,6 +21,10 @@ struct shutdown {
     /* The last time during the shutdown at which the host led a shard or had a pending request. */
     uint64_t busy_us;
 
+    /* Set when the host has stopped waiting for leader transfers and pending requests. `busy_us`
+     * then no longer advances. */
+    bool stepped_down;
+
     /* The time until which flushes are started, or 0 if the next start needs no flushes. */
     uint64_t flush_deadline_us;
 
@@ -36,13 +40,10 @@ struct shutdown {
     enum nk_err fault;
 };
 
-static void transfer_or_step_down(struct replica *replica)
+static void step_down(struct replica *replica)
 {
-    /* Step down if no other voter can take over. */
-    if (replica_transfer_leadership(replica, 0) == NK_INVALID) {
-        struct raft_event event = {.type = RAFT_EVENT_RESIGN};
-        (void)replica_step(replica, &event, NULL);
-    }
+    struct raft_event event = {.type = RAFT_EVENT_RESIGN};
+    (void)replica_step(replica, &event, NULL);
 }
 
 /* Starts transferring the leadership of all shards, so that clients do not have to wait for
@@ -53,10 +54,35 @@ static void start_leader_transfers(struct host *host)
     evacuation_tick(host);
     peers_request_all_heartbeats(host->peers);
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        if (replica->is_leader && replica_has_peers(replica)) {
-            transfer_or_step_down(replica);
+        /* Step down if no other voter can take over. */
+        if (replica->is_leader && replica_has_peers(replica) &&
+            replica_transfer_leadership(replica, 0) == NK_INVALID) {
+            step_down(replica);
         }
     }
+}
+
+/* Steps down from every shard whose leader transfer has timed out, so that the followers elect a
+ * leader immediately. Returns whether there was such a shard. */
+static bool step_down_if_overdue(struct host *host)
+{
+    /* A leadership transfer takes one round trip to bring the successor's log up to date, and two
+     * more to elect the successor. */
+    uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
+                           3 * peers_measure_network(host->peers).round_trip_ms) *
+                          NK_US_PER_MS;
+    if (host->shutdown->stepped_down || host->tick_us < host->shutdown->started_us + timeout_us) {
+        return false;
+    }
+    host->shutdown->stepped_down = true;
+    bool found = false;
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        if (replica->is_leader && replica_has_peers(replica)) {
+            step_down(replica);
+            found = true;
+        }
+    }
+    return found;
 }
 
 /* Returns whether any local shard also has a replica on another host. */
@@ -117,8 +143,13 @@ uint64_t shutdown_tick(struct host *host)
         clock_anchors_save(host);
         write_final_checkpoint(host);
     }
-    if (!leaders_are_transferred(host) || host->pending.count > 0) {
+    if (!host->shutdown->stepped_down &&
+        (!leaders_are_transferred(host) || host->pending.count > 0)) {
         host->shutdown->busy_us = now_us;
+    }
+    if (step_down_if_overdue(host)) {
+        /* The next tick sends the messages to the followers. */
+        return now_us;
     }
     if (host->shutdown->timed_out || now_us < host->shutdown->deadline_us) {
         return UINT64_MAX;
@@ -143,17 +174,9 @@ uint64_t shutdown_tick(struct host *host)
  * leaders. Without a response, the outcome of such a write would be unknown. */
 bool shutdown_is_complete(const struct host *host)
 {
-    uint64_t now_us = host_now_us(host);
-
-    /* A leadership transfer takes one round trip to bring the successor's log up to date, and two
-     * more to elect the successor. */
-    uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
-                           3 * peers_measure_network(host->peers).round_trip_ms) *
-                          NK_US_PER_MS;
     uint64_t redirect_us = has_remote_replicas(host) ? REDIRECT_PERIOD_US : 0;
-    bool transferred =
-        now_us - host->shutdown->started_us >= timeout_us ||
-        (leaders_are_transferred(host) && now_us - host->shutdown->busy_us >= redirect_us);
+    bool transferred = (host->shutdown->stepped_down || leaders_are_transferred(host)) &&
+                       host_now_us(host) - host->shutdown->busy_us >= redirect_us;
     return transferred && group_commit_idle(host->group_commit) &&
            (host->jobs.running == 0 || host->shutdown->timed_out);
 }

@@ -506,6 +506,29 @@ static void open_with_stalled_followers(struct test_cluster *cluster)
     test_cluster_run(cluster, 5);
 }
 
+/* A write that receives no response would have an unknown outcome. */
+Test(shardhost_replication, graceful_shutdown_steps_down_if_the_transfer_fails)
+{
+    struct test_cluster cluster;
+    open_with_stalled_followers(&cluster);
+    struct test_host *node = &cluster.hosts[0];
+    const struct replica *replica = ((struct host *)node->role)->by_shard[TEST_HOST_SHARD];
+    node->timeout_ms = 10000;
+    shardhost_role_ops.stop(node->role);
+    uint64_t deferred = test_host_send_put(node, "b", "1");
+    while (replica->is_leader) {
+        cr_assert_not(shardhost_role_ops.stopped(node->role));
+        test_cluster_run(&cluster, 1);
+    }
+    cr_expect_not(shardhost_role_ops.stopped(node->role));
+    cr_expect_eq(test_host_err(node, deferred), NK_NOT_LEADER);
+    uint64_t late = test_host_send_put(node, "b", "2");
+    test_cluster_run(&cluster, 100);
+    cr_expect_eq(test_host_err(node, late), NK_NOT_LEADER);
+    cr_expect(shardhost_role_ops.stopped(node->role));
+    test_cluster_close(&cluster);
+}
+
 /* The gateway retries NK_UNAVAILABLE, whereas it would return NK_BUSY to the client. */
 Test(shardhost_replication, slow_transfer_is_not_reported_as_overload)
 {
