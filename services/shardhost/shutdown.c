@@ -18,12 +18,11 @@
 struct shutdown {
     uint64_t started_us;
 
-    /* The last time during the shutdown at which the host led a shard or had a pending request. */
-    uint64_t busy_us;
+    /* The time until which the host waits for leader transfers and pending requests. */
+    uint64_t transfer_deadline_us;
 
-    /* Set when the host has stopped waiting for leader transfers and pending requests. `busy_us`
-     * then no longer advances. */
-    bool stepped_down;
+    /* The last time at which the host waited for either, or stepped down. */
+    uint64_t busy_us;
 
     /* The time until which flushes are started, or 0 if the next start needs no flushes. */
     uint64_t flush_deadline_us;
@@ -62,19 +61,10 @@ static void start_leader_transfers(struct host *host)
     }
 }
 
-/* Steps down from every shard whose leader transfer has timed out, so that the followers elect a
- * leader immediately. Returns whether there was such a shard. */
-static bool step_down_if_overdue(struct host *host)
+/* Steps down from every shard that has other members, so that they elect a leader immediately.
+ * Returns whether the host led such a shard. */
+static bool step_down_from_all(struct host *host)
 {
-    /* A leadership transfer takes one round trip to bring the successor's log up to date, and two
-     * more to elect the successor. */
-    uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
-                           3 * peers_measure_network(host->peers).round_trip_ms) *
-                          NK_US_PER_MS;
-    if (host->shutdown->stepped_down || host->tick_us < host->shutdown->started_us + timeout_us) {
-        return false;
-    }
-    host->shutdown->stepped_down = true;
     bool found = false;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
         if (replica->is_leader && replica_has_peers(replica)) {
@@ -143,12 +133,14 @@ uint64_t shutdown_tick(struct host *host)
         clock_anchors_save(host);
         write_final_checkpoint(host);
     }
-    if (!host->shutdown->stepped_down &&
-        (!leaders_are_transferred(host) || host->pending.count > 0)) {
+    if (now_us < host->shutdown->transfer_deadline_us) {
+        if (!leaders_are_transferred(host) || host->pending.count > 0) {
+            host->shutdown->busy_us = now_us;
+        }
+    } else if (step_down_from_all(host)) {
+        /* This can happen repeatedly, because another stopping host may transfer its leadership to
+         * this one. The next tick sends the messages to the followers. */
         host->shutdown->busy_us = now_us;
-    }
-    if (step_down_if_overdue(host)) {
-        /* The next tick sends the messages to the followers. */
         return now_us;
     }
     if (host->shutdown->timed_out || now_us < host->shutdown->deadline_us) {
@@ -174,11 +166,14 @@ uint64_t shutdown_tick(struct host *host)
  * leaders. Without a response, the outcome of such a write would be unknown. */
 bool shutdown_is_complete(const struct host *host)
 {
-    uint64_t redirect_us = has_remote_replicas(host) ? REDIRECT_PERIOD_US : 0;
-    bool transferred = (host->shutdown->stepped_down || leaders_are_transferred(host)) &&
-                       host_now_us(host) - host->shutdown->busy_us >= redirect_us;
-    return transferred && group_commit_idle(host->group_commit) &&
-           (host->jobs.running == 0 || host->shutdown->timed_out);
+    const struct shutdown *shutdown = host->shutdown;
+
+    /* Use the start of the last tick, so that the period cannot pass within one slow tick. */
+    bool redirected =
+        (host->tick_us >= shutdown->transfer_deadline_us || leaders_are_transferred(host)) &&
+        host->tick_us >= shutdown->busy_us + REDIRECT_PERIOD_US;
+    return (redirected || !has_remote_replicas(host)) && group_commit_idle(host->group_commit) &&
+           (host->jobs.running == 0 || shutdown->timed_out);
 }
 
 void shutdown_open(struct host *host)
@@ -194,10 +189,17 @@ void shutdown_close(struct host *host)
 
 void shutdown_start(struct host *host)
 {
+    uint64_t now_us = host_now_us(host);
+
+    /* A leadership transfer takes one round trip to bring the successor's log up to date, and two
+     * more to elect the successor. */
+    uint64_t transfer_ms = host->config->raft.election_timeout_max_ms +
+                           3 * peers_measure_network(host->peers).round_trip_ms;
     host->stopping = true;
-    host->shutdown->started_us = host_now_us(host);
-    host->shutdown->busy_us = host->shutdown->started_us;
-    host->shutdown->deadline_us = host->shutdown->started_us + SHUTDOWN_TIMEOUT_US;
+    host->shutdown->started_us = now_us;
+    host->shutdown->transfer_deadline_us = now_us + transfer_ms * NK_US_PER_MS;
+    host->shutdown->busy_us = now_us;
+    host->shutdown->deadline_us = now_us + SHUTDOWN_TIMEOUT_US;
     if (log_truncation_avoid_replay(host)) {
         host->shutdown->flush_deadline_us = host->shutdown->deadline_us;
     }
@@ -211,10 +213,14 @@ uint64_t shutdown_next_us(const struct host *host)
     if (!host->stopping) {
         return UINT64_MAX;
     }
-    if (host_now_us(host) < shutdown->busy_us + REDIRECT_PERIOD_US) {
-        return shutdown->busy_us + REDIRECT_PERIOD_US;
+    uint64_t next_us = shutdown->timed_out ? UINT64_MAX : shutdown->deadline_us;
+    if (host->tick_us < shutdown->transfer_deadline_us) {
+        next_us = nk_min_u64(next_us, shutdown->transfer_deadline_us);
     }
-    return shutdown->timed_out ? UINT64_MAX : shutdown->deadline_us;
+    if (host->tick_us < shutdown->busy_us + REDIRECT_PERIOD_US) {
+        next_us = nk_min_u64(next_us, shutdown->busy_us + REDIRECT_PERIOD_US);
+    }
+    return next_us;
 }
 
 enum nk_err shutdown_fault(const struct host *host)

@@ -12,6 +12,7 @@
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
+#include "services/shardhost/shutdown.h"
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
@@ -506,26 +507,76 @@ static void open_with_stalled_followers(struct test_cluster *cluster)
     test_cluster_run(cluster, 5);
 }
 
+/* Runs the cluster until the stopping host 0 has stepped down. Returns the time for which the
+ * shutdown had requested that tick. */
+static uint64_t run_until_step_down(struct test_cluster *cluster)
+{
+    struct host *host = cluster->hosts[0].role;
+    uint64_t due_us = UINT64_MAX;
+    while (host->by_shard[TEST_HOST_SHARD]->is_leader) {
+        cr_assert_not(shardhost_role_ops.stopped(host));
+        due_us = shutdown_next_us(host);
+        test_cluster_run(cluster, 1);
+    }
+    return due_us;
+}
+
 /* A write that receives no response would have an unknown outcome. */
 Test(shardhost_replication, graceful_shutdown_steps_down_if_the_transfer_fails)
 {
     struct test_cluster cluster;
     open_with_stalled_followers(&cluster);
     struct test_host *node = &cluster.hosts[0];
-    const struct replica *replica = ((struct host *)node->role)->by_shard[TEST_HOST_SHARD];
     node->timeout_ms = 10000;
     shardhost_role_ops.stop(node->role);
     uint64_t deferred = test_host_send_put(node, "b", "1");
-    while (replica->is_leader) {
-        cr_assert_not(shardhost_role_ops.stopped(node->role));
-        test_cluster_run(&cluster, 1);
-    }
+    uint64_t due_us = run_until_step_down(&cluster);
+    cr_expect_leq(due_us, host_now_us(node->role));
     cr_expect_not(shardhost_role_ops.stopped(node->role));
-    cr_expect_eq(test_host_err(node, deferred), NK_NOT_LEADER);
+
+    /* The error depends on whether Raft aborted the transfer first. The gateway retries both. */
+    enum nk_err err = test_host_err(node, deferred);
+    cr_expect(err == NK_NOT_LEADER || err == NK_UNAVAILABLE);
     uint64_t late = test_host_send_put(node, "b", "2");
     test_cluster_run(&cluster, 100);
     cr_expect_eq(test_host_err(node, late), NK_NOT_LEADER);
     cr_expect(shardhost_role_ops.stopped(node->role));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replication, slow_tick_does_not_end_the_redirects_of_a_shutdown)
+{
+    struct test_cluster cluster;
+    open_with_stalled_followers(&cluster);
+    struct test_host *node = &cluster.hosts[0];
+    shardhost_role_ops.stop(node->role);
+    (void)run_until_step_down(&cluster);
+    fake_env_advance(&node->fake, 200);
+    cr_expect_not(shardhost_role_ops.stopped(node->role));
+    cr_expect_leq(shutdown_next_us(node->role), host_now_us(node->role));
+    test_cluster_run(&cluster, 1);
+    cr_expect(shardhost_role_ops.stopped(node->role));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replication, stopping_host_steps_down_again_if_it_receives_a_leadership)
+{
+    struct test_cluster cluster;
+    open_with_stalled_followers(&cluster);
+    struct host *host = cluster.hosts[0].role;
+    shardhost_role_ops.stop(host);
+    (void)run_until_step_down(&cluster);
+    cluster.disk_stalled[1] = cluster.disk_stalled[2] = false;
+    struct host *other = cluster.hosts[test_cluster_leader(&cluster, 5000)].role;
+    struct replica *leader = other->by_shard[TEST_HOST_SHARD];
+    const struct replica *replica = host->by_shard[TEST_HOST_SHARD];
+
+    /* A real process could still be flushing at this point. */
+    test_cluster_run(&cluster, 200);
+    cr_assert_eq(replica_transfer_leadership(leader, replica->replica_id), NK_OK);
+    test_cluster_run(&cluster, 50);
+    cr_expect_not(replica->is_leader);
+    cr_expect_not(shardhost_role_ops.stopped(host));
     test_cluster_close(&cluster);
 }
 
