@@ -10,10 +10,14 @@
 
 /* How long a graceful shutdown starts flushes, and how long it waits for a disk that has stopped
  * completing them. */
-#define SHUTDOWN_TIMEOUT_US (3 * NK_US_PER_SEC)
+#define SHUTDOWN_TIMEOUT_US  (3 * NK_US_PER_SEC)
+
+/* The longest wait for leader transfers. The elections that follow write to the log, which must be
+ * idle again when the shutdown times out. */
+#define TRANSFER_WAIT_MAX_US (SHUTDOWN_TIMEOUT_US / 2)
 
 /* How long a graceful shutdown keeps redirecting gateways to the new leaders. */
-#define REDIRECT_PERIOD_US  (100 * NK_US_PER_MS)
+#define REDIRECT_PERIOD_US   (100 * NK_US_PER_MS)
 
 struct shutdown {
     uint64_t started_us;
@@ -21,8 +25,11 @@ struct shutdown {
     /* The time until which the host waits for leader transfers and pending requests. */
     uint64_t transfer_deadline_us;
 
-    /* The last time at which the host waited for either, or stepped down. */
+    /* The last time at which the host waited for either, or announced that it had stepped down. */
     uint64_t busy_us;
+
+    /* Whether the host stepped down in the last tick. The next tick sends the announcement. */
+    bool stepped_down;
 
     /* The time until which flushes are started, or 0 if the next start needs no flushes. */
     uint64_t flush_deadline_us;
@@ -133,14 +140,16 @@ uint64_t shutdown_tick(struct host *host)
         clock_anchors_save(host);
         write_final_checkpoint(host);
     }
-    if (now_us < host->shutdown->transfer_deadline_us) {
-        if (!leaders_are_transferred(host) || host->pending.count > 0) {
-            host->shutdown->busy_us = now_us;
-        }
-    } else if (step_down_from_all(host)) {
-        /* This can happen repeatedly, because another stopping host may transfer its leadership to
-         * this one. The next tick sends the messages to the followers. */
-        host->shutdown->busy_us = now_us;
+    bool overdue = now_us >= host->shutdown->transfer_deadline_us;
+    bool waiting = !overdue && (!leaders_are_transferred(host) || host->pending.count > 0);
+    if (waiting || host->shutdown->stepped_down) {
+        host->shutdown->busy_us = host_now_us(host);
+    }
+
+    /* The host may have to step down more than once, because another stopping host can transfer
+     * its leadership to this one. */
+    host->shutdown->stepped_down = overdue && step_down_from_all(host);
+    if (host->shutdown->stepped_down) {
         return now_us;
     }
     if (host->shutdown->timed_out || now_us < host->shutdown->deadline_us) {
@@ -167,11 +176,9 @@ uint64_t shutdown_tick(struct host *host)
 bool shutdown_is_complete(const struct host *host)
 {
     const struct shutdown *shutdown = host->shutdown;
-
-    /* Use the start of the last tick, so that the period cannot pass within one slow tick. */
-    bool redirected =
-        (host->tick_us >= shutdown->transfer_deadline_us || leaders_are_transferred(host)) &&
-        host->tick_us >= shutdown->busy_us + REDIRECT_PERIOD_US;
+    bool released = host->tick_us >= shutdown->transfer_deadline_us ? !shutdown->stepped_down
+                                                                    : leaders_are_transferred(host);
+    bool redirected = released && host->tick_us >= shutdown->busy_us + REDIRECT_PERIOD_US;
     return (redirected || !has_remote_replicas(host)) && group_commit_idle(host->group_commit) &&
            (host->jobs.running == 0 || shutdown->timed_out);
 }
@@ -197,7 +204,8 @@ void shutdown_start(struct host *host)
                            3 * peers_measure_network(host->peers).round_trip_ms;
     host->stopping = true;
     host->shutdown->started_us = now_us;
-    host->shutdown->transfer_deadline_us = now_us + transfer_ms * NK_US_PER_MS;
+    host->shutdown->transfer_deadline_us =
+        now_us + nk_min_u64(transfer_ms * NK_US_PER_MS, TRANSFER_WAIT_MAX_US);
     host->shutdown->busy_us = now_us;
     host->shutdown->deadline_us = now_us + SHUTDOWN_TIMEOUT_US;
     if (log_truncation_avoid_replay(host)) {

@@ -538,7 +538,7 @@ Test(shardhost_replication, graceful_shutdown_steps_down_if_the_transfer_fails)
     enum nk_err err = test_host_err(node, deferred);
     cr_expect(err == NK_NOT_LEADER || err == NK_UNAVAILABLE);
     uint64_t late = test_host_send_put(node, "b", "2");
-    test_cluster_run(&cluster, 100);
+    test_cluster_run(&cluster, 101);
     cr_expect_eq(test_host_err(node, late), NK_NOT_LEADER);
     cr_expect(shardhost_role_ops.stopped(node->role));
     test_cluster_close(&cluster);
@@ -550,11 +550,30 @@ Test(shardhost_replication, slow_tick_does_not_end_the_redirects_of_a_shutdown)
     open_with_stalled_followers(&cluster);
     struct test_host *node = &cluster.hosts[0];
     shardhost_role_ops.stop(node->role);
+    test_cluster_run(&cluster, 50);
+
+    /* A host with a stalled disk receives only one tick per millisecond. */
+    cluster.disk_stalled[0] = true;
     (void)run_until_step_down(&cluster);
+    cluster.disk_stalled[0] = false;
     fake_env_advance(&node->fake, 200);
     cr_expect_not(shardhost_role_ops.stopped(node->role));
-    cr_expect_leq(shutdown_next_us(node->role), host_now_us(node->role));
+    test_cluster_run(&cluster, 100);
+    cr_expect_not(shardhost_role_ops.stopped(node->role));
     test_cluster_run(&cluster, 1);
+    cr_expect(shardhost_role_ops.stopped(node->role));
+    test_cluster_close(&cluster);
+}
+
+/* The process would otherwise exceed its stop timeout and exit with an error. */
+Test(shardhost_replication, long_election_timeout_does_not_delay_a_shutdown)
+{
+    struct test_cluster cluster;
+    open_with_stalled_followers(&cluster);
+    struct test_host *node = &cluster.hosts[0];
+    node->fake.config.raft.election_timeout_max_ms = 60000;
+    shardhost_role_ops.stop(node->role);
+    test_cluster_run(&cluster, 2000);
     cr_expect(shardhost_role_ops.stopped(node->role));
     test_cluster_close(&cluster);
 }
