@@ -15,6 +15,11 @@ struct group {
     /* The last configuration in the log of that leader. */
     struct raft_configuration configuration;
 
+    /* The term and the last configuration of the newest leader on a lost machine that has returned
+     * before its ban. They are separate because a recovery may still discard that leader's log. */
+    uint64_t returned_term;
+    struct raft_configuration returned_configuration;
+
     /* The highest commit index of any replica, and that replica's term at the time. */
     uint64_t commit;
     uint64_t commit_term;
@@ -107,6 +112,7 @@ void oracle_record_restart(struct oracle *oracle, uint32_t shard, uint64_t term)
 {
     oracle->groups[shard].restart_term = term;
     oracle->groups[shard].commit = 0;
+    oracle->groups[shard].returned_term = 0;
 }
 
 const struct nk_cluster_registry *oracle_registry(const struct oracle *oracle)
@@ -146,6 +152,12 @@ static bool lists_store(const struct raft_configuration *configuration, uint64_t
     return false;
 }
 
+static const struct raft_configuration *newest_configuration(const struct group *group)
+{
+    return group->returned_term > group->term ? &group->returned_configuration
+                                              : &group->configuration;
+}
+
 /* Checks a store's transitions into and out of the decommissioning state. A store that no group
  * lists anymore may be removed although its disk is still mounted. */
 static void observe_decommission(struct oracle *oracle, const struct nk_cluster_registry *registry,
@@ -163,7 +175,7 @@ static void observe_decommission(struct oracle *oracle, const struct nk_cluster_
         scenario_count(oracle->scenario, ACTION_CANCEL_DECOMMISSION);
     } else if (previous == NK_STORE_DECOMMISSIONING && record->state == NK_STORE_REMOVED) {
         for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
-            if (lists_store(&oracle->groups[shard].configuration, record->store)) {
+            if (lists_store(newest_configuration(&oracle->groups[shard]), record->store)) {
                 return;
             }
         }
@@ -410,6 +422,22 @@ void oracle_observe(struct oracle *oracle, struct machine *machine)
     }
 }
 
+void oracle_observe_lost(struct oracle *oracle, const struct machine *machine)
+{
+    if (nk_cluster_registry_is_banned(&oracle->registry, machine->store)) {
+        return;
+    }
+    for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
+        struct group *group = &oracle->groups[shard];
+        struct shardhost_replica replica;
+        if (shardhost_inspect(machine_shardhost(machine), shard, &replica) && replica.is_leader &&
+            replica.term >= group->returned_term) {
+            group->returned_term = replica.term;
+            group->returned_configuration = *replica.configuration;
+        }
+    }
+}
+
 /* ---- Stores and links ---- */
 
 /* Returns the member on which an intact copy of the store is mounted, or NULL. */
@@ -597,7 +625,7 @@ void oracle_check_healthy_report(struct oracle *oracle, const struct machine *re
     }
 }
 
-/* The replicas on a lost machine are not observed, but they count if the machine has returned
+/* The replicas on a lost machine are not checked, but they count if the machine has returned
  * and has not been banned. */
 static bool is_lost_machine_running(const struct oracle *oracle)
 {

@@ -21,6 +21,10 @@ void oracle_close(struct oracle **oracle);
 /* Records and checks the state of a machine whose shardhost is running. */
 void oracle_observe(struct oracle *oracle, struct machine *machine);
 
+/* Records the configurations of the leaders on a lost machine whose shardhost is running again.
+ * Until the machine is banned, such a leader can remove a store that is being decommissioned. */
+void oracle_observe_lost(struct oracle *oracle, const struct machine *machine);
+
 /* Checks the invariants that span machines. Must be called at every step, both before and after
  * faults begin or end. */
 void oracle_sample(struct oracle *oracle);

@@ -107,6 +107,9 @@ void scenario_observe(struct sim_process *process)
 {
     struct scenario *scenario = process->world->scenario;
     if (process->node->kind == SIM_NODE_LOST) {
+        if (process->role_type == SIM_SHARDHOST) {
+            oracle_observe_lost(scenario->oracle, machine_of(process));
+        }
         return;
     }
     if (scenario->swarm != NULL) {
