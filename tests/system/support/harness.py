@@ -115,8 +115,9 @@ _reservations = []
 
 
 def _reserve_port(port):
-    """Reserves a port. Returns False if the port is in use or has been reserved by a test. A
-    reserved port may appear free while that test's server is down."""
+    """Reserves a port until the returned socket is closed. Returns None if the port is in use or
+    has been reserved by a test. A reserved port may appear free while that test's server is
+    down."""
     reservation = socket.socket(socket.AF_UNIX)
     with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
         try:
@@ -125,18 +126,33 @@ def _reserve_port(port):
             udp.bind(("127.0.0.1", port))
         except OSError:
             reservation.close()
-            return False
-    _reservations.append(reservation)
-    return True
+            return None
+    return reservation
+
+
+def _random_port():
+    return random.SystemRandom().randrange(20000, 32000)
+
+
+def reserve_port():
+    """Reserves a port outside the ephemeral range. Returns the port, and a socket that the caller
+    closes to release the port."""
+    while not (reservation := _reserve_port(port := _random_port())):
+        pass
+    return port, reservation
 
 
 def free_spaced_ports(count):
     """Reserves `count` evenly spaced ports and returns (first, step). The ports are outside the
     ephemeral range, so servers can reuse them across restarts."""
     while True:
-        first, step = random.SystemRandom().randrange(20000, 32000), 100
-        if all(_reserve_port(first + i * step) for i in range(count)):
+        first, step = _random_port(), 100
+        reservations = [_reserve_port(first + i * step) for i in range(count)]
+        if all(reservations):
+            _reservations.extend(reservations)
             return first, step
+        for reservation in filter(None, reservations):
+            reservation.close()
 
 
 def free_port():

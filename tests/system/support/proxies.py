@@ -10,7 +10,6 @@ import functools
 import math
 import os
 import queue
-import socket
 import threading
 import time
 
@@ -40,16 +39,16 @@ class _Port:
 
     def __init__(self, host, accept):
         self.accept = accept
-        self._reservation = socket.socket()
-        self._reservation.bind((host, 0))
-        self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self.address = f"{host}:{self._reservation.getsockname()[1]}"
+        # An ephemeral port may have belonged to a node that another test has stopped. The peers of
+        # that node continue to connect to it, and a Link would count their connections.
+        port, self._reservation = harness.reserve_port()
+        self._endpoint = host, port
+        self.address = f"{host}:{port}"
         self._server = None
 
     async def listen(self):
         self._server = self._server or await asyncio.start_server(
-            lambda *streams: self.accept(*streams), *self._reservation.getsockname(),
-            reuse_address=True)
+            lambda *streams: self.accept(*streams), *self._endpoint, reuse_address=True)
 
     def refuse(self):
         if self._server:
