@@ -93,16 +93,19 @@ class Misconfiguration(unittest.TestCase):
                              EXIT_CONFIG, "NORIKV_RAFT_LEASE_MS", '"x"')
         self.assertFalse((self.directory / "data").exists(), "data_dir was created")
 
-    def expect_startup_error(self, codes, *words, **changes):
+    def expect_startup_error(self, codes, *words, also_detected_by=None, **changes):
         """Checks a startup failure that occurs after the configuration has been parsed. The log may
-        contain other lines, but exactly one line must have the level ERROR."""
+        contain other lines, but exactly one line must have the level ERROR. The role
+        `also_detected_by` may report the same cause if the server does not stop it first."""
         run = self.run_program(*self.base_flags(**changes))
         self.assertIn(run.returncode, codes, run.stderr)
         errors = [line for line in map(json.loads, run.stderr.splitlines())
                   if line["level"] == "ERROR"]
-        self.assertEqual(len(errors), 1, run.stderr)
-        for word in words:
-            self.assertIn(word, errors[0]["fields"]["reason"])
+        repeated = any(error["target"] == also_detected_by for error in errors)
+        self.assertEqual(len(errors), 1 + repeated, run.stderr)
+        for error in errors:
+            for word in words:
+                self.assertIn(word, error["fields"]["reason"])
         return run
 
     def test_rejects_an_unwritable_data_dir(self):
@@ -164,7 +167,8 @@ class Misconfiguration(unittest.TestCase):
         node = self.running_node("--total-shards", "16")
         self.assertEqual(node.stop(), 0)
         before = self.files(node.data_dir)
-        self.expect_startup_error((EXIT_CONFIG,), "16", "32", **{"--total-shards": "32"})
+        self.expect_startup_error((EXIT_CONFIG,), "16", "32", also_detected_by="gateway",
+                                  **{"--total-shards": "32"})
         self.assertEqual(self.files(node.data_dir), before)
         node.start()
         self.expect_data_intact(node)
