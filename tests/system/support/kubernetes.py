@@ -92,17 +92,23 @@ def _import_server_images(work):
 
 def _create_volumes(work):
     """Creates empty volumes. A volume is not reused after its claim has been deleted."""
-    volumes = []
+    # With immediate binding, the scheduler can miss the binding of a claim, and then leaves the pod
+    # pending for five minutes.
+    objects = [{
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+        "metadata": {"name": "local",
+                     "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+        "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer"}]
     for number in range(VOLUME_COUNT):
         path = work / f"volume{number}"
         path.mkdir()
-        volumes.append({
+        objects.append({
             "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": path.name},
             "spec": {"capacity": {"storage": "200Gi"}, "accessModes": ["ReadWriteOnce"],
-                     "local": {"path": str(path)},
+                     "storageClassName": "local", "local": {"path": str(path)},
                      "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
                          {"key": "kubernetes.io/hostname", "operator": "Exists"}]}]}}}})
-    command("kubectl", "create", "--filename", "-", input=yaml.safe_dump_all(volumes))
+    command("kubectl", "create", "--filename", "-", input=yaml.safe_dump_all(objects))
 
 
 def _preserve_logs():
