@@ -200,6 +200,11 @@ Test(env_zmq_links, closing_a_link_always_resets_the_gauge)
  * link. */
 Test(env_zmq_links, reopening_a_link_always_succeeds)
 {
+    /* ZeroMQ closes sockets on another thread, which can fall behind by more than 1,024
+     * descriptors. Raise the limit, as the programs do. */
+    struct rlimit limit;
+    cr_assert_eq(getrlimit(RLIMIT_NOFILE, &limit), 0);
+    cr_assert_eq(setrlimit(RLIMIT_NOFILE, &(struct rlimit){limit.rlim_max, limit.rlim_max}), 0);
     struct fixture fixture;
     fixture_open(&fixture);
     for (int i = 0; i < 500; i++) {
