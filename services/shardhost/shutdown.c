@@ -25,7 +25,8 @@ struct shutdown {
     /* The time until which the host waits for leader transfers and pending requests. */
     uint64_t transfer_deadline_us;
 
-    /* The last time at which the host waited for either, or announced that it had stepped down. */
+    /* The start of the redirect period: the last time at which the host waited for a leader
+     * transfer or a pending request, or announced that it had stepped down. */
     uint64_t busy_us;
 
     /* Whether the host stepped down in the last tick. The next tick sends the announcement. */

@@ -10,8 +10,8 @@ void shutdown_close(struct host *host);
 
 void shutdown_start(struct host *host);
 
-/* Tracks the progress of a shutdown. Returns the current time if another tick must follow at
- * once, and UINT64_MAX otherwise. Use shutdown_next_us to get the next deadline. */
+/* Tracks the progress of a shutdown. Returns the current time if another tick must follow
+ * immediately, and UINT64_MAX otherwise. Use shutdown_next_us to get the next deadline. */
 uint64_t shutdown_tick(struct host *host);
 
 /* Returns whether the process may exit. */
