@@ -8,12 +8,11 @@
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/replica/replica.h"
 
-/* How long a graceful shutdown starts flushes, and how long it waits for a disk that has stopped
- * completing them. */
+/* How long a graceful shutdown starts flushes, and how long it waits for a flush or a log write
+ * that does not complete. */
 #define SHUTDOWN_TIMEOUT_US  (3 * NK_US_PER_SEC)
 
-/* The longest wait for leader transfers. The elections that follow write to the log, which must be
- * idle again when the shutdown times out. */
+/* The longest wait for leader transfers, which leaves time for the final checkpoint. */
 #define TRANSFER_WAIT_MAX_US (SHUTDOWN_TIMEOUT_US / 2)
 
 /* How long a graceful shutdown keeps redirecting gateways to the new leaders. */
@@ -35,7 +34,7 @@ struct shutdown {
     /* The time until which flushes are started, or 0 if the next start needs no flushes. */
     uint64_t flush_deadline_us;
 
-    /* The time by which the log must have been written. */
+    /* The time after which reads, flushes and compactions are abandoned. */
     uint64_t deadline_us;
 
     /* Whether the deadline has passed. The shutdown then waits only for the log. */
@@ -126,62 +125,83 @@ static void write_final_checkpoint(struct host *host)
     }
 }
 
-/* Enforces the shutdown timeout. Log records that have not been written by then are a fatal error,
- * whereas unfinished reads and flushes can be abandoned without losing data. */
+/* Waits for the leader transfers, and steps down if they fail. The host withdraws only after the
+ * redirect period, because gateways continue to send it requests until they learn of the new
+ * leaders. Without a response, the outcome of such a write would be unknown. */
+static void release_leaderships(struct host *host)
+{
+    struct shutdown *shutdown = host->shutdown;
+    bool overdue = host->tick_us >= shutdown->transfer_deadline_us;
+    bool waiting = !overdue && (!leaders_are_transferred(host) || host->pending.count > 0);
+    if (waiting || shutdown->stepped_down) {
+        shutdown->busy_us = host_now_us(host);
+    }
+
+    /* The host may have to step down more than once, because another stopping host can transfer
+     * its leadership to this one. */
+    shutdown->stepped_down = overdue && step_down_from_all(host);
+    host->withdrawn =
+        !shutdown->stepped_down && host->tick_us >= shutdown->busy_us + REDIRECT_PERIOD_US;
+}
+
+/* Returns the time by which the running group commit must complete, or UINT64_MAX if none is
+ * running. Each group commit has its own timeout, because a slow disk is not a failure. */
+static uint64_t log_deadline_us(const struct host *host)
+{
+    uint64_t started_us;
+    return group_commit_is_running(host->group_commit, &started_us)
+               ? nk_max_u64(host->shutdown->deadline_us, started_us + SHUTDOWN_TIMEOUT_US)
+               : UINT64_MAX;
+}
+
+static void log_abandoned_jobs(const struct host *host)
+{
+    const char *call;
+    uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);
+    uint64_t running_us = since_us != 0 && since_us < host->tick_us ? host->tick_us - since_us : 0;
+    nk_log_warn(&host->env->log, "shardhost",
+                "shutdown timed out waiting for reads, flushes and compactions",
+                NK_LOG_NUMBER("jobs", host->jobs.running), NK_LOG_TEXT("call", call),
+                NK_LOG_NUMBER("running_ms", running_us / NK_US_PER_MS));
+}
+
+/* Enforces the shutdown timeouts. A log write that times out is a fatal error, whereas unfinished
+ * reads and flushes can be abandoned without losing data. */
+static void check_timeouts(struct host *host)
+{
+    struct shutdown *shutdown = host->shutdown;
+    if (host->tick_us >= log_deadline_us(host)) {
+        shutdown->fault = group_commit_delay_cause(host->group_commit);
+    } else if (!shutdown->timed_out && host->tick_us >= shutdown->deadline_us) {
+        shutdown->timed_out = true;
+        if (host->jobs.running > 0) {
+            log_abandoned_jobs(host);
+        }
+    }
+}
+
 uint64_t shutdown_tick(struct host *host)
 {
-    uint64_t now_us = host->tick_us;
     if (!host->stopping) {
         return UINT64_MAX;
     }
-    if (now_us < host->shutdown->flush_deadline_us) {
+    if (host->tick_us < host->shutdown->flush_deadline_us) {
         continue_flushing(host);
     }
     if (!host->shutdown->timed_out) {
         clock_anchors_save(host);
         write_final_checkpoint(host);
     }
-    bool overdue = now_us >= host->shutdown->transfer_deadline_us;
-    bool waiting = !overdue && (!leaders_are_transferred(host) || host->pending.count > 0);
-    if (waiting || host->shutdown->stepped_down) {
-        host->shutdown->busy_us = host_now_us(host);
-    }
-
-    /* The host may have to step down more than once, because another stopping host can transfer
-     * its leadership to this one. */
-    host->shutdown->stepped_down = overdue && step_down_from_all(host);
-    if (host->shutdown->stepped_down) {
-        return now_us;
-    }
-    if (host->shutdown->timed_out || now_us < host->shutdown->deadline_us) {
-        return UINT64_MAX;
-    }
-    host->shutdown->timed_out = true;
-    if (!group_commit_idle(host->group_commit)) {
-        host->shutdown->fault = group_commit_delay_cause(host->group_commit);
-    } else if (host->jobs.running > 0) {
-        const char *call;
-        uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);
-        uint64_t running_us = since_us != 0 && since_us < now_us ? now_us - since_us : 0;
-        nk_log_warn(&host->env->log, "shardhost",
-                    "shutdown timed out waiting for reads, flushes and compactions",
-                    NK_LOG_NUMBER("jobs", host->jobs.running), NK_LOG_TEXT("call", call),
-                    NK_LOG_NUMBER("running_ms", running_us / NK_US_PER_MS));
-    }
-    return UINT64_MAX;
+    release_leaderships(host);
+    check_timeouts(host);
+    return host->shutdown->stepped_down ? host->tick_us : UINT64_MAX;
 }
 
-/* Returns whether the graceful shutdown is complete. The host keeps responding briefly after it has
- * transferred leadership, because gateways continue to send it requests until they learn of the new
- * leaders. Without a response, the outcome of such a write would be unknown. */
 bool shutdown_is_complete(const struct host *host)
 {
-    const struct shutdown *shutdown = host->shutdown;
-    bool released = host->tick_us >= shutdown->transfer_deadline_us ? !shutdown->stepped_down
-                                                                    : leaders_are_transferred(host);
-    bool redirected = released && host->tick_us >= shutdown->busy_us + REDIRECT_PERIOD_US;
-    return (redirected || !has_remote_replicas(host)) && group_commit_idle(host->group_commit) &&
-           (host->jobs.running == 0 || shutdown->timed_out);
+    return (host->withdrawn || !has_remote_replicas(host)) &&
+           group_commit_idle(host->group_commit) &&
+           (host->jobs.running == 0 || host->shutdown->timed_out);
 }
 
 void shutdown_open(struct host *host)
@@ -222,7 +242,7 @@ uint64_t shutdown_next_us(const struct host *host)
     if (!host->stopping) {
         return UINT64_MAX;
     }
-    uint64_t next_us = shutdown->timed_out ? UINT64_MAX : shutdown->deadline_us;
+    uint64_t next_us = shutdown->timed_out ? log_deadline_us(host) : shutdown->deadline_us;
     if (host->tick_us < shutdown->transfer_deadline_us) {
         next_us = nk_min_u64(next_us, shutdown->transfer_deadline_us);
     }
@@ -244,10 +264,8 @@ void shutdown_explain_fault(const struct host *host, struct nk_text *reason)
                         : fault == NK_BUSY
                             ? "the process is out of file descriptors or kernel memory"
                             : "the disk is not responding";
-    nk_text_printf(
-        reason,
-        "failed to write the Raft log within %u s of starting the shutdown: %s; "
-        "unacknowledged writes may be lost",
-        (unsigned)((host->shutdown->deadline_us - host->shutdown->started_us) / NK_US_PER_SEC),
-        cause);
+    nk_text_printf(reason,
+                   "failed to write the Raft log within %u s of starting the shutdown: %s; "
+                   "unacknowledged writes may be lost",
+                   (unsigned)((host->tick_us - host->shutdown->started_us) / NK_US_PER_SEC), cause);
 }

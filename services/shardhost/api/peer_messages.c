@@ -218,6 +218,12 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
     if (event->shard >= host->shard_count) {
         return;
     }
+
+    /* Under load, the log of a follower is never idle, so the shutdown could not complete. The
+     * leader sends these entries again after the restart. */
+    if (host->withdrawn && event->message->entry_count > 0) {
+        return;
+    }
     struct replica *replica = host->by_shard[event->shard];
     struct raft_message copy = *event->message;
     const struct raft_message *message = &copy;

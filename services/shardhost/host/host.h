@@ -87,6 +87,10 @@ struct host {
     /* Whether a graceful shutdown has started. Only shutdown_start sets it. */
     bool stopping;
 
+    /* Whether a stopping host has released its leaderships and finished redirecting requests. It
+     * then ignores new entries, so that its log becomes idle. Only shutdown_tick sets it. */
+    bool withdrawn;
+
     /* The storage services. Each one is modified only through the functions of its own header.
      * `identity_value` writes the identity once the store belongs to a cluster. */
     struct identity identity;

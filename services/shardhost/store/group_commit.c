@@ -60,6 +60,9 @@ struct group_commit {
     /* Remains set while a failed group commit waits for its retry. */
     bool running;
 
+    /* The time of the first attempt to write the running group commit. */
+    uint64_t started_us;
+
     /* The time of the retry, or 0 while the write is in progress. */
     uint64_t retry_us;
 
@@ -105,6 +108,7 @@ void group_commit_begin(struct group_commit *commit)
     }
     commit->bytes = bytes;
     commit->running = true;
+    commit->started_us = nk_mono_us(&commit->env->clock);
     commit->started_count++;
     take_next_waiters(commit,
                       NK_BUG_INJECTED(responds_before_fsync) ? &commit->durable : &commit->current);
@@ -225,6 +229,14 @@ enum nk_err group_commit_delay_cause(const struct group_commit *commit)
 size_t group_commit_bytes(const struct group_commit *commit)
 {
     return raftlog_staged_bytes(commit->log) + commit->bytes;
+}
+
+bool group_commit_is_running(const struct group_commit *commit, uint64_t *out_started_us)
+{
+    if (commit->running) {
+        *out_started_us = commit->started_us;
+    }
+    return commit->running;
 }
 
 bool group_commit_idle(const struct group_commit *commit)

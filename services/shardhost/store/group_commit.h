@@ -51,6 +51,10 @@ enum nk_err group_commit_delay_cause(const struct group_commit *commit);
 /* Returns the number of bytes that are staged or being written. */
 size_t group_commit_bytes(const struct group_commit *commit);
 
+/* Returns whether a group commit is running or waiting for a retry. If it is, sets *out_started_us
+ * to the monotonic time of its first attempt. */
+bool group_commit_is_running(const struct group_commit *commit, uint64_t *out_started_us);
+
 /* Returns whether all staged records are durable. */
 bool group_commit_idle(const struct group_commit *commit);
 

@@ -160,6 +160,17 @@ class DegradedNode(unittest.TestCase):
         self.assertEqual((self.cluster.leaders(), harness.elections(self.nodes)),
                          (leaders, elections))
 
+    def test_graceful_shutdown_succeeds_if_the_log_is_never_idle(self):
+        """The other nodes commit new entries during each log write of the stopping node."""
+        stopping = self.nodes[1]
+        load = Load([node for node in self.nodes if node is not stopping])
+        try:
+            with self.disks[stopping].delayed(50_000):
+                self.cluster.stop(stopping)
+        finally:
+            load.finish()
+        self.assertEqual(load.failures(), [])
+
     def test_tolerates_a_hung_disk(self):
         degraded = self.nodes[1]
 

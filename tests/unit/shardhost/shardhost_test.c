@@ -4,6 +4,7 @@
 #include <stdio.h>
 
 #include "services/shardhost/shardhost.h"
+#include "services/shardhost/shutdown.h"
 
 #include "test_host.h"
 
@@ -197,6 +198,50 @@ Test(shardhost_role, shutdown_times_out_on_an_unwritable_log)
         cr_expect_not_null(strstr(reason, cases[i].reason), "%s", reason);
         test_host_close(&node);
     }
+}
+
+/* Stops the host with two group commits to write. Completes the first one after two seconds, and
+ * returns two seconds later. */
+static void stop_with_slow_log(struct test_host *node)
+{
+    test_host_open(node);
+    cr_assert_eq(test_host_put_many(node, 1), 1);
+    for (size_t i = 0; i < 2; i++) {
+        (void)test_host_send_put(node, "a", "1");
+        test_host_tick(node);
+    }
+    ops->stop(node->role);
+    fake_env_advance(&node->fake, 2000);
+    (void)fake_env_run_jobs(&node->fake);
+    test_host_tick(node);
+    fake_env_advance(&node->fake, 2000);
+    test_host_tick(node);
+    cr_expect(!ops->stopped(node->role));
+}
+
+Test(shardhost_role, shutdown_waits_for_a_slow_log)
+{
+    struct test_host node;
+    stop_with_slow_log(&node);
+    test_host_settle(&node);
+    const char *reason;
+    cr_expect_eq(test_host_fault(&node, &reason), NK_OK, "%s", reason);
+    cr_expect(ops->stopped(node.role));
+    test_host_close(&node);
+}
+
+Test(shardhost_role, shutdown_times_out_on_a_log_that_stalls_late)
+{
+    struct test_host node;
+    stop_with_slow_log(&node);
+    const char *reason;
+    cr_expect_eq(test_host_fault(&node, &reason), NK_OK, "%s", reason);
+    cr_expect_eq(shutdown_next_us(node.role), nk_mono_us(&node.fake.env.clock) + NK_US_PER_SEC);
+    fake_env_advance(&node.fake, 1000);
+    test_host_tick(&node);
+    cr_expect_eq(test_host_fault(&node, &reason), NK_TIMEOUT);
+    cr_expect_not_null(strstr(reason, "within 5 s"), "%s", reason);
+    test_host_close(&node);
 }
 
 static void stop_during_read(struct test_host *node)

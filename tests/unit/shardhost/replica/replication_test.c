@@ -599,6 +599,35 @@ Test(shardhost_replication, stopping_host_steps_down_again_if_it_receives_a_lead
     test_cluster_close(&cluster);
 }
 
+/* A new entry arrives during each log write of the stopping follower, so its log would never become
+ * idle if it continued to accept entries. */
+Test(shardhost_replication, graceful_shutdown_of_a_follower_completes_under_load)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *follower = &cluster.hosts[2];
+    cluster.disk_stalled[2] = true;
+    shardhost_role_ops.stop(follower->role);
+    for (size_t writes = 0; !shardhost_role_ops.stopped(follower->role); writes++) {
+        cr_assert_lt(writes, 50);
+        cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+        test_cluster_run(&cluster, 20);
+        (void)fake_env_run_jobs(&follower->fake);
+        test_host_tick(follower);
+    }
+    const char *reason;
+    cr_expect_eq(test_host_fault(follower, &reason), NK_OK, "%s", reason);
+
+    /* The entries that the follower ignored are sent again after its restart. */
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
+    cluster.disk_stalled[2] = false;
+    test_cluster_kill(&cluster, 2);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 500);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "2");
+    test_cluster_close(&cluster);
+}
+
 /* The gateway retries NK_UNAVAILABLE, whereas it would return NK_BUSY to the client. */
 Test(shardhost_replication, slow_transfer_is_not_reported_as_overload)
 {
