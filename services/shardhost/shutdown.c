@@ -263,7 +263,7 @@ void shutdown_explain_fault(const struct host *host, struct nk_text *reason)
     const char *cause = fault == NK_NO_SPACE ? "the disk is full"
                         : fault == NK_BUSY
                             ? "the process is out of file descriptors or kernel memory"
-                            : "the disk is not responding";
+                            : "the disk is not responding or is too slow";
     nk_text_printf(reason,
                    "failed to write the Raft log within %u s of starting the shutdown: %s; "
                    "unacknowledged writes may be lost",

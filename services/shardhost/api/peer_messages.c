@@ -213,15 +213,20 @@ static bool is_for_successor(const struct replica *replica, const struct raft_me
     return replica != NULL && replica->replica_id != 0 && replica->replica_id < message->to;
 }
 
+/* Returns the limit on a follower's unapplied entries, which keeps a follower with a slow disk
+ * within the host's request budget. A withdrawn host accepts no entries, because its log would
+ * otherwise never become idle under load. */
+static size_t follower_budget_bytes(const struct host *host)
+{
+    if (host->withdrawn) {
+        return 0;
+    }
+    return host_bytes(host) < host->config->memory.pending_bytes / 2 ? REPLICA_ENTRY_BYTES_MAX : 1;
+}
+
 static void receive_raft_message(struct host *host, const struct peers_event *event)
 {
     if (event->shard >= host->shard_count) {
-        return;
-    }
-
-    /* Under load, the log of a follower is never idle, so the shutdown could not complete. The
-     * leader sends these entries again after the restart. */
-    if (host->withdrawn && event->message->entry_count > 0) {
         return;
     }
     struct replica *replica = host->by_shard[event->shard];
@@ -251,11 +256,7 @@ static void receive_raft_message(struct host *host, const struct peers_event *ev
         struct raft_event received = {.type = RAFT_EVENT_MESSAGE, .u.message = message};
         reserve_copy(replica, message);
         receive_log_time_report(replica, event);
-        /* Limit the unapplied entries of a follower with a slow disk to the host's request
-         * budget. */
-        bool within_budget = host_bytes(host) < host->config->memory.pending_bytes / 2;
-        replica_step_with_budget(replica, within_budget ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX,
-                                 &received);
+        replica_step_with_budget(replica, follower_budget_bytes(host), SIZE_MAX, &received);
         follow_leader_clock(replica, event);
         if (message->not_found) {
             /* A member may have to be replaced. */

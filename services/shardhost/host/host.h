@@ -88,7 +88,7 @@ struct host {
     bool stopping;
 
     /* Whether a stopping host has released its leaderships and finished redirecting requests. It
-     * then ignores new entries, so that its log becomes idle. Only shutdown_tick sets it. */
+     * then rejects new entries, so that its log becomes idle. Only shutdown_tick sets it. */
     bool withdrawn;
 
     /* The storage services. Each one is modified only through the functions of its own header.

@@ -227,10 +227,13 @@ void raft_follower_applied(struct raft_node *node)
 }
 
 /* Returns whether the memory budget allows more entries. A follower that has nothing to apply
- * accepts entries even beyond the budget, because the next commit may depend on them and the leader
- * limits the number of uncommitted entries. */
+ * accepts entries even beyond a nonzero budget, because the next commit may depend on them and the
+ * leader limits the number of uncommitted entries. */
 static bool has_capacity(const struct raft_node *node)
 {
+    if (node->options.unapplied_bytes_max == 0) {
+        return false;
+    }
     size_t limit = node->options.unapplied_bytes_max / (node->following.full ? 2 : 1);
     return node->log.unapplied_bytes < limit || node->log.applied == node->log.commit;
 }

@@ -85,7 +85,6 @@ void raft_close(struct raft_node **node)
 
 void raft_set_budget(struct raft_node *node, size_t unapplied_bytes, size_t retained_bytes)
 {
-    NK_ASSERT(unapplied_bytes > 0);
     node->options.unapplied_bytes_max = unapplied_bytes;
     node->options.retained_bytes_max = retained_bytes;
 }

@@ -94,8 +94,9 @@ void raft_close(struct raft_node **node);
 /* Limits the memory used for entries, starting with the next step.
  *
  * When the unapplied entries exceed `unapplied_bytes`, a leader rejects proposals, and a follower
- * rejects entries as long as it has some to apply. `retained_bytes` limits the applied entries that
- * are kept for lagging followers. A group with a single member retains no entries. */
+ * rejects entries as long as it has some to apply. If `unapplied_bytes` is 0, a follower rejects
+ * all entries. `retained_bytes` limits the applied entries that are kept for lagging followers. A
+ * group with a single member retains no entries. */
 void raft_set_budget(struct raft_node *node, size_t unapplied_bytes, size_t retained_bytes);
 
 /* ---- Steps ---- */

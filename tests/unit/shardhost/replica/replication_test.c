@@ -618,13 +618,32 @@ Test(shardhost_replication, graceful_shutdown_of_a_follower_completes_under_load
     const char *reason;
     cr_expect_eq(test_host_fault(follower, &reason), NK_OK, "%s", reason);
 
-    /* The entries that the follower ignored are sent again after its restart. */
+    /* The entries that the follower rejected are sent again after its restart. */
     cr_assert_eq(test_cluster_put(&cluster, 0, "a", "2"), NK_OK);
     cluster.disk_stalled[2] = false;
     test_cluster_kill(&cluster, 2);
     test_cluster_start(&cluster, 2);
     test_cluster_run(&cluster, 500);
     cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "2");
+    test_cluster_close(&cluster);
+}
+
+/* A real process can remain in this state for several seconds while it flushes. */
+Test(shardhost_replication, stopping_follower_respects_the_staleness_bound)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *follower = &cluster.hosts[2];
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "old"), NK_OK);
+    shardhost_role_ops.stop(follower->role);
+    test_cluster_run(&cluster, 300);
+    cr_assert(shardhost_role_ops.stopped(follower->role));
+    for (uint64_t ms = 0; ms < 2 * follower->fake.config.limits.max_staleness_ms; ms++) {
+        (void)test_host_send_put(&cluster.hosts[0], "a", "new");
+        test_cluster_run(&cluster, 1);
+    }
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "bounded_staleness"),
+                     nk_err_name(NK_NOT_LEADER));
     test_cluster_close(&cluster);
 }
 
