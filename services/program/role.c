@@ -161,10 +161,11 @@ int program_main(const struct program *program, int argc, char **argv)
     }
     if (process.stuck) {
         /* A worker is blocked on the disk. Closing would wait for it and might block on the disk
-         * too. */
-        nk_log_error(&process.env.log, program->role->name,
-                     "disk is unresponsive; exiting without closing files",
-                     NK_LOG_NUMBER("timeout_ms", FINISH_TIMEOUT_MS));
+         * too. The exit status is unaffected, because a role reports that it has stopped only when
+         * its remaining jobs can be abandoned. */
+        nk_log_warn(&process.env.log, program->role->name,
+                    "disk is slow or unresponsive; exiting without closing files",
+                    NK_LOG_NUMBER("timeout_ms", FINISH_TIMEOUT_MS));
         _exit(program_exit_code(err));
     }
     exit_if_calls_hang(&process, err);
@@ -850,10 +851,6 @@ static enum nk_err run_event_loop(struct process *process, struct nk_text *reaso
                 NK_LOG_TEXT("http_addr", http_server_address(process->http)),
                 NK_LOG_TEXT("version", nk_version_text()));
     enum nk_err err = nk_run(&options, &process->stuck, reason);
-    if (err == NK_OK && process->stuck) {
-        nk_text_add(reason, "a worker job did not finish");
-        err = NK_TIMEOUT;
-    }
     if (err == NK_OK) {
         nk_log_info(&process->env.log, process->base.role, "stopped",
                     NK_LOG_TEXT("node_id", process->context.config->node_id));

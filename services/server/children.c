@@ -132,7 +132,9 @@ void children_close(struct children **children_p)
         return;
     }
     struct children *children = *children_p;
-    if (children->announced) {
+
+    /* A failed shutdown may have been caused by a hung disk, which would block the removal. */
+    if (children->announced && children->policy.exit_code != SUPERVISE_EXIT_FAILURE) {
         program_run_file_remove(&children->options.fs, target);
     }
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT; i++) {
@@ -330,8 +332,9 @@ static void handle_child_exit(struct children *children, enum supervise_child wh
                                          ? NK_LOG_NUMBER("signal", code - SUPERVISE_SIGNALED)
                                          : NK_LOG_NUMBER("exit_code", code);
     struct program_run_file file;
-    if (child->pid > 0 && read_run_file(children, child, &file)) {
-        /* The child was killed before it could remove its run file. */
+    if (child->pid > 0 && !children->policy.stopping && read_run_file(children, child, &file)) {
+        /* The child was killed before it could remove its run file. During a shutdown, the file is
+         * left for the next start, because a hung disk must not delay the shutdown timeout. */
         program_run_file_remove(&children->options.fs, child->role);
     }
     child->pid = 0;

@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import random
+import signal
 import subprocess
 import threading
 import time
@@ -197,6 +198,43 @@ class DegradedNode(unittest.TestCase):
     def test_tolerates_a_paused_shardhost(self):
         degraded = self.nodes[1]
         self.run_with_fault(degraded, degraded.paused("shardhost"), self.nodes, cooldown_s=8)
+
+
+class ShutdownOnAHungDisk(unittest.TestCase):
+    """Stops a node whose Raft log has been written, while a read is blocked on the disk."""
+
+    def setUp(self):
+        self.node = harness.Node(harness.make_directory(self.id().rsplit(".", 1)[-1]),
+                                 "--set", "cluster.total_shards=1")
+        self.addCleanup(self.node.kill)
+        self.disk = SlowDisk(self.node)
+        self.node.start()
+        self.assertEqual(self.node.request("PUT", "key", b"value")[0], 200)
+        self.assertEqual(self.node.ctl("compact", "--all").returncode, 0)
+        self.assertEqual(self.node.stop(), 0)
+        self.node.start()
+        self.disk.set(HANG)
+        self.node.ctl("get", "key", "--timeout", "1s")
+        harness.wait_for(lambda: self.node.log_fields("disk stalled: an I/O call has not returned"),
+                         "the read to hang")
+
+    def test_the_shardhost_abandons_its_jobs_and_exits_with_0(self):
+        pid = self.node.pid("shardhost")
+        os.kill(pid, signal.SIGTERM)
+        harness.wait_for(lambda: harness.has_exited(pid), "the shardhost to exit")
+        self.disk.set(0)
+        exits = harness.wait_for(
+            lambda: self.node.log_fields("child process has exited; restarting it"), "a restart")
+        self.assertEqual((exits[0]["role"], exits[0]["exit_code"]), ("shardhost", 0))
+        self.node.wait_ready()
+        self.assertEqual(self.node.value_of("key"), b"value")
+
+    def test_the_server_kills_blocked_processes_and_exits_with_1(self):
+        self.assertEqual(self.node.stop(), 1)
+        self.assertNotEqual(self.node.log_fields("killing child process"), [])
+        self.disk.set(0)
+        self.node.start()
+        self.assertEqual(self.node.value_of("key"), b"value")
 
 
 class FullDisks(unittest.TestCase):
