@@ -98,7 +98,8 @@ NK_MUST_CHECK enum nk_err program_credentials_read(struct program_credentials *c
 
 /* ---- Run files ----
  *
- * data_dir/run/<role>.json identifies a running process and its addresses. */
+ * data_dir/run/<role>.json identifies a process and its addresses. It can outlive a process that
+ * was killed or did not exit cleanly. */
 
 /* The buffer size for a host name, brackets and a port. */
 #define PROGRAM_ADDRESS_BYTES ((size_t)272)

@@ -19,9 +19,8 @@
 #define REDIRECT_PERIOD_US   (100 * NK_US_PER_MS)
 
 struct shutdown {
-    uint64_t started_us;
-
-    /* The time until which the host waits for leader transfers and pending requests. */
+    /* The time until which the host waits for leader transfers and pending requests. It waits
+     * longer for the writes that it has proposed. */
     uint64_t transfer_deadline_us;
 
     /* The start of the redirect period: the last time at which the host waited for a leader
@@ -34,7 +33,7 @@ struct shutdown {
     /* The time until which flushes are started, or 0 if the next start needs no flushes. */
     uint64_t flush_deadline_us;
 
-    /* The time after which reads, flushes and compactions are abandoned. */
+    /* The time after which proposed writes, reads, flushes and compactions are abandoned. */
     uint64_t deadline_us;
 
     /* Whether the deadline has passed. The shutdown then waits only for the log. */
@@ -104,6 +103,20 @@ static bool leaders_are_transferred(const struct host *host)
     return true;
 }
 
+/* Returns whether a client is still waiting for a write that this host has proposed. */
+static bool has_proposed_writes(const struct host *host)
+{
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        NK_LIST_FOR_EACH (struct pending, pending, &replica->requests.awaiting_apply, link) {
+            if (request_is_write(&pending->request) &&
+                pending->request.deadline_us > host->tick_us) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
 /* Starts the pending flushes. Each successful slice restarts the timeout, because the log is
  * written again after the last one. */
 static void continue_flushing(struct host *host)
@@ -132,7 +145,10 @@ static void release_leaderships(struct host *host)
 {
     struct shutdown *shutdown = host->shutdown;
     bool overdue = host->tick_us >= shutdown->transfer_deadline_us;
-    bool waiting = !overdue && (!leaders_are_transferred(host) || host->pending.count > 0);
+
+    /* After stepping down, the host learns the outcome of its writes from the next leader. */
+    bool waiting = overdue ? !shutdown->timed_out && has_proposed_writes(host)
+                           : !leaders_are_transferred(host) || host->pending.count > 0;
     if (waiting || shutdown->stepped_down) {
         shutdown->busy_us = host_now_us(host);
     }
@@ -224,7 +240,6 @@ void shutdown_start(struct host *host)
     uint64_t transfer_ms = host->config->raft.election_timeout_max_ms +
                            3 * peers_measure_network(host->peers).round_trip_ms;
     host->stopping = true;
-    host->shutdown->started_us = now_us;
     host->shutdown->transfer_deadline_us =
         now_us + nk_min_u64(transfer_ms * NK_US_PER_MS, TRANSFER_WAIT_MAX_US);
     host->shutdown->busy_us = now_us;
@@ -265,7 +280,7 @@ void shutdown_explain_fault(const struct host *host, struct nk_text *reason)
                             ? "the process is out of file descriptors or kernel memory"
                             : "the disk is not responding or is too slow";
     nk_text_printf(reason,
-                   "failed to write the Raft log within %u s of starting the shutdown: %s; "
+                   "failed to write the Raft log within %u s during the shutdown: %s; "
                    "unacknowledged writes may be lost",
-                   (unsigned)((host->tick_us - host->shutdown->started_us) / NK_US_PER_SEC), cause);
+                   (unsigned)(SHUTDOWN_TIMEOUT_US / NK_US_PER_SEC), cause);
 }

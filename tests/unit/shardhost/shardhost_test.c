@@ -240,7 +240,7 @@ Test(shardhost_role, shutdown_times_out_on_a_log_that_stalls_late)
     fake_env_advance(&node.fake, 1000);
     test_host_tick(&node);
     cr_expect_eq(test_host_fault(&node, &reason), NK_TIMEOUT);
-    cr_expect_not_null(strstr(reason, "within 5 s"), "%s", reason);
+    cr_expect_not_null(strstr(reason, "within 3 s"), "%s", reason);
     test_host_close(&node);
 }
 

@@ -498,12 +498,17 @@ Test(shardhost_replication, graceful_shutdown_transfers_leadership)
     test_cluster_close(&cluster);
 }
 
-/* Stalls the disks of both followers, so that no leader transfer from host 0 can complete. */
+/* Stalls the disks of both followers, so that no leader transfer from host 0 can complete. The put
+ * that makes them lag expires before the transfer does. */
 static void open_with_stalled_followers(struct test_cluster *cluster)
 {
     test_cluster_open(cluster);
     cluster->disk_stalled[1] = cluster->disk_stalled[2] = true;
-    (void)test_host_send_put(&cluster->hosts[0], "a", "1");
+    struct test_host *node = &cluster->hosts[0];
+    uint32_t timeout_ms = node->timeout_ms;
+    node->timeout_ms = 100;
+    (void)test_host_send_put(node, "a", "1");
+    node->timeout_ms = timeout_ms;
     test_cluster_run(cluster, 5);
 }
 
@@ -541,6 +546,44 @@ Test(shardhost_replication, graceful_shutdown_steps_down_if_the_transfer_fails)
     test_cluster_run(&cluster, 101);
     cr_expect_eq(test_host_err(node, late), NK_NOT_LEADER);
     cr_expect(shardhost_role_ops.stopped(node->role));
+    test_cluster_close(&cluster);
+}
+
+/* Stops host 0 while a proposed put cannot commit, and runs the cluster until one second after the
+ * host has stepped down. Returns the ID of the put. */
+static uint64_t stop_with_proposed_put(struct test_cluster *cluster)
+{
+    open_with_stalled_followers(cluster);
+    struct test_host *node = &cluster->hosts[0];
+    node->timeout_ms = 10000;
+    uint64_t put = test_host_send_put(node, "b", "1");
+    test_cluster_run(cluster, 5);
+    shardhost_role_ops.stop(node->role);
+    (void)run_until_step_down(cluster);
+    test_cluster_run(cluster, 1000);
+    cr_expect_not(shardhost_role_ops.stopped(node->role));
+    return put;
+}
+
+Test(shardhost_replication, graceful_shutdown_reports_the_outcome_of_proposed_writes)
+{
+    struct test_cluster cluster;
+    uint64_t put = stop_with_proposed_put(&cluster);
+    cluster.disk_stalled[1] = cluster.disk_stalled[2] = false;
+    (void)test_cluster_leader(&cluster, 1000);
+    test_cluster_run(&cluster, 300);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_OK);
+    cr_expect(shardhost_role_ops.stopped(cluster.hosts[0].role));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_replication, graceful_shutdown_abandons_writes_that_do_not_commit)
+{
+    struct test_cluster cluster;
+    uint64_t put = stop_with_proposed_put(&cluster);
+    test_cluster_run(&cluster, 2000);
+    cr_expect_null(test_host_reply(&cluster.hosts[0], put));
+    cr_expect(shardhost_role_ops.stopped(cluster.hosts[0].role));
     test_cluster_close(&cluster);
 }
 
