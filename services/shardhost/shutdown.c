@@ -8,8 +8,8 @@
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/replica/replica.h"
 
-/* How long a graceful shutdown starts flushes, and how long it waits for a flush or a log write
- * that does not complete. */
+/* How long a graceful shutdown starts flushes and waits for proposed writes, and how long it waits
+ * for a flush or a log write that does not complete. */
 #define SHUTDOWN_TIMEOUT_US  (3 * NK_US_PER_SEC)
 
 /* The longest wait for leader transfers, which leaves time for the final checkpoint. */
@@ -30,10 +30,14 @@ struct shutdown {
     /* Whether the host stepped down in the last tick. The next tick sends the announcement. */
     bool stepped_down;
 
-    /* The time until which flushes are started, or 0 if the next start needs no flushes. */
-    uint64_t flush_deadline_us;
+    /* The time until which the host waits for the writes that it has proposed, and starts
+     * flushes. */
+    uint64_t drain_deadline_us;
 
-    /* The time after which proposed writes, reads, flushes and compactions are abandoned. */
+    /* Whether the host flushes its memtables to spare the next start a long replay. */
+    bool flushing;
+
+    /* The time after which reads, flushes and compactions are abandoned. */
     uint64_t deadline_us;
 
     /* Whether the deadline has passed. The shutdown then waits only for the log. */
@@ -45,10 +49,31 @@ struct shutdown {
     enum nk_err fault;
 };
 
-static void step_down(struct replica *replica)
+/* Returns whether the shutdown still waits for a write that the replica has proposed. */
+static bool replica_is_draining(const struct replica *replica)
 {
+    const struct host *host = replica->host;
+    if (host->tick_us >= host->shutdown->drain_deadline_us) {
+        return false;
+    }
+    NK_LIST_FOR_EACH (const struct pending, pending, &replica->requests.awaiting_apply, link) {
+        if (request_is_write(&pending->request) && pending->request.deadline_us > host->tick_us) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Resigns the leadership, and returns whether it did. A sole voter remains the leader while the
+ * shutdown waits for its writes, because no other replica could commit them. */
+static bool try_step_down(struct replica *replica)
+{
+    if (replica_is_sole_voter(replica) && replica_is_draining(replica)) {
+        return false;
+    }
     struct raft_event event = {.type = RAFT_EVENT_RESIGN};
     (void)replica_step(replica, &event, NULL);
+    return true;
 }
 
 /* Starts transferring the leadership of all shards, so that clients do not have to wait for
@@ -62,19 +87,18 @@ static void start_leader_transfers(struct host *host)
         /* Step down if no other voter can take over. */
         if (replica->is_leader && replica_has_peers(replica) &&
             replica_transfer_leadership(replica, 0) == NK_INVALID) {
-            step_down(replica);
+            (void)try_step_down(replica);
         }
     }
 }
 
 /* Steps down from every shard that has other members, so that they elect a leader immediately.
- * Returns whether the host led such a shard. */
+ * Returns whether the host stepped down from any shard. */
 static bool step_down_from_all(struct host *host)
 {
     bool found = false;
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        if (replica->is_leader && replica_has_peers(replica)) {
-            step_down(replica);
+        if (replica->is_leader && replica_has_peers(replica) && try_step_down(replica)) {
             found = true;
         }
     }
@@ -103,15 +127,11 @@ static bool leaders_are_transferred(const struct host *host)
     return true;
 }
 
-/* Returns whether a client is still waiting for a write that this host has proposed. */
-static bool has_proposed_writes(const struct host *host)
+static bool any_replica_is_draining(const struct host *host)
 {
-    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        NK_LIST_FOR_EACH (struct pending, pending, &replica->requests.awaiting_apply, link) {
-            if (request_is_write(&pending->request) &&
-                pending->request.deadline_us > host->tick_us) {
-                return true;
-            }
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        if (replica_is_draining(replica)) {
+            return true;
         }
     }
     return false;
@@ -147,7 +167,7 @@ static void release_leaderships(struct host *host)
     bool overdue = host->tick_us >= shutdown->transfer_deadline_us;
 
     /* After stepping down, the host learns the outcome of its writes from the next leader. */
-    bool waiting = overdue ? !shutdown->timed_out && has_proposed_writes(host)
+    bool waiting = overdue ? any_replica_is_draining(host)
                            : !leaders_are_transferred(host) || host->pending.count > 0;
     if (waiting || shutdown->stepped_down) {
         shutdown->busy_us = host_now_us(host);
@@ -201,7 +221,7 @@ uint64_t shutdown_tick(struct host *host)
     if (!host->stopping) {
         return UINT64_MAX;
     }
-    if (host->tick_us < host->shutdown->flush_deadline_us) {
+    if (host->shutdown->flushing && host->tick_us < host->shutdown->drain_deadline_us) {
         continue_flushing(host);
     }
     if (!host->shutdown->timed_out) {
@@ -243,10 +263,9 @@ void shutdown_start(struct host *host)
     host->shutdown->transfer_deadline_us =
         now_us + nk_min_u64(transfer_ms * NK_US_PER_MS, TRANSFER_WAIT_MAX_US);
     host->shutdown->busy_us = now_us;
-    host->shutdown->deadline_us = now_us + SHUTDOWN_TIMEOUT_US;
-    if (log_truncation_avoid_replay(host)) {
-        host->shutdown->flush_deadline_us = host->shutdown->deadline_us;
-    }
+    host->shutdown->drain_deadline_us = now_us + SHUTDOWN_TIMEOUT_US;
+    host->shutdown->deadline_us = host->shutdown->drain_deadline_us;
+    host->shutdown->flushing = log_truncation_avoid_replay(host);
     fencing_stop(host);
     start_leader_transfers(host);
 }

@@ -6,6 +6,7 @@
 #include "services/shardhost/control/evacuation.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
+#include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
 
@@ -230,6 +231,48 @@ Test(shardhost_evacuation, moves_sole_vote_off_a_replica_corrupt_at_startup)
     sim_fs_put(fs, "lsm/shard-5/manifest", nk_bytes_of(zeros, sizeof zeros));
     test_cluster_start(&cluster, 0);
     expect_replaced(&cluster);
+}
+
+/* No other replica could commit the put after the only voter had stepped down. */
+Test(shardhost_evacuation, stopping_sole_voter_commits_its_writes_before_it_steps_down)
+{
+    struct test_cluster cluster;
+    open_pair(&cluster);
+    struct test_host *node = &cluster.hosts[0];
+    node->timeout_ms = 10000;
+    cluster.disk_stalled[0] = true;
+    uint64_t put = test_host_send_put(node, "a", "2");
+    test_cluster_run(&cluster, 5);
+    shardhost_role_ops.stop(node->role);
+    uint64_t late = test_host_send_put(node, "a", "3");
+
+    /* The log write outlasts the wait for leader transfers. */
+    test_cluster_run(&cluster, 1600);
+    cluster.disk_stalled[0] = false;
+    test_cluster_run(&cluster, 200);
+    cr_expect(shardhost_role_ops.stopped(node->role));
+    cr_expect_eq(test_host_err(node, put), NK_OK);
+    cr_expect_eq(test_host_err(node, late), NK_UNAVAILABLE);
+    const struct host *learner = cluster.hosts[1].role;
+    cr_expect_eq(learner->by_shard[5]->leader_store, 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_evacuation, stopping_sole_voter_steps_down_when_it_abandons_its_writes)
+{
+    struct test_cluster cluster;
+    open_pair(&cluster);
+    struct test_host *node = &cluster.hosts[0];
+    node->timeout_ms = 10000;
+    cluster.disk_stalled[0] = true;
+    (void)test_host_send_put(node, "a", "2");
+    shardhost_role_ops.stop(node->role);
+    const struct host *host = node->role;
+    test_cluster_run(&cluster, 2900);
+    cr_expect(host->by_shard[5]->is_leader);
+    test_cluster_run(&cluster, 101);
+    cr_expect_not(host->by_shard[5]->is_leader);
+    test_cluster_close(&cluster);
 }
 
 static void keep_one_replica(struct nk_cluster_registry *registry)

@@ -587,6 +587,34 @@ Test(shardhost_replication, graceful_shutdown_abandons_writes_that_do_not_commit
     test_cluster_close(&cluster);
 }
 
+/* The process could otherwise exceed its stop timeout while its disk is idle. */
+Test(shardhost_replication, late_flush_does_not_prolong_the_wait_for_proposed_writes)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", test_host_long_value()), NK_OK);
+    cluster.disk_stalled[1] = cluster.disk_stalled[2] = true;
+    struct test_host *node = &cluster.hosts[0];
+    node->timeout_ms = 10000;
+    (void)test_host_send_put(node, "b", "1");
+    test_cluster_run(&cluster, 5);
+
+    /* A shutdown flushes only if the log is large in relation to a segment. */
+    node->fake.config.raft.segment_bytes = 4 * NK_KIB;
+    struct host *host = node->role;
+    uint64_t started_us = host_now_us(host);
+    cluster.disk_stalled[0] = true;
+    shardhost_role_ops.stop(host);
+    test_cluster_run(&cluster, 2000);
+    cluster.disk_stalled[0] = false;
+    test_cluster_run(&cluster, 900);
+    cr_assert_geq(host->slice_succeeded_us, started_us + 2 * NK_US_PER_SEC);
+    cr_expect_not(shardhost_role_ops.stopped(host));
+    test_cluster_run(&cluster, 300);
+    cr_expect(shardhost_role_ops.stopped(host));
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replication, slow_tick_does_not_end_the_redirects_of_a_shutdown)
 {
     struct test_cluster cluster;
