@@ -30,7 +30,7 @@ import unittest
 
 import grpc
 
-from support import clients, faults, harness, keys, leveling, network, slow_disk
+from support import bus, clients, faults, harness, keys, leveling, network, slow_disk
 from support.bank import Bank
 from support.keyspace_load import KeyspaceLoad
 from support.mixed_load import MixedLoad
@@ -38,11 +38,9 @@ from support.records import Records
 from support.watch_workload import Watcher, WatchWorkload
 
 DURATION_S = int(os.environ.get("NK_SOAK_SECONDS", 3600))
-# The warm-up depends on the amount of work, not on the time. The memory of a shardhost keeps rising
-# for about 700 faults, while reconnections fill its tables of NK_PEERS_MAX peers and the heap
-# fragments. With 1,200 faults, the leveling check ignores the first 400, so the drift includes the
-# end of the warm-up. The highest drift of a shardhost was 1.8 MiB in a run with this minimum, and
-# 3.3 MiB, which exceeds the limit, in a run with 600 faults.
+# The warm-up depends on the amount of work, not on the time. The allocator of a shardhost retains
+# the peak of each thread's heap, and new peaks become rare only after several hundred faults. With
+# 1,200 faults, the leveling check ignores the first 400.
 FAULTS_MIN = max(int(os.environ.get("NK_SOAK_FAULTS", DURATION_S // 3)), leveling.SAMPLES_MIN)
 SAMPLES_FILE = harness.BUILD / "tests/system/soak-samples.csv"
 NODES = 5
@@ -286,6 +284,11 @@ class Operator:
         """Repeats a command until it succeeds, and returns its output."""
         return self.cluster.wait_for_success(*words)
 
+    def cluster_id(self):
+        """Waits for the first backup, and returns the cluster ID that it records, as bytes."""
+        backups = harness.wait_for(lambda: self.ctl("backup", "list")["backups"], "a backup")
+        return bytes.fromhex(backups[0]["cluster_id"])
+
     def check_backups(self):
         """A fault may cause a backup to fail, but not to be corrupt, and later backups succeed."""
         backups = self.ctl("backup", "list")["backups"]
@@ -390,6 +393,16 @@ class Soak(WatchWorkload):
             self.assertIn(keys.status_of(client.get, key=b"missing", timeout=2),
                           ["OK", *(code.name for code in faults.RETRYABLE)])
 
+    def use_new_bus_connections(self, cluster_id):
+        """Opens and closes a connection to each long-lived shardhost.
+
+        ZeroMQ does not report closed connections, so a shardhost retains a record of its last
+        NK_PEERS_MAX peers. Faults and backups alone would need about an hour to reach that limit,
+        and the memory would grow until then. These connections reach it during the warm-up. They
+        also amplify any leak that occurs once per connection."""
+        for node in self.driver.long_lived:
+            bus.probe_shardhost(node, cluster_id)
+
     def measure(self, processes):
         """Returns a sample. `processes` maps each long-lived node to its original processes."""
         sample = {"backups target": disk_bytes(self.driver.backup_target) / MIB}
@@ -409,6 +422,7 @@ class Soak(WatchWorkload):
                     Watcher(self, driver.gateways, b"data/", reconnects=True)]
         mixed = MixedLoad(self, driver, driver.long_lived)
         keyspaces = [KeyspaceLoad(self, driver, name) for name in ("east", "west")]
+        cluster_id = operator.cluster_id()
         usage = Usage()
         self.addCleanup(usage.print_trends)
         samples = csv.writer(self.enterContext(open(SAMPLES_FILE, "w", 1, "utf-8", newline="")))
@@ -428,6 +442,7 @@ class Soak(WatchWorkload):
 
         with faults.Workers(*bank.workers(), records.step, self.increment, self.write_other_keys,
                             self.use_temporary_keys, self.use_multi_watch, self.use_new_connection,
+                            lambda: self.use_new_bus_connections(cluster_id),
                             *mixed.workers(), *(each.step for each in keyspaces),
                             interval_s=0.05) as workers:
             while time.monotonic() - started < DURATION_S or usage.sample_count < FAULTS_MIN:

@@ -18,6 +18,7 @@ import unittest
 
 from support import harness
 from support import http2 as h2
+from support.bus import PLAINTEXT_GREETING
 from support.cluster import Cluster
 from support.keys import Keys, audit, bus_port, rejections
 from support.leader_aware import LeaderAwareClient
@@ -32,8 +33,6 @@ PROBATION_FULL = "the budget is exhausted, and the client has not authenticated"
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 TLS.check_hostname, TLS.verify_mode = False, ssl.CERT_NONE
 TLS.set_alpn_protocols(["h2"])
-PLAINTEXT_GREETING = (b"\xff" + bytes(8) + b"\x7f\3\0NULL" + bytes(48)
-                      + b"\4\x1c\5READY\x0bSocket-Type\0\0\0\6DEALER")
 
 
 def port_of(address):
