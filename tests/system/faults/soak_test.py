@@ -39,8 +39,9 @@ from support.watch_workload import Watcher, WatchWorkload
 
 DURATION_S = int(os.environ.get("NK_SOAK_SECONDS", 3600))
 # The warm-up depends on the amount of work, not on the time. The allocator of a shardhost retains
-# the peak of each thread's heap, and new peaks become rare only after several hundred faults. With
-# 1,200 faults, the leveling check ignores the first 400.
+# the peak of each thread's heap. Most of that growth occurs during the first several hundred
+# faults, although later peaks still add a few MiB per hour. With 1,200 faults, the leveling check
+# ignores the first 400.
 FAULTS_MIN = max(int(os.environ.get("NK_SOAK_FAULTS", DURATION_S // 3)), leveling.SAMPLES_MIN)
 SAMPLES_FILE = harness.BUILD / "tests/system/soak-samples.csv"
 NODES = 5

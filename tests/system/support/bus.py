@@ -36,7 +36,8 @@ def _read_short_message(stream):
 def probe_shardhost(node, cluster_id):
     """Sends a probe to the node's shardhost on a new connection, waits for the echo, and closes the
     connection. `cluster_id` is the 16-byte ID of the node's cluster. Raises OSError if the
-    shardhost is not running, or does not respond within harness.TIMEOUT_S."""
+    shardhost is not running or does not respond within harness.TIMEOUT_S, and ValueError if it
+    closes the connection before it responds."""
     with socket.socket(socket.AF_UNIX) as sock, sock.makefile("rb") as stream:
         sock.settimeout(harness.TIMEOUT_S)
 
