@@ -64,6 +64,7 @@
 #include "services/shardhost/housekeeping.h"
 #include "services/shardhost/salvage/salvage.h"
 #include "services/shardhost/shutdown.h"
+#include "services/shardhost/replica/comparison.h"
 #include "services/shardhost/replica/data_hash.h"
 #include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/rebuild.h"
@@ -124,6 +125,7 @@ static void handle_applied_entries(struct replica *replica)
     expiration_schedule(replica);
     keyspace_review_schedule(replica);
     keyspace_api_observe(replica);
+    verification_review(replica);
 }
 
 static void handle_recorded_change(struct replica *replica, const struct kv_change *change)
@@ -139,6 +141,7 @@ static const struct host_hooks hooks = {
     .repair_needed = group_review_wake,
     .stopped_serving = compaction_clear_disk_full,
     .replica_closing = handle_replica_closing,
+    .entry_applied = comparison_sample_applied,
     .entries_applied = handle_applied_entries,
     .data_hashed = verification_review,
     .change_recorded = handle_recorded_change,

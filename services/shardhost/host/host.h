@@ -32,7 +32,10 @@ struct host_hooks {
     /* A replica is about to be closed and freed. */
     void (*replica_closing)(struct replica *replica);
 
-    /* A replica has applied a batch of entries. */
+    /* A replica has applied the entry at `index`, and no later entry. Raft must not be stepped. */
+    void (*entry_applied)(struct replica *replica, uint64_t index);
+
+    /* A replica has applied a batch of entries, and has reported them to Raft. */
     void (*entries_applied)(struct replica *replica);
 
     /* A replica has computed its data hash. */

@@ -11,8 +11,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/replica/comparison.h"
-#include "services/shardhost/replica/verification.h"
 #include "services/shardhost/replica/warming.h"
 #include "services/shardhost/replica/write_response.h"
 
@@ -156,7 +154,6 @@ static void apply_batch(struct replica *replica)
                                      .u.applied = entries[done - 1].index};
         (void)replica_step(replica, &applied, NULL);
         host->hooks->entries_applied(replica);
-        verification_review(replica);
     }
 }
 
@@ -178,7 +175,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     if (err == NK_OK) {
         log_configuration_change(replica, entry);
         complete_waiting_requests(replica, entry, &result);
-        comparison_sample_applied(replica, entry->index);
+        replica->host->hooks->entry_applied(replica, entry->index);
     }
     return err;
 }
