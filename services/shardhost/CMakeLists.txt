@@ -30,14 +30,15 @@ nk_library(shardhost LAYER 8
       lifecycle/lost_data.c
     catchup/entry_cache.c catchup/log_sender.c catchup/snapshot_links.c
       catchup/snapshot_installer.c catchup/snapshot_source.c catchup/snapshot_space.c
-    replica/disk_pressure.c replica/apply.c replica/change_history.c replica/clock_anchors.c
-      replica/clock_command.c replica/copy_space.c replica/release_check.c
-      replica/leader_events.c replica/log_clock.c replica/propose.c replica/quarantine.c
-      replica/read_index.c replica/replica.c replica/report.c replica/requests.c replica/status.c
-      replica/step.c replica/table_read.c replica/turns.c replica/work_queues.c replica/write_response.c
-      replica/shard_condition.c replica/comparison.c replica/data_hash.c
-      replica/verification.c replica/rebuild.c replica/set_aside.c replica/warming.c
-      replica/known_faults.c replica/missed_writes.c replica/scan_snapshots.c
+    repair/comparison.c repair/data_hash.c repair/rebuild.c repair/release_check.c
+      repair/set_aside.c repair/verification.c
+    replica/apply.c replica/change_history.c replica/clock_anchors.c replica/clock_command.c
+      replica/copy_space.c replica/disk_pressure.c replica/known_faults.c replica/leader_events.c
+      replica/log_clock.c replica/missed_writes.c replica/propose.c replica/quarantine.c
+      replica/read_index.c replica/replica.c replica/report.c replica/requests.c
+      replica/scan_snapshots.c replica/shard_condition.c replica/status.c replica/step.c
+      replica/table_read.c replica/turns.c replica/warming.c replica/work_queues.c
+      replica/write_response.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c
@@ -51,5 +52,5 @@ nk_library(shardhost LAYER 8
   DEPS kv lsm raft lineage liveness discovery placement raftlog nk_view nk_bus nk_registry
     nk_service nk_proto nk_config nk_observe nk_env nk_base)
 
-nk_layers(shardhost . salvage api control maintenance lifecycle catchup replica membership host
-  transport store metrics engine)
+nk_layers(shardhost . salvage api control maintenance lifecycle catchup repair replica membership
+  host transport store metrics engine)

@@ -13,7 +13,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/clock_offsets.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/shard_condition.h"

@@ -4,10 +4,10 @@
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
-#include "services/shardhost/replica/comparison.h"
+#include "services/shardhost/repair/comparison.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 
 #define REASON(name) NORIKV__V1__COMPARED_REPLICA__REASON__##name
 

@@ -17,9 +17,9 @@
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/copy_space.h"
-#include "services/shardhost/replica/rebuild.h"
+#include "services/shardhost/repair/rebuild.h"
 
 #define MEMBER_FLAG(name) ((uint32_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)
 

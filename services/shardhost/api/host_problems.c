@@ -3,9 +3,9 @@
 #include "services/shardhost/api/release_data.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/lifecycle/lost_data.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/replica.h"
-#include "services/shardhost/replica/set_aside.h"
+#include "services/shardhost/repair/set_aside.h"
 
 static void find_corrupt_replicas(const struct host *host, struct nk_problem_list *list)
 {

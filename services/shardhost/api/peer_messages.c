@@ -29,9 +29,9 @@
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/control/group_review.h"
-#include "services/shardhost/replica/verification.h"
-#include "services/shardhost/replica/release_check.h"
-#include "services/shardhost/replica/set_aside.h"
+#include "services/shardhost/repair/verification.h"
+#include "services/shardhost/repair/release_check.h"
+#include "services/shardhost/repair/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 
 /* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */

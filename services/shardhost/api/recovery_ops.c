@@ -12,7 +12,7 @@
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/missed_writes.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/shard_condition.h"
 
 #define ACTION(name) NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name

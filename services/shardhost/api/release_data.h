@@ -1,7 +1,7 @@
 #pragma once
 
 /* Lists and releases the obsolete data that a host does not delete by itself, for example because
- * its release check has failed (replica/release_check.h). All functions must be called on the event
+ * its release check has failed (repair/release_check.h). All functions must be called on the event
  * loop thread. */
 
 #include "services/shardhost/host/host.h"

@@ -31,11 +31,11 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/catchup/copy_budget.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 #include "services/shardhost/catchup/snapshot_space.h"
 #include "services/shardhost/replica/copy_space.h"
-#include "services/shardhost/replica/rebuild.h"
-#include "services/shardhost/replica/set_aside.h"
+#include "services/shardhost/repair/rebuild.h"
+#include "services/shardhost/repair/set_aside.h"
 
 #define DIRECTORY                  "fetched"
 #define RETAIN_US                  (60 * NK_US_PER_SEC)

@@ -18,7 +18,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/copy_budget.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 
 #define FILE_NAME_SIZE         ((size_t)64)
 #define BACKUP_CHUNK_BYTES_MAX ((size_t)NK_MIB)

@@ -2,8 +2,8 @@
 
 #include "common/base/assert.h"
 #include "services/shardhost/replica/copy_space.h"
-#include "services/shardhost/replica/release_check.h"
-#include "services/shardhost/replica/set_aside.h"
+#include "services/shardhost/repair/release_check.h"
+#include "services/shardhost/repair/set_aside.h"
 
 /* The space for a snapshot, now and after the other copies have finished. */
 struct free_space {

@@ -6,7 +6,7 @@
  * earlier snapshot can be reused. A member of a group cannot decline a snapshot, so the fetch waits
  * until the snapshot fits. If the snapshot fits only in place of the replica's tables, the replica
  * releases them, provided that the other voters have confirmed that they hold the shard
- * (replica/release_check.h). The replica keeps its term, vote and log, and is then in the same
+ * (repair/release_check.h). The replica keeps its term, vote and log, and is then in the same
  * state as a replica whose tables are missing at startup.
  *
  * All functions must be called on the event loop thread. */

@@ -4,7 +4,7 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
-#include "services/shardhost/replica/rebuild.h"
+#include "services/shardhost/repair/rebuild.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/replica/replica.h"

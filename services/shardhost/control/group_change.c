@@ -5,7 +5,7 @@
 #include "common/base/backoff.h"
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/control/planned_stops.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/replica.h"
 
 #define LOG_INTERVAL_US       (2 * NK_US_PER_SEC)

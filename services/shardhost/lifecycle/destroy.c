@@ -18,7 +18,7 @@
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
-#include "services/shardhost/replica/set_aside.h"
+#include "services/shardhost/repair/set_aside.h"
 
 #define RETRY_US NK_US_PER_SEC
 

@@ -9,7 +9,7 @@
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/replica/clock_anchors.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 
 static struct replica *add_replica(struct host *host, uint32_t id)
 {

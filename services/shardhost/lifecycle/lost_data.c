@@ -7,7 +7,7 @@
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/copy_space.h"
-#include "services/shardhost/replica/release_check.h"
+#include "services/shardhost/repair/release_check.h"
 
 /* The deepest directory has the form lost/1/lsm/shard-7. */
 #define DEPTH_MAX  ((size_t)4)

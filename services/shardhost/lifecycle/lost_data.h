@@ -3,7 +3,7 @@
 /* Deletes the data that a reset (store_reset.h) has moved to `lost/`.
  *
  * The directory is deleted when every shard is fully replicated again and has passed a release
- * check (replica/release_check.h), and the data of the store's new replicas has been compared. If
+ * check (repair/release_check.h), and the data of the store's new replicas has been compared. If
  * its space is needed earlier, the tables are released shard by shard, each after a release check.
  * The old log contains entries of all shards, so it is released last, and requires a check of every
  * shard.

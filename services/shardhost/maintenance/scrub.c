@@ -4,7 +4,7 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "services/shardhost/lifecycle/readiness.h"
-#include "services/shardhost/replica/data_hash.h"
+#include "services/shardhost/repair/data_hash.h"
 #include "services/shardhost/store/meta_value.h"
 
 /* The minimum pause between two tables. */

@@ -25,7 +25,7 @@ ELSEWHERE = {
     "disk full; rejecting puts": ("faults/full_disk_test.py", "disk-full"),
     "catching-up": ("cluster/replication_test.py", "catching-up"),
     "Old data leaves no disk space for a repair":
-        ("../unit/shardhost/replica/release_check_test.c", "SHARD_OP_RELEASE_DATA"),
+        ("../unit/shardhost/repair/release_check_test.c", "SHARD_OP_RELEASE_DATA"),
     "cannot-replicate": ("cluster/ok_to_stop_test.py", "cannot-replicate"),
     "loopback-only": ("cluster/addresses_test.py", "loopback-only"),
     "joining": ("cluster/replication_test.py", "joining"),

@@ -1,10 +1,10 @@
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/verification.h"
 
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/replica/comparison.h"
-#include "services/shardhost/replica/data_hash.h"
-#include "services/shardhost/replica/rebuild.h"
+#include "services/shardhost/repair/comparison.h"
+#include "services/shardhost/repair/data_hash.h"
+#include "services/shardhost/repair/rebuild.h"
 
 /* A pass over the shards is divided into this many slices. The slices spread the work over the
  * interval, and the messages of one slice share a frame. */

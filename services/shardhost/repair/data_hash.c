@@ -1,4 +1,4 @@
-#include "services/shardhost/replica/data_hash.h"
+#include "services/shardhost/repair/data_hash.h"
 
 #include "common/base/alloc.h"
 #include "services/shardhost/replica/replica.h"

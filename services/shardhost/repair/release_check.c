@@ -1,4 +1,4 @@
-#include "services/shardhost/replica/release_check.h"
+#include "services/shardhost/repair/release_check.h"
 
 #include "common/base/alloc.h"
 #include "services/shardhost/membership/membership.h"

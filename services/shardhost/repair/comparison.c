@@ -3,13 +3,13 @@
  * history of digests, and a round writes no log entry. If a message is lost or a snapshot skips the
  * index, the round times out. */
 
-#include "services/shardhost/replica/comparison.h"
+#include "services/shardhost/repair/comparison.h"
 
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/injected_bug.h"
 #include "services/shardhost/metrics/log_messages.h"
-#include "services/shardhost/replica/data_hash.h"
+#include "services/shardhost/repair/data_hash.h"
 #include "services/shardhost/replica/disk_pressure.h"
 
 /* The backoff with which an incomplete round is repeated. A member that is still reading its data

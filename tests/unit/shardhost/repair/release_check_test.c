@@ -9,7 +9,7 @@
 #include "services/shardhost/api/release_data.h"
 #include "services/shardhost/lifecycle/lost_data.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/replica/release_check.h"
+#include "services/shardhost/repair/release_check.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
 

@@ -1,10 +1,10 @@
-#include "services/shardhost/replica/rebuild.h"
+#include "services/shardhost/repair/rebuild.h"
 
 #include "common/base/alloc.h"
 #include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/replica/apply.h"
 #include "services/shardhost/replica/copy_space.h"
-#include "services/shardhost/replica/set_aside.h"
+#include "services/shardhost/repair/set_aside.h"
 
 #define REVIEW_INTERVAL_US (100 * NK_US_PER_MS)
 

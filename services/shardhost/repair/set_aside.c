@@ -1,4 +1,4 @@
-#include "services/shardhost/replica/set_aside.h"
+#include "services/shardhost/repair/set_aside.h"
 
 #include <inttypes.h>
 #include <stdio.h>

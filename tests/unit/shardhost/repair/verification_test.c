@@ -18,12 +18,12 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/replica/apply.h"
-#include "services/shardhost/replica/comparison.h"
-#include "services/shardhost/replica/data_hash.h"
-#include "services/shardhost/replica/rebuild.h"
+#include "services/shardhost/repair/comparison.h"
+#include "services/shardhost/repair/data_hash.h"
+#include "services/shardhost/repair/rebuild.h"
 #include "services/shardhost/replica/replica.h"
-#include "services/shardhost/replica/set_aside.h"
-#include "services/shardhost/replica/verification.h"
+#include "services/shardhost/repair/set_aside.h"
+#include "services/shardhost/repair/verification.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
 
