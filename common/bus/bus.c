@@ -418,8 +418,7 @@ enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes fram
         return err != NK_OK ? err : NK_CORRUPT;
     }
     enum nk_bus_rejection rejection;
-    if (find_mismatch(bus, remote, parsed.type, &parsed.identity, &rejection) &&
-        !NK_BUG_INJECTED(foreign_cluster_accepted)) {
+    if (find_mismatch(bus, remote, parsed.type, &parsed.identity, &rejection)) {
         nk_bus_reject(bus, rejection, &parsed.identity);
 
         /* Two stores that have banned each other must not exchange notices forever. */

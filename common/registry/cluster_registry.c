@@ -1,7 +1,6 @@
 #include "common/registry/cluster_registry.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "common/service/copy_string.h"
 
@@ -97,7 +96,7 @@ struct planner_node *nk_cluster_registry_planner_nodes(const struct nk_cluster_r
     for (size_t i = 0; i < registry->store_count; i++) {
         enum nk_store_state state = registry->stores[i].state;
         nodes[i].store = registry->stores[i].store;
-        nodes[i].zone = NK_BUG_INJECTED(zones_ignored) ? "" : registry->stores[i].zone;
+        nodes[i].zone = registry->stores[i].zone;
         nodes[i].state = state == NK_STORE_ACTIVE            ? PLANNER_NODE_ACTIVE
                          : state == NK_STORE_DECOMMISSIONING ? PLANNER_NODE_DECOMMISSIONING
                                                              : PLANNER_NODE_LOST;

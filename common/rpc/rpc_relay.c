@@ -6,7 +6,6 @@
  * keeps a standby link to each shardhost, which is connected in advance and used only for
  * occasional probes. */
 
-#include "common/base/injected_bug.h"
 #include "common/rpc/rpc_link.h"
 
 /* The number of round trips allowed for a relay attempt, which establishes two connections in
@@ -41,7 +40,7 @@ static bool try_next_relay(struct nk_rpc_client *client, struct nk_rpc_target *t
             continue;
         }
         search->doublings += offset >= count;
-        search->offset = NK_BUG_INJECTED(only_first_relay_tried) ? 0 : offset % count;
+        search->offset = offset % count;
         search->relay = relay->number;
         uint64_t silent_us = client->timeouts.silent_us;
         uint64_t round_trip_us = nk_max_u64(nk_round_trip_get(&target->direct.round_trip),

@@ -23,7 +23,6 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/service/version.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/ownership.h"
@@ -845,14 +844,6 @@ static void copy_shard(struct task *task)
 
 /* ---- The manifest ---- */
 
-static void omit_old_table(struct task *task, archived_shard *entry)
-{
-    const archived_file *last = entry->files[entry->n_files - 1];
-    if (entry->n_files > 1 && last->objects[0]->operation != task->job->operation->id) {
-        message_remove(&entry->files, &entry->n_files, entry->n_files - 1);
-    }
-}
-
 /* Adds the shards that are not serving to the summary and to the operation's result. The caller
  * must free summary->missing_shards. */
 static void list_missing_shards(struct job *job, Norikv__V1__Backup *summary)
@@ -927,9 +918,6 @@ static void encode_manifest(struct task *task)
             manifest.empty_shards[manifest.n_empty_shards++] =
                 summary.whole ? (uint32_t)i : job->record->shard;
         } else if (backup->sources[i].omission == OMISSION_NONE) {
-            if (NK_BUG_INJECTED(file_not_in_manifest)) {
-                omit_old_table(task, entry);
-            }
             manifest.shards[manifest.n_shards++] = entry;
             summary.bytes += entry->summary->bytes;
         }

@@ -986,8 +986,7 @@ static void read_run(struct task *task)
         return;
     }
     uint64_t elapsed_ms = import->wall_ms - nk_min_u64(shard->wall_ms, import->wall_ms);
-    uint64_t time_ms =
-        shard->log_time_ms + (NK_BUG_INJECTED(restore_ignores_elapsed_time) ? 0 : elapsed_ms);
+    uint64_t time_ms = shard->log_time_ms + elapsed_ms;
     nk_arena_reset(&import->arena);
     import->count = 0;
     import->sent = 0;

@@ -3,8 +3,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "common/base/injected_bug.h"
-
 #define MS_PER_DAY ((uint64_t)24 * 3600 * 1000)
 
 struct rule {
@@ -68,9 +66,6 @@ static bool contains_shard(const Norikv__V1__Backup *backup, uint32_t shard)
  * contain any shard. */
 static bool is_newest_for_a_shard(Norikv__V1__Backup *const *backups, size_t position, size_t end)
 {
-    if (NK_BUG_INJECTED(retention_ignores_recovery)) {
-        return false;
-    }
     size_t next = position + 1;
     while (next < end && !is_intact(backups[next])) {
         next++;
@@ -128,8 +123,7 @@ void retention_select_expired(const Norikv__V1__Schedule *schedule,
         struct policy trial = backup->n_missing_shards > 0 ? for_incomplete : for_complete;
         out_expired[i] =
             !policy_retains(&trial, backup, i) && !is_newest_for_a_shard(backups, i, count);
-        if (backup->state == NORIKV__V1__BACKUP__STATE__GOOD ||
-            NK_BUG_INJECTED(retention_ignores_recovery)) {
+        if (backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
             for_complete = trial;
         }
         if (is_intact(backup)) {

@@ -6,7 +6,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/backoff.h"
-#include "common/base/injected_bug.h"
 #include "common/base/list.h"
 #include "common/base/prng.h"
 #include "common/base/units.h"
@@ -340,7 +339,7 @@ static void pause_before_retry(struct call *call, uint64_t retry)
  * object counts as corrupt only if it remains unreadable. */
 static bool is_transient(enum nk_err err)
 {
-    return (err == NK_IO || err == NK_CORRUPT) && !NK_BUG_INJECTED(target_error_not_retried);
+    return err == NK_IO || err == NK_CORRUPT;
 }
 
 /* Retries until an attempt has a final result, and moves the data of that attempt to *out_data.

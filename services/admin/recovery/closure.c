@@ -205,8 +205,6 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
     Norikv__V1__ClosedShard__Reason *reason = &closure.description.reason;
     if (replica == NULL) {
         *reason = REASON(NO_SURVIVOR);
-    } else if (NK_BUG_INJECTED(outdated_survivor_opened)) {
-        return false;
     } else if (standing == STANDING_REPLACED) {
         *reason = REASON(REPLACED);
     } else if (is_behind(&closure.survivor, &input->backups->shards[shard]) ||

@@ -7,7 +7,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
-#include "common/base/injected_bug.h"
 #include "common/registry/recovery.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
@@ -203,9 +202,6 @@ static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *re
         highest = nk_max_u64(highest, plan->shards[id].highest_term);
     }
     uint64_t term = nk_recovery_term(highest, plan->input.wall_ms);
-    if (NK_BUG_INJECTED(recovery_term_not_raised)) {
-        term = highest + 2;
-    }
     if (term > UINT32_MAX) {
         nk_text_add(reason,
                     "the new Raft term would exceed 2^32; check --after-version and the clock of "
@@ -288,9 +284,8 @@ static bool has_unfinished_recovery(const struct recovery_reports *reports)
 static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reason)
 {
     const struct nk_cluster_registry *newest = recovery_reports_registry(plan->input.current);
-    if ((!has_all_bans(plan, newest) && !has_unfinished_recovery(plan->input.current) &&
-         !extends_earlier_request(plan, newest)) ||
-        (NK_BUG_INJECTED(recreated_shards_forgotten) && !has_shards_to_restart(plan))) {
+    if (!has_all_bans(plan, newest) && !has_unfinished_recovery(plan->input.current) &&
+        !extends_earlier_request(plan, newest)) {
         /* The recorded shards belong to an earlier, finished recovery. */
         plan->registry.recreated_count = 0;
     }
@@ -410,8 +405,7 @@ static enum nk_err bind_request(struct recovery_plan *plan, struct nk_text *reas
     (void)snprintf(plan->id, sizeof plan->id, "%08" PRIx32 "%08" PRIx32, hash_bans(plan),
                    hash_restarts(plan));
     size_t compared_bytes = completes_last_recovery(plan) ? sizeof plan->id / 2 : sizeof plan->id;
-    if (strncmp(request->plan_id, plan->id, compared_bytes) == 0 ||
-        NK_BUG_INJECTED(recovery_not_bound_to_stores)) {
+    if (strncmp(request->plan_id, plan->id, compared_bytes) == 0) {
         return NK_OK;
     }
     if (request->plan_id[0] != '\0') {

@@ -1,7 +1,6 @@
 #include "services/admin/recovery/shard_plan.h"
 
 #include "common/base/hash.h"
-#include "common/base/injected_bug.h"
 #include "common/base/units.h"
 #include "proto/binary.h"
 
@@ -81,9 +80,6 @@ static bool is_voter(const recovery_replica *replica)
 /* Ties are broken by the replica ID, so that every admin process chooses the same replica. */
 static bool is_better_survivor(const recovery_replica *replica, const recovery_replica *best)
 {
-    if (NK_BUG_INJECTED(recovery_promotes_oldest_log) && best != NULL) {
-        return replica->last_index > 0 && has_newer_log(best, replica);
-    }
     if (best != NULL && replica->rebuild_ordered != best->rebuild_ordered &&
         replica->last_index > 0 && best->last_index > 0) {
         return best->rebuild_ordered;
@@ -162,7 +158,6 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
             plan.best = survivors[i];
         }
     }
-    electable = electable && !NK_BUG_INJECTED(recovery_restarts_electable_group);
     plan.has_data = plan.best.replica != NULL && plan.best.replica->last_index > 0;
     plan.best_is_voter = plan.has_data && is_voter(plan.best.replica);
     plan.best_is_behind = plan.has_data && is_behind_survivor(plan.best.replica, survivors, count);

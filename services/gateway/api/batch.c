@@ -8,7 +8,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/codec.h"
-#include "common/base/injected_bug.h"
 #include "common/base/table_hash.h"
 #include "services/gateway/request/op_list.h"
 #include "services/gateway/request/status.h"
@@ -174,10 +173,6 @@ static void respond(struct batch *batch)
         nk_buf_append(&response,
                       nk_bytes_of(batch->results.data + slot->result_offset, slot->result_bytes));
     }
-    if (NK_BUG_INJECTED(batch_results_unordered)) {
-        nk_buf_clear(&response);
-        nk_buf_append(&response, nk_buf_bytes(&batch->results));
-    }
     if (batch->failed_count > 0) {
         wire_add_header(&response, FAILED_COUNT_FIELD, WIRE_VARINT, batch->failed_count);
     }
@@ -227,9 +222,6 @@ static void complete_op(struct gateway_request *request)
             request, NK_RESPONSE_FULL,
             "the value does not fit into the response, which is limited to 4 MiB; read the "
             "key in another request");
-    }
-    if (request->err == NK_TIMEOUT && NK_BUG_INJECTED(batch_timeout_reported_as_failure)) {
-        gateway_request_set_error(request, NK_EXPIRED, "the deadline has passed");
     }
     store_result(op, request->err,
                  request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));

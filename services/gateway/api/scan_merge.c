@@ -1,7 +1,6 @@
 #include "services/gateway/api/scan_merge.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/wire.h"
@@ -116,8 +115,7 @@ static bool merge_items(struct merge *merge, struct nk_buf *out, struct nk_bytes
     size_t start = out->size;
     struct cursor *cursor;
     for (size_t count = 0; (cursor = earliest_cursor(merge)) != NULL; count++) {
-        if (merge->horizon.size > 0 && comes_before(merge, merge->horizon, cursor->key) &&
-            !NK_BUG_INJECTED(scan_passes_last_key_of_host)) {
+        if (merge->horizon.size > 0 && comes_before(merge, merge->horizon, cursor->key)) {
             break;
         }
         if (count > 0 && !comes_before(merge, merge->last_key, cursor->key)) {

@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/base/utf8.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
@@ -304,11 +303,9 @@ static void process_part(struct part *part, uint64_t now_us)
     size_t uncovered_count = 0;
     if (part->response == NULL || !find_uncovered(part, uncovered, &uncovered_count)) {
         fail_with_invalid_response(scan);
-    } else if ((scan->covered_count += NK_BUG_INJECTED(scan_omits_uncovered_shards)
-                                           ? part->shard_count
-                                           : part->response->n_shards) == scan->shard_count) {
+    } else if ((scan->covered_count += part->response->n_shards) == scan->shard_count) {
         complete_with_page(scan);
-    } else if (!NK_BUG_INJECTED(scan_omits_uncovered_shards)) {
+    } else {
         /* As with a get, only the first attempt of a stale read goes to the nearest replica. */
         submit_parts(scan, uncovered, uncovered_count, false, now_us);
     }

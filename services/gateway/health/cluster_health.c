@@ -1,7 +1,6 @@
 #include "services/gateway/health/cluster_health.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "common/base/map.h"
 #include "common/service/node_condition.h"
 
@@ -121,9 +120,6 @@ static void build_link_matrix(struct evaluation *evaluation)
 static bool are_linked(const struct evaluation *evaluation, size_t a, size_t b)
 {
     const struct nk_health_reports *reports = evaluation->reports;
-    if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
-        return true;
-    }
     if (evaluation->stores[a].host == NULL || evaluation->stores[b].host == NULL) {
         return false;
     }
@@ -182,9 +178,6 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
     if (member->store == NK_REPORTED_UNKNOWN_STORE ||
         (member->flags & NK_REPORTED_FLAG(REPLICATING)) == 0) {
         return false;
-    }
-    if (NK_BUG_INJECTED(live_voter_assumed_replicating)) {
-        return true;
     }
 
     /* Before nodes are stopped, the remaining members must have the current configuration. */

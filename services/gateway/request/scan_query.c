@@ -3,7 +3,6 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
-#include "common/base/injected_bug.h"
 #include "services/gateway/request/token.h"
 #include "services/gateway/request/validation.h"
 #include "proto/wire.h"
@@ -126,8 +125,6 @@ static enum nk_err apply_token(struct scan_query *query, struct nk_bytes token,
     struct nk_key_range following = {0};
     if (query->reverse) {
         following.end = last_key;
-    } else if (NK_BUG_INJECTED(page_token_repeats_key)) {
-        following.start = last_key;
     } else {
         following.start = nk_key_range_of_key(last_key, &query->resume_key).end;
     }

@@ -47,8 +47,7 @@ gateway_decide_after_response(const struct gateway_retry_state *retry_state, enu
 enum gateway_retry_decision gateway_decide_after_loss(const struct gateway_retry_state *retry_state)
 {
     if (!is_write(retry_state->op) || retry_state->has_idempotency_key ||
-        NK_BUG_INJECTED(retry_not_idempotent) ||
-        (retry_state->op == GATEWAY_OP_INCREMENT && NK_BUG_INJECTED(increment_resent))) {
+        NK_BUG_INJECTED(retry_not_idempotent)) {
         return GATEWAY_DECISION_RETRY;
     }
     return GATEWAY_DECISION_UNKNOWN;

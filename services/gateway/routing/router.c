@@ -4,7 +4,6 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
-#include "common/base/injected_bug.h"
 #include "common/base/limits.h"
 #include "common/base/map.h"
 #include "common/registry/cluster_registry.h"
@@ -156,9 +155,7 @@ bool gateway_router_shard_of_range(const struct gateway_router *router, struct n
                                    uint32_t *out_shard)
 {
     struct nk_bytes routing_key;
-    bool has_one_shard = nk_routing_key_of_range(range, &routing_key) ||
-                         (NK_BUG_INJECTED(range_routed_by_first_tag) &&
-                          nk_routing_key(range.start).size < range.start.size);
+    bool has_one_shard = nk_routing_key_of_range(range, &routing_key);
     if (has_one_shard) {
         *out_shard = gateway_router_shard_of_key(router, range.start);
     }

@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 
 enum member_state {
     MEMBER_READING,
@@ -148,8 +147,7 @@ static void offer_event(struct catch_up_member *member, struct offered_event *of
 static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_bytes events)
 {
     struct catch_up *group = ctx;
-    if (group->must_restart || (index > feed_cursor(group->context->live, shard) &&
-                                !NK_BUG_INJECTED(backfill_overtakes_live_feed))) {
+    if (group->must_restart || index > feed_cursor(group->context->live, shard)) {
         return;
     }
     struct nk_list receivers;

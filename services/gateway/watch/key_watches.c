@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/base/map.h"
 #include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
@@ -206,7 +205,7 @@ static void update_live_shards(struct key_watches *watches, struct shard_span sh
     for (uint32_t shard = shards.first; shard < shards.first + shards.count; shard++) {
         if (all_watched || !nk_list_empty(&watches->in_one_shard[shard])) {
             feed_add_shard(watches->context.live, shard, FEED_CURSOR_NONE);
-        } else if (!NK_BUG_INJECTED(unwatched_shards_polled)) {
+        } else {
             feed_remove_shard(watches->context.live, shard);
         }
     }

@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "services/gateway/request/status.h"
 
 #define DEFAULT_WINDOW_BYTES ((int64_t)NK_MIB)
@@ -154,12 +153,10 @@ void subscription_encode_token(const struct subscription *subscription, struct n
     for (uint32_t i = 0; i < token.shards.count; i++) {
         cursors[i] = feed_cursor(context->live, token.shards.first + i);
     }
-    if (!NK_BUG_INJECTED(resume_token_skips_backlog)) {
-        for (uint32_t i = 0; subscription->cursors != NULL && i < token.shards.count; i++) {
-            cursors[i] = nk_min_u64(cursors[i], subscription->cursors[i]);
-        }
-        event_queue_rewind_cursors(&subscription->queue, token.shards.first, cursors);
+    for (uint32_t i = 0; subscription->cursors != NULL && i < token.shards.count; i++) {
+        cursors[i] = nk_min_u64(cursors[i], subscription->cursors[i]);
     }
+    event_queue_rewind_cursors(&subscription->queue, token.shards.first, cursors);
     resume_token_encode(&token, cursors, out);
     nk_free(cursors);
 }
@@ -289,9 +286,6 @@ static void count_event(struct subscription *subscription)
 {
     subscription->has_new_events = true;
     nk_counter_add(&subscription->context->events, 1);
-    if (NK_BUG_INJECTED(txn_events_split)) {
-        subscription_flush(subscription);
-    }
 }
 
 static void send_buffer(struct subscription *subscription, struct watch_buffer *buffer)
@@ -449,8 +443,7 @@ static void queue_event(struct subscription *subscription, struct offered_event 
     }
     event_queue_push(&user->queues, &subscription->queue, element_of_event(subscription, offered));
     subscription_mark_changed(subscription);
-    if (subscription->queue.bytes > subscription->context->queue_bytes_max ||
-        NK_BUG_INJECTED(watch_backlog_left_in_history)) {
+    if (subscription->queue.bytes > subscription->context->queue_bytes_max) {
         overflow_queue(subscription);
     }
     enforce_queue_budget(user, &subscription->watch->charge);
@@ -458,8 +451,7 @@ static void queue_event(struct subscription *subscription, struct offered_event 
 
 static bool waits_for_initial_state(const struct subscription *subscription)
 {
-    return subscription->state == SUBSCRIPTION_SCANNING &&
-           !NK_BUG_INJECTED(initial_state_overwrites_events);
+    return subscription->state == SUBSCRIPTION_SCANNING;
 }
 
 /* Returns whether the backlog remains so small that it needs no permission from the budget. A

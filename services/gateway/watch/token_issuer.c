@@ -1,7 +1,5 @@
 #include "services/gateway/watch/token_issuer.h"
 
-#include "common/base/injected_bug.h"
-
 /* A stream that has had events gets a token after the short interval, and an idle stream after the
  * long one. The times of idle tokens are rounded down, so that many streams share one wakeup and
  * one encoded token. */
@@ -125,8 +123,7 @@ void token_issuer_remove(struct token_issuer *issuer, struct subscription *subsc
 void token_issuer_tick(struct token_issuer *issuer)
 {
     nk_buf_clear(&issuer->shared_token);
-    bool all_stale = feed_take_history_turnover(issuer->context->live) &&
-                     !NK_BUG_INJECTED(resume_token_ignores_history);
+    bool all_stale = feed_take_history_turnover(issuer->context->live);
     struct nk_heap_node *timer;
     while ((timer = nk_heap_peek(&issuer->timers)) != NULL &&
            (all_stale || timer->order <= issuer->context->feeds.now_us)) {

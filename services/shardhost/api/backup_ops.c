@@ -5,7 +5,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/api/ownership.h"
@@ -235,7 +234,7 @@ bool backup_ops_admit_restore(const struct request *request)
         /* The restore has closed the shard, so the quorum no longer depends on a snapshot. */
         verification_withdraw_choice(replica);
     }
-    if (replica->term < command->term_min && !NK_BUG_INJECTED(restore_does_not_advance_term)) {
+    if (replica->term < command->term_min) {
         struct raft_event event = {.type = RAFT_EVENT_SKIP_TERMS, .u.term = command->term_min};
         (void)replica_step(replica, &event, NULL);
         replies_not_leader(host->replies, request->caller, host->config->node_id);

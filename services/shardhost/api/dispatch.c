@@ -6,7 +6,6 @@
 #include "services/shardhost/api/dispatch.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "common/base/limits.h"
 #include "common/bus/bus.h"
 #include "proto/frame.h"
@@ -89,7 +88,7 @@ static void dispatch_batch(struct host *host, nk_peer from,
     if (batch == NULL) {
         return;
     }
-    if (incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_executed)) {
+    if (incarnation == host->context->incarnation) {
         for (size_t i = 0; i < batch->n_cancelled; i++) {
             struct caller caller = {.peer = from, .id = batch->cancelled[i]};
             struct pending *pending = pending_find(&host->pending, caller);

@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
-#include "common/base/injected_bug.h"
 #include "common/service/node_condition.h"
 #include "proto/frame.h"
 #include "services/shardhost/api/host_problems.h"
@@ -147,9 +146,7 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
     append_u32(&arrays->member_count, (uint32_t)configuration->count);
     for (size_t i = 0; i < configuration->count; i++) {
         const struct raft_member *member = &configuration->members[i];
-        bool replicating = NK_BUG_INJECTED(live_voter_assumed_replicating)
-                               ? membership_store_appears_alive(replica->host, member->store)
-                               : raft_is_replicating(replica->raft, member->id);
+        bool replicating = raft_is_replicating(replica->raft, member->id);
         uint32_t flags = (member->before == RAFT_VOTER ? MEMBER_FLAG(OLD_VOTER) : 0) |
                          (member->after == RAFT_VOTER ? MEMBER_FLAG(NEW_VOTER) : 0) |
                          (member->after == RAFT_LEARNER ? MEMBER_FLAG(LEARNER) : 0) |

@@ -1,7 +1,6 @@
 #include "services/shardhost/api/placement_ops.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
@@ -63,9 +62,7 @@ static bool enough_nodes_remain(const struct nk_cluster_registry *registry, size
 {
     struct planner_node *nodes = nk_cluster_registry_planner_nodes(registry);
     struct planner_cluster cluster = {.nodes = nodes, .node_count = registry->store_count};
-    cluster.settings.replication_factor = NK_BUG_INJECTED(decommission_below_factor)
-                                              ? 1
-                                              : (uint32_t)registry->settings.replication_factor;
+    cluster.settings.replication_factor = (uint32_t)registry->settings.replication_factor;
     bool enough = planner_can_decommission(&cluster, (uint16_t)position);
     nk_free(nodes);
     return enough;

@@ -1,7 +1,5 @@
 #include "services/shardhost/api/read.h"
 
-#include "common/base/injected_bug.h"
-
 void read_reject(const struct request *read, enum nk_err err, const char *message)
 {
     replies_add(read->replica->host->replies, read->caller, err, message, NULL);
@@ -89,7 +87,7 @@ bool read_ensure_open(const struct request *read)
 {
     const char *message;
     enum nk_err err = replica_check_open(read->replica, &message);
-    if (err != NK_OK && !NK_BUG_INJECTED(read_served_during_restore)) {
+    if (err != NK_OK) {
         read_reject(read, err, message);
         return false;
     }
@@ -117,9 +115,6 @@ static uint64_t expiry_check_time_ms(const struct replica *replica, bool stale)
 
 struct read_clock read_clock_now(const struct replica *replica, enum nk_consistency mode)
 {
-    if (NK_BUG_INJECTED(ttl_by_reader_clock)) {
-        return (struct read_clock){.now_ms = nk_wall_ms(&replica->host->env->clock), .stale = true};
-    }
     bool stale =
         !replica->is_leader && (mode == NK_CONSISTENCY_STALE ||
                                 (mode == NK_CONSISTENCY_BOUNDED_STALENESS && is_fresh(replica)));

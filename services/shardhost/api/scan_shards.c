@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/replica/warming.h"
 
 static const char lost_text[] =
@@ -122,8 +121,7 @@ static void begin_shard(struct scan_shards *set, struct shard *shard, uint64_t n
         return;
     }
     enum nk_err err = NK_OK;
-    bool unchecked = shard != set->shards && NK_BUG_INJECTED(scan_checks_only_first_leader);
-    switch (unchecked ? READ_WAIT_NONE : read_wait_of(replica, set->options.mode, now_us)) {
+    switch (read_wait_of(replica, set->options.mode, now_us)) {
     case READ_WAIT_NONE:
         shard->state = SHARD_READY;
         shard->read.index = replica_applied(replica).index;
@@ -206,7 +204,7 @@ static struct replica *readable_replica(struct scan_shards *set, struct shard *s
     if (replica_applied(replica).index < shard->read.index) {
         /* The replica was repaired or recreated after the shard had become ready. */
         exclude_shard(set, shard, NK_NOT_LEADER, NULL);
-    } else if (closed != NK_OK && !NK_BUG_INJECTED(read_served_during_restore)) {
+    } else if (closed != NK_OK) {
         exclude_shard(set, shard, closed, closed_message);
     }
     return shard->state != SHARD_EXCLUDED ? replica : NULL;
@@ -238,12 +236,7 @@ static void acquire_resumed_shard(struct scan_shards *set, struct kv_scan *merge
     if (reader.snapshot == NULL) {
         return;
     }
-    struct replica *replica = set->host->by_shard[shard->id];
-    if (NK_BUG_INJECTED(later_page_reads_current_state)) {
-        lsm_snapshot_release(&reader.snapshot);
-        reader.snapshot = lsm_snapshot_acquire(replica->db);
-    }
-    replica_pin_tables(replica);
+    replica_pin_tables(set->host->by_shard[shard->id]);
     shard->source = kv_scan_add_reader(merge, reader);
     shard->source->now_ms = set->options.point.now_ms;
 }

@@ -16,7 +16,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/codec.h"
-#include "common/base/injected_bug.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/shardhost/api/get.h"
@@ -253,9 +252,7 @@ static bool find_strongest_mode(const Norikv__V1__TxnRequest *request,
         if (!is_valid || op->op_case != request->ops[0]->op_case) {
             return false;
         }
-        *out_mode = mode < *out_mode && !NK_BUG_INJECTED(txn_read_uses_weakest_consistency)
-                        ? mode
-                        : *out_mode;
+        *out_mode = mode < *out_mode ? mode : *out_mode;
     }
     return request->n_ops >= 1 && request->n_ops <= NK_TXN_OPS_MAX;
 }

@@ -10,7 +10,6 @@
 #include "services/shardhost/api/watch_poll.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "common/base/key_range.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
@@ -330,9 +329,7 @@ static void add_shard(struct response *response, const struct poll *poll,
         add_cursor(response, shard);
     }
     if (!status.confirmed) {
-        if (!NK_BUG_INJECTED(follower_confirms_watch)) {
-            add_report(response, shard->id, STATE(UNCONFIRMED), 0);
-        }
+        add_report(response, shard->id, STATE(UNCONFIRMED), 0);
         return;
     }
     response->message.lease_age_ms =

@@ -146,8 +146,7 @@ static void sort_records(struct log_stream *stream)
     while (remaining.size > 0 && raftlog_record_decode(&remaining, &record) == NK_OK) {
         struct group_cursor *group = &stream->groups[record.shard];
         uint64_t position = record.index - group->from;
-        bool is_overwrite = position < group->count && NK_BUG_INJECTED(overwritten_entries_sent);
-        if (position <= group->count && !is_overwrite) {
+        if (position <= group->count) {
             group->count = (size_t)position + 1;
             stream->entries[group->first + position] = (struct raft_entry){
                 .index = record.index,
@@ -316,7 +315,7 @@ static size_t count_sendable_entries(const struct log_stream *stream, const stru
             break;
         }
     }
-    while (sendable > 0 && !NK_BUG_INJECTED(overwritten_entries_sent) &&
+    while (sendable > 0 &&
            raftlog_term(host->log, replica->shard_id, entries[sendable - 1].index) !=
                entries[sendable - 1].term) {
         sendable--;

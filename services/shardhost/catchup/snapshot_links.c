@@ -5,7 +5,6 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/base/send_window.h"
 #include "proto/frame.h"
 #include "services/shardhost/host/host.h"
@@ -231,9 +230,7 @@ static bool needs_reconnect(const struct snapshot_link *link, uint64_t now_us)
     if (link->established) {
         return link->consecutive_timeouts >= TIMEOUTS_MAX;
     }
-    uint64_t setup_us = NK_BUG_INJECTED(snapshot_handshake_timeout_too_short)
-                            ? TIMEOUT_US_MIN
-                            : NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
+    uint64_t setup_us = NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
     const char *address = address_of(link->links->host, link->store);
     return link->peer == 0 || now_us - link->opened_us >= setup_us ||
            (address[0] != '\0' && strcmp(address, link->address) != 0);
@@ -265,9 +262,6 @@ static size_t choose_chunk_bytes(const struct snapshot_link *link,
 {
     size_t max_chunk_bytes = (size_t)nk_min_u64(
         request->max_bytes, link->links->host->config->raft.snapshot_chunk_bytes);
-    if (NK_BUG_INJECTED(snapshot_window_ignored)) {
-        return max_chunk_bytes;
-    }
     size_t free_bytes = link->window.bytes - nk_min_size(link->reserved_bytes, link->window.bytes);
     size_t bytes =
         nk_min_size(max_chunk_bytes, nk_max_size(free_bytes / link->queued_count, CHUNK_BYTES_MIN));

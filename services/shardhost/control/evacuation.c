@@ -1,7 +1,6 @@
 #include "services/shardhost/control/evacuation.h"
 
 #include "services/shardhost/membership/fencing.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/repair/rebuild.h"
@@ -116,13 +115,10 @@ static uint32_t count_slow_links(const struct host *host)
 /* Returns the part of the penalty that is caused by degraded conditions. */
 static uint32_t condition_penalty(const struct host *host)
 {
-    bool full = condition_is_active(&host->disk.fullness) &&
-                !NK_BUG_INJECTED(no_leader_transfer_on_full_disk);
-    bool stalled = condition_is_active(&host->disk.unwritable_log) &&
-                   !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk);
+    bool full = condition_is_active(&host->disk.fullness);
+    bool stalled = condition_is_active(&host->disk.unwritable_log);
     bool slow_loop = condition_is_active(&host->evacuation->slow_loop);
-    bool slow = (disk_is_slow(&host->disk) && !NK_BUG_INJECTED(no_leader_transfer_on_slow_disk)) ||
-                slow_loop;
+    bool slow = disk_is_slow(&host->disk) || slow_loop;
     bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
 
     /* A host that is short of CPU time cannot measure its links. If it counted them, hosts that are

@@ -1,7 +1,6 @@
 #include "services/shardhost/control/planned_stops.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/peer_addresses.h"
 
@@ -52,7 +51,7 @@ static struct announcement *claim_announcement(struct planned_stops *stops,
 
 static bool is_in_effect(const struct host *host, const struct announcement *announcement)
 {
-    return host_now_us(host) < announcement->until_us && !NK_BUG_INJECTED(planned_stops_ignored);
+    return host_now_us(host) < announcement->until_us;
 }
 
 void planned_stops_announce(struct host *host, char *const *node_ids, size_t count)

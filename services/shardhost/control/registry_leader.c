@@ -3,7 +3,6 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/service/version.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
@@ -297,12 +296,8 @@ static bool retire_stores(struct host *host, struct nk_cluster_registry *registr
         removal_check_deinit(check);
         return false;
     }
-    enum removal_check_question question =
-        state == NK_STORE_DECOMMISSIONING && NK_BUG_INJECTED(decommission_removes_early)
-            ? REMOVAL_CHECK_STORES_NOT_NEEDED
-            : REMOVAL_CHECK_STORES_REPLACED;
     uint32_t first;
-    return removal_check_refresh(host, check, question, stores, count) &&
+    return removal_check_refresh(host, check, REMOVAL_CHECK_STORES_REPLACED, stores, count) &&
            removal_check_count_unconfirmed(check, &first) == 0 &&
            nk_cluster_registry_retire(registry, state) > 0;
 }

@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 
 static void restart_after_position(struct replay *replay, struct raftlog_position position);
 static raft_term term_at(const struct replay *replay, raft_index index);
@@ -225,7 +224,7 @@ static bool log_reaches_tables(const struct replay *replay)
 {
     raft_index applied = replay->applied.index;
     return replay->last == 0 || replay->last >= applied || replay->released.index >= applied ||
-           (replay->base.index == applied && !NK_BUG_INJECTED(snapshot_mistaken_for_corruption));
+           replay->base.index == applied;
 }
 
 static enum nk_err check_entries(const struct replay *replay, const char **out_what)

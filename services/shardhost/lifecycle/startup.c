@@ -29,7 +29,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/lifecycle/data_dir.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/catchup/snapshot_installer.h"
@@ -516,8 +515,7 @@ static bool needs_new_store(const struct host *host, uint32_t id, const struct r
     bool has_gap = replay->missing != 0 && !replay_tables_behind(replay);
     bool members_known = !has_gap && raftlog_configuration(host->log, id, UINT64_MAX).size > 0;
     return recovered->fault.err != NK_IO && store_reset_has_copies(host) &&
-           (!members_known || lifecycle_has_other_replicas(host, id)) &&
-           !NK_BUG_INJECTED(missing_log_segment_ignored);
+           (!members_known || lifecycle_has_other_replicas(host, id));
 }
 
 /* Opens a replica with only its log and vote, so that another member can send it a snapshot.

@@ -13,7 +13,6 @@
 #include "services/shardhost/maintenance/expiration.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/replica/disk_pressure.h"
 
 #define SWEEP_INTERVAL_US   (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
@@ -47,9 +46,6 @@ struct shard_sweeps {
 
     /* The node in expiration->timers while the shard is waiting for a sweep that will be needed. */
     struct nk_heap_node timer;
-
-    /* The size of the index at the start of the term. It is used only by an injected bug. */
-    uint64_t inherited_count;
 
     /* The monotonic time before which no sweep starts, unless it prunes. */
     uint64_t not_before_us;
@@ -125,9 +121,7 @@ static uint64_t expiration_time_us(const struct shard_sweeps *shard, const struc
                                    uint64_t now_us)
 {
     uint64_t log_ms = log_clock_now_ms(&replica->clock, now_us);
-    bool ignored = NK_BUG_INJECTED(new_leader_does_not_sweep) &&
-                   kv_index_record_count(replica->kv) == shard->inherited_count;
-    uint64_t due_ms = ignored ? UINT64_MAX : kv_index_due_ms(replica->kv);
+    uint64_t due_ms = kv_index_due_ms(replica->kv);
     uint64_t delay_ms = nk_min_u64(due_ms - nk_min_u64(due_ms, log_ms), DELAY_MS_MAX);
     return nk_max_u64(now_us + delay_ms * NK_US_PER_MS, shard->not_before_us);
 }
@@ -156,7 +150,6 @@ void expiration_schedule(struct replica *replica)
             return;
         }
         shard->term = replica->term;
-        shard->inherited_count = kv_index_record_count(replica->kv);
         shard->pruning = false;
         shard->prune_check_count = 0;
     }

@@ -1,7 +1,6 @@
 #include "services/shardhost/maintenance/log_truncation.h"
 
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/placement/placement.h"
 #include "common/service/version.h"
 #include "services/shardhost/lifecycle/readiness.h"
@@ -91,9 +90,7 @@ static bool is_quarantined_or_flushing(void *ctx, uint32_t shard)
  * instead. */
 static uint64_t release_never_written(struct replica *replica)
 {
-    bool written = NK_BUG_INJECTED(log_truncated_before_flush) ? lsm_durable(replica->db).index > 0
-                                                               : replica_is_written(replica);
-    if (written) {
+    if (replica_is_written(replica)) {
         return 0;
     }
     struct lsm_sequence applied = replica_applied(replica);

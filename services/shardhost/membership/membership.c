@@ -5,7 +5,6 @@
 #include "common/base/alloc.h"
 #include "common/base/scan_interval.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/bus/bus.h"
 #include "common/registry/registry_file.h"
 #include "common/service/version.h"
@@ -76,9 +75,7 @@ bool membership_store_appears_alive(const struct host *host, uint64_t store)
 struct nk_cluster_settings membership_settings(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
-    return registry != NULL && !NK_BUG_INJECTED(local_replication_factor)
-               ? registry->settings
-               : nk_cluster_settings_of(host->config);
+    return registry != NULL ? registry->settings : nk_cluster_settings_of(host->config);
 }
 
 /* ---- Adopting a version ---- */

@@ -97,9 +97,7 @@ void comparison_reset(struct replica *replica, raft_index kept_index)
 static bool are_comparable(const struct sample *a, const struct sample *b)
 {
     return a->last.index != 0 && b->last.index != 0 && a->round_id == b->round_id &&
-           a->last.term == b->last.term &&
-           (a->last.index == b->last.index ||
-            NK_BUG_INJECTED(digests_of_different_ranges_compared));
+           a->last.term == b->last.term && a->last.index == b->last.index;
 }
 
 /* Digests cover different entries if one replica had tables before the shard's first command, and

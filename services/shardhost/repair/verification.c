@@ -1,7 +1,6 @@
 #include "services/shardhost/repair/verification.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/repair/comparison.h"
 #include "services/shardhost/repair/data_hash.h"
 #include "services/shardhost/repair/rebuild.h"
@@ -57,7 +56,7 @@ static void update_diverged(struct replica *replica)
     for (size_t i = 0; i < replica->comparison.member_count; i++) {
         diverged |= comparison_member_differs(&replica->comparison.members[i]);
     }
-    set_diverged(replica, diverged && !NK_BUG_INJECTED(divergence_only_logged));
+    set_diverged(replica, diverged);
 }
 
 void verification_receive(struct host *host, uint64_t store,
@@ -140,9 +139,6 @@ static bool round_covers_divergence(const struct replica *replica)
 static void decide_divergence(struct replica *replica)
 {
     struct kv_divergence divergence = kv_divergence(replica->kv);
-    if (NK_BUG_INJECTED(divergence_only_logged)) {
-        return;
-    }
     if (divergence.state == KV_DIVERGENCE_NONE) {
         if (comparison_has_mismatch(replica)) {
             /* All samples are newer than the last resolution. */

@@ -10,7 +10,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/replica/warming.h"
 #include "services/shardhost/replica/write_response.h"
 

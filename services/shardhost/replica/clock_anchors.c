@@ -13,7 +13,6 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
-#include "common/base/injected_bug.h"
 
 #define PAGE_VERSION ((uint32_t)1)
 #define PAGE_SHARDS  ((uint32_t)2048)
@@ -115,8 +114,7 @@ void clock_anchors_restore(struct replica *replica)
     /* A sole voter has no anchor. It timestamps entries with its own wall clock, so the last
      * timestamp in its log can be used instead. Any other replica without an anchor gets no
      * estimate, because the last timestamp may have come from another node's clock. */
-    if ((estimate.term == 0 && replica_is_sole_voter(replica)) ||
-        NK_BUG_INJECTED(wall_clocks_subtracted)) {
+    if (estimate.term == 0 && replica_is_sole_voter(replica)) {
         log_clock_estimate_from_stamp(&replica->clock, wall_ms, now_us);
     } else if (estimate.log_ms > MARGIN_MS) {
         estimate.log_ms -= MARGIN_MS;

@@ -3,8 +3,6 @@
 
 #include "services/shardhost/replica/replica_internal.h"
 
-#include "common/base/injected_bug.h"
-
 static bool needs_clock_command(const struct replica *replica, uint64_t now_us, uint64_t wall_ms);
 
 enum nk_err replica_await_clock(const struct request *get, const char **out_message)
@@ -53,8 +51,7 @@ enum nk_err replica_propose_clock(struct replica *replica, const char **out_mess
 
 void replica_record_applied(struct replica *replica, raft_index index)
 {
-    if (index >= replica->log.clock_index &&
-        (replica->is_leader || !NK_BUG_INJECTED(read_waits_for_truncated_entry))) {
+    if (index >= replica->log.clock_index) {
         replica->log.clock_index = 0;
     }
 }

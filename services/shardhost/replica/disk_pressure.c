@@ -1,6 +1,5 @@
 #include "services/shardhost/replica/disk_pressure.h"
 
-#include "common/base/injected_bug.h"
 #include "services/shardhost/replica/copy_space.h"
 
 /* The same data may take up to a quarter more space on another host. */
@@ -125,8 +124,7 @@ enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put
     }
     /* If the responsive members do not form a quorum regardless of disk space, do not report the
      * disks as full, because that is not why writes fail to commit. */
-    if (local_accepts &&
-        (!has_quorum(replica, DISK_EXHAUSTED) || NK_BUG_INJECTED(put_accepted_with_full_quorum))) {
+    if (local_accepts && !has_quorum(replica, DISK_EXHAUSTED)) {
         return NK_OK;
     }
     if ((!disk->full && !has_quorum(replica, DISK_EXHAUSTED)) ||

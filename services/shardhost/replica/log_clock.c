@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
 /* How long a replica keeps its estimated log time after it first becomes a leader or synchronizes
@@ -89,7 +88,7 @@ void log_clock_set_applied(struct log_clock *clock, struct kv_time applied)
  * timestamps, and using it would expire the later leader's writes too early. */
 bool log_clock_accepts_term(const struct log_clock *clock, raft_term term)
 {
-    bool found = NK_BUG_INJECTED(outdated_log_time_used);
+    bool found = false;
     for (size_t i = 0; i < LOG_CLOCK_TERMS_MAX; i++) {
         found |= clock->terms[i] == term;
     }
@@ -196,7 +195,7 @@ static uint64_t majority_time_ms(const struct log_clock *clock,
         for (size_t j = 0; j < members->count; j++) {
             reached[j] = times_ms[j] >= times_ms[i];
         }
-        if (raft_has_quorum(members, reached) || NK_BUG_INJECTED(one_wall_clock_trusted)) {
+        if (raft_has_quorum(members, reached)) {
             highest_ms = nk_max_u64(highest_ms, times_ms[i]);
         }
     }

@@ -4,7 +4,6 @@
 
 #include "services/shardhost/replica/replica_internal.h"
 
-#include "common/base/injected_bug.h"
 #include "common/service/version.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
@@ -75,12 +74,8 @@ struct kv_stamp replica_stamp(const struct replica *replica)
 {
     const struct host *host = replica->host;
     uint64_t wall_ms = nk_wall_ms(&host->env->clock);
-    uint64_t log_ms = replica_time_ms(replica);
-    if (NK_BUG_INJECTED(log_time_by_wall_clock)) {
-        log_ms = nk_max_u64(wall_ms, kv_time(replica->kv).log_ms);
-    }
     return (struct kv_stamp){
-        .time = {log_ms, wall_ms},
+        .time = {replica_time_ms(replica), wall_ms},
         .session_ttl_ms = membership_settings(host).idempotency_ttl_ms,
         .uses_0_11_format = cluster_version_current(host) >= NK_VERSION_0_11,
     };

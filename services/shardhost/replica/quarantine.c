@@ -4,7 +4,6 @@
 #include "services/shardhost/replica/replica_internal.h"
 
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/metrics/log_messages.h"
 #include "services/shardhost/replica/apply.h"
 #include "services/shardhost/replica/known_faults.h"
@@ -116,10 +115,9 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
     if (replica->state == REPLICA_REPAIRING) {
         set_quarantined_count(host, host->totals.quarantined_count - is_corrupt(replica));
         replica->state = REPLICA_RUNNING;
-        if (!NK_BUG_INJECTED(apply_not_resumed_after_repair)) {
-            /* Applying is still paused if a prefetch detected the corruption. */
-            apply_unpause(replica);
-        }
+
+        /* Applying is still paused if a prefetch detected the corruption. */
+        apply_unpause(replica);
         nk_log_info(&host->env->log, "shardhost.shard", "replica repaired from a snapshot",
                     NK_LOG_NUMBER("shard", replica->shard_id));
     }

@@ -6,7 +6,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/placement/placement.h"
 #include "common/service/version.h"
 #include "services/shardhost/membership/membership.h"
@@ -249,12 +248,6 @@ bool replica_is_sole_voter(const struct replica *replica)
 bool replica_member_is_lost(const struct replica *replica, const struct raft_member *member)
 {
     const struct host *host = replica->host;
-    if (NK_BUG_INJECTED(unlisted_store_evicted) && member->store != host->identity.store &&
-        !peers_is_reachable(host->peers, member->store) &&
-        nk_cluster_node_of(nk_gossip_client_cluster(host->gossip_client), member->store)[0] ==
-            '\0') {
-        return true;
-    }
     return raft_is_replica_missing(replica->raft, member->id) ||
            membership_store_state(host, member->store) == NK_STORE_REPLACED ||
            membership_store_state(host, member->store) == NK_STORE_REMOVED;

@@ -3,7 +3,6 @@
 #include "services/shardhost/replica/replica_internal.h"
 
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 
 static void fail_requests(struct replica *replica, struct nk_list *list);
 
@@ -141,9 +140,6 @@ void replica_reject_waiting_gets(struct replica *replica)
     while ((poll = pending_first(&replica->requests.awaiting_events)) != NULL) {
         replica_redirect_pending(replica, poll);
     }
-    if (NK_BUG_INJECTED(read_waits_for_truncated_entry)) {
-        return;
-    }
     replica->log.clock_index = 0;
     NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.awaiting_apply, link) {
         if (!request_is_write(&pending->request)) {
@@ -194,12 +190,10 @@ static void fail_requests(struct replica *replica, struct nk_list *list)
 void replica_fail_requests_in_snapshot(struct replica *replica, raft_index index)
 {
     struct host *host = replica->host;
-    enum nk_err outcome =
-        NK_BUG_INJECTED(write_in_snapshot_reported_as_failed) ? NK_NOT_LEADER : NK_TIMEOUT;
     struct pending *pending;
     while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
            pending->index <= index) {
-        replies_add(host->replies, pending->request.caller, outcome,
+        replies_add(host->replies, pending->request.caller, NK_TIMEOUT,
                     "COMMIT_TIMEOUT: outcome unknown because a snapshot replaced the log", NULL);
         pending_free(&host->pending, &pending);
     }

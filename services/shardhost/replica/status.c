@@ -3,7 +3,6 @@
 #include "services/shardhost/replica/replica_internal.h"
 
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/membership/fencing.h"
 
 static void handle_leader_change(struct replica *replica, bool is_leader, raft_term term);
@@ -64,8 +63,7 @@ void replica_update_status(struct replica *replica)
     work_queue_set(replica, WORK_CONFIRM,
                    status.role == RAFT_ROLE_LEADER &&
                        (!status.established || awaits_successor ||
-                        (replica->requests.awaiting_read_index.count > 0 &&
-                         !NK_BUG_INJECTED(pending_reads_never_complete))));
+                        replica->requests.awaiting_read_index.count > 0));
     replica->transferring = status.transferring;
     if (replica->leader_store != 0 && replica->leader_store != status.leader_store) {
         record_leader_contact(replica);

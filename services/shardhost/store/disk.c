@@ -2,7 +2,6 @@
 
 #include <inttypes.h>
 
-#include "common/base/injected_bug.h"
 #include "common/base/text.h"
 #include "common/base/units.h"
 #include "services/shardhost/metrics/log_messages.h"
@@ -174,7 +173,7 @@ uint64_t disk_data_max_bytes(const struct disk *disk)
 
 uint64_t disk_margin_bytes(const struct disk *disk)
 {
-    return NK_BUG_INJECTED(copies_ignore_watermark) ? 0 : disk->reserve_bytes / 4;
+    return disk->reserve_bytes / 4;
 }
 
 uint64_t disk_data_limit_bytes(const struct disk *disk)

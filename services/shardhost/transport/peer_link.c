@@ -1,7 +1,6 @@
 #include "services/shardhost/transport/peer_link.h"
 
 #include "common/base/backoff.h"
-#include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
 /* The timeout doubles after each failed attempt, because the round-trip time may have grown since
@@ -37,6 +36,5 @@ void peer_link_close(struct peer_link *link, const struct nk_net *net)
 bool peer_link_in_setup(const struct peer_link *link, uint64_t now_ms)
 {
     return link->number != 0 && !link->established &&
-           now_ms - link->opened_ms < link->setup_timeout_ms &&
-           !NK_BUG_INJECTED(no_handshake_timeout);
+           now_ms - link->opened_ms < link->setup_timeout_ms;
 }

@@ -3,7 +3,6 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/frame_window.h"
-#include "common/base/injected_bug.h"
 #include "common/base/limits.h"
 #include "proto/frame.h"
 #include "proto/wire.h"
@@ -157,21 +156,17 @@ void peer_stream_discard_queue(struct peer_stream *stream)
     stream->queue_sent = 0;
 }
 
-static size_t window_bytes(const struct peer_stream *stream)
-{
-    return NK_BUG_INJECTED(fixed_send_window) ? NK_PEER_BYTES_MAX : stream->window.limit.bytes;
-}
-
 size_t peer_stream_available_window(const struct peer_stream *stream)
 {
-    size_t window = window_bytes(stream);
+    size_t window = stream->window.limit.bytes;
     return window -
            nk_min_size(window, stream->window.in_flight + peer_stream_queued_bytes(stream));
 }
 
 bool peer_stream_is_congested(const struct peer_stream *stream)
 {
-    return peer_stream_available_window(stream) == 0 && window_bytes(stream) < NK_PEER_BYTES_MAX;
+    return peer_stream_available_window(stream) == 0 &&
+           stream->window.limit.bytes < NK_PEER_BYTES_MAX;
 }
 
 bool peer_stream_is_saturated(const struct peer_stream *stream)
@@ -225,7 +220,7 @@ bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
         nk_buf_recycle(&stream->queue);
         return true;
     }
-    if (stream->window.in_flight >= window_bytes(stream)) {
+    if (stream->window.in_flight >= stream->window.limit.bytes) {
         return false;
     }
     take_fragment(stream, frame);

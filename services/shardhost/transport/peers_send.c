@@ -2,7 +2,6 @@
 
 #include "services/shardhost/transport/peers_internal.h"
 
-#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 
 /* A queue that reaches this size is discarded, and its messages are treated as lost. */
@@ -262,7 +261,7 @@ static void flush_express(struct peers *peers, struct peer *peer)
     struct express *express = &peer->express;
     bool heartbeat_queued = express->heartbeat_queued;
     express->heartbeat_queued = false;
-    if (!peer_stream_carries_data(peer->stream) || NK_BUG_INJECTED(no_express_heartbeats)) {
+    if (!peer_stream_carries_data(peer->stream)) {
         return;
     }
     bool backlog = peer_stream_has_backlog(peer->stream);

@@ -5,7 +5,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
-#include "common/base/injected_bug.h"
 #include "common/base/prng.h"
 #include "common/base/units.h"
 
@@ -121,7 +120,6 @@ static enum nk_err step_replica(struct cluster *cluster, struct replica *replica
                                 const struct raft_event *event);
 static void check_replica(struct cluster *cluster, struct replica *replica);
 static void resolve_reads(struct cluster *cluster, const struct replica *replica);
-static void delete_log(struct cluster *cluster, raft_id id, bool permanently);
 
 static uint64_t now_ms(const struct cluster *cluster)
 {
@@ -800,7 +798,7 @@ static void delete_removed(struct cluster *cluster, uint64_t store,
             cluster->invariants[replica->group], now_ms(cluster), replica->id,
             "a current member was deleted after a message from replica", message->from);
     }
-    delete_log(cluster, replica->id, true);
+    cluster_lose_log(cluster, replica->id);
 }
 
 static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *content)
@@ -1008,21 +1006,13 @@ void cluster_close_replica(struct cluster *cluster, raft_id id)
 
 void cluster_lose_log(struct cluster *cluster, raft_id id)
 {
-    delete_log(cluster, id, !NK_BUG_INJECTED(replica_id_reused_after_log_loss));
-}
-
-static void delete_log(struct cluster *cluster, raft_id id, bool permanently)
-{
     struct replica *replica = find_replica(cluster, id);
     NK_ASSERT(!replica->destroyed);
     if (replica->node != NULL) {
         resign_and_close(cluster, replica);
     }
     disk_deinit(&replica->disk);
-    replica->destroyed = permanently;
-    if (!replica->destroyed) {
-        disk_init(&replica->disk, &cluster->first[replica->group]);
-    }
+    replica->destroyed = true;
 }
 
 void cluster_corrupt_replica(struct cluster *cluster, raft_id id)

@@ -5,7 +5,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/heap.h"
-#include "common/base/injected_bug.h"
 #include "common/base/prng.h"
 #include "common/base/units.h"
 
@@ -102,11 +101,7 @@ struct store {
 
     /* The network time of the store's next event loop iteration. */
     uint64_t wake_ms;
-    uint64_t paused_from_ms;
     uint64_t paused_until_ms;
-
-    /* The value of clock_stopped_ms() before the latest pause. */
-    uint64_t clock_stopped_ms;
     struct arrival *inbox;
     struct arrival **inbox_tail;
 
@@ -145,21 +140,10 @@ static void free_copy(struct network *network, struct frame *frame);
 
 /* ---- Time ---- */
 
-/* Returns how long the store's clock has been stopped. This is 0 unless the bug is injected,
- * because the monotonic clock must keep running while the machine is suspended. */
-static uint64_t clock_stopped_ms(const struct network *network, const struct store *store)
-{
-    if (!NK_BUG_INJECTED(clock_stops_in_suspend)) {
-        return 0;
-    }
-    return store->clock_stopped_ms + nk_min_u64(network->now_ms, store->paused_until_ms) -
-           store->paused_from_ms;
-}
-
 uint64_t network_clock_ms(const struct network *network, uint64_t store)
 {
     const struct store *s = &network->stores[store - 1];
-    uint64_t ran_ms = network->now_ms - s->start_ms - clock_stopped_ms(network, s);
+    uint64_t ran_ms = network->now_ms - s->start_ms;
     return s->clock_start_ms + ran_ms * s->clock_permille / 1000;
 }
 
@@ -170,8 +154,7 @@ uint64_t network_time_of(const struct network *network, uint64_t store, uint64_t
         return s->start_ms;
     }
     uint64_t duration_ms = clock_ms - s->clock_start_ms;
-    return s->start_ms + clock_stopped_ms(network, s) +
-           (duration_ms * 1000 + s->clock_permille - 1) / s->clock_permille;
+    return s->start_ms + (duration_ms * 1000 + s->clock_permille - 1) / s->clock_permille;
 }
 
 static void deliver_arrivals(struct network *network)
@@ -619,9 +602,7 @@ void network_start(struct network *network, uint64_t store)
         s->clock_start_ms = nk_prng_below(&network->prng, 1000000);
     }
     s->wake_ms = network->now_ms;
-    s->paused_from_ms = network->now_ms;
     s->paused_until_ms = network->now_ms;
-    s->clock_stopped_ms = 0;
     s->inbox_tail = &s->inbox;
     liveness_open(&s->options, s->clock_start_ms, &s->liveness);
     for (uint64_t i = 1; i <= network->options.store_count; i++) {
@@ -652,8 +633,6 @@ void network_crash(struct network *network, uint64_t store)
 void network_pause(struct network *network, uint64_t store, uint64_t duration_ms)
 {
     struct store *s = &network->stores[store - 1];
-    s->clock_stopped_ms = clock_stopped_ms(network, s);
-    s->paused_from_ms = network->now_ms;
     s->paused_until_ms = network->now_ms + duration_ms;
 }
 

@@ -6,7 +6,6 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 
 #include "names.h"
@@ -152,7 +151,6 @@ enum nk_err archive_find(const struct nk_target *target, const char *id,
 
 struct manifest_scan {
     struct archive_catalog *catalog;
-    uint64_t operation;
     bool corrupt;
 };
 
@@ -165,9 +163,7 @@ static void add_object(void *visitor, uint32_t shard, const struct archive_objec
     archive_object_name(object, name);
     struct nk_bytes key = nk_bytes_of_string(name);
     manifest_scan->corrupt |= nk_map_get(&catalog->corrupt, key) != NULL;
-    bool skipped = NK_BUG_INJECTED(shared_backup_object_deleted) &&
-                   object->operation != manifest_scan->operation;
-    if (nk_map_get(&catalog->objects, key) == NULL && !skipped) {
+    if (nk_map_get(&catalog->objects, key) == NULL) {
         void *copy = nk_arena_alloc(&catalog->arena, sizeof *object);
         (void)nk_map_put(&catalog->objects, key, memcpy(copy, object, sizeof *object));
     }
@@ -198,8 +194,7 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
-    struct manifest_scan manifest_scan = {.catalog = catalog,
-                                          .operation = archive_operation_of(id)};
+    struct manifest_scan manifest_scan = {.catalog = catalog};
     Norikv__Internal__V1__Manifest *manifest;
     Norikv__V1__Backup summary = NORIKV__V1__BACKUP__INIT;
     struct archive_label label = {0};
@@ -216,7 +211,7 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
         catalog->unknown_through = UINT64_MAX;
     } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNAUTHENTICATED) {
         char key_text[ARCHIVE_KEY_ID_SIZE];
-        catalog->unknown_through = nk_max_u64(catalog->unknown_through, manifest_scan.operation);
+        catalog->unknown_through = nk_max_u64(catalog->unknown_through, archive_operation_of(id));
         summary.id = id;
         summary.cluster_id = (char *)archive->cluster_id;
         summary.key_id = archive_format_key_id(label.key_id, key_text);

@@ -1,6 +1,5 @@
 #include "services/shardhost/control/bootstrap/initial_replicas.h"
 
-#include "common/base/injected_bug.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "common/base/alloc.h"
@@ -21,10 +20,6 @@ static struct raft_configuration configuration_of(const struct host *host, uint3
     for (size_t i = 0; i < first->member_count; i++) {
         uint64_t store = registry->stores[first->members[i]].store;
         enum raft_membership role = i < first->voter_count ? RAFT_VOTER : RAFT_LEARNER;
-        if (NK_BUG_INJECTED(bootstrap_from_known_peers) && store != host->identity.store &&
-            !peers_is_reachable(host->peers, store)) {
-            continue;
-        }
         configuration.members[configuration.count++] =
             (struct raft_member){i + 1, store, role, role};
     }
@@ -55,9 +50,7 @@ void initial_replicas_create(struct host *host, uint32_t shard)
 uint64_t initial_replicas_tick(struct host *host)
 {
     uint32_t *next = &host->initial_replicas->next_shard;
-
-    if (*next == host->total_shards || membership_registry(host) == NULL || host->stopping ||
-        NK_BUG_INJECTED(group_waits_for_client)) {
+    if (*next == host->total_shards || membership_registry(host) == NULL || host->stopping) {
         return UINT64_MAX;
     }
     uint32_t end = (uint32_t)nk_min_u64(*next + BATCH_SHARDS, host->total_shards);

@@ -18,7 +18,6 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/engine/kv/keyspace/execute.h"
 
 #include "command.h"
@@ -124,11 +123,10 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         keyspace_raise_omitted_floor(kv, version, command->stamp.time.wall_ms);
         return keyspace_execute(kv, version, command->keyspace, command->packed_keyspace, result);
     }
-    if (command->idempotency_key.size == 0 ||
-        (command->op == KV_OP_TXN && NK_BUG_INJECTED(txn_outcome_not_stored))) {
+    if (command->idempotency_key.size == 0) {
         return kv_key_ops_execute(kv, version, command, result);
     }
-    enum nk_err err = kv_session_find(kv, version, command, result);
+    enum nk_err err = kv_session_find(kv, command, result);
     if (err == NK_INVALID) {
         struct kv_result rejected = {.err = NK_INVALID};
         *result = rejected;

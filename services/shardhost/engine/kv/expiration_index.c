@@ -1,7 +1,6 @@
 #include "expiration_index.h"
 
 #include "common/base/codec.h"
-#include "common/base/injected_bug.h"
 
 #define INDEX_KEY_BYTES ((size_t)17)
 
@@ -103,8 +102,7 @@ static enum nk_err find_expired(struct kv *kv, const struct kv_sweep_request *re
         } else if (err != NK_OK) {
             return err;
         }
-        out_expired[i] =
-            record.key.size > 0 && (!rewritten || NK_BUG_INJECTED(sweep_ignores_later_write));
+        out_expired[i] = record.key.size > 0 && !rewritten;
     }
     return outcome;
 }

@@ -54,7 +54,7 @@ static bool was_live(const struct kv_op_result *result)
 
 enum kv_op_status kv_evaluate_condition(const struct kv_op_result *result, bool has_if_match)
 {
-    if (!has_if_match || (result->type == KV_KEY_CHECK && NK_BUG_INJECTED(txn_check_ignored))) {
+    if (!has_if_match) {
         return result->type == KV_KEY_CHECK && !was_live(result) ? KV_STATUS_MISSING : KV_STATUS_OK;
     }
     if (result->expected.term == result->found.term &&
@@ -90,9 +90,6 @@ static enum kv_op_status add_to_counter(const struct kv *kv, const struct kv_key
         return KV_STATUS_OVERFLOW;
     }
     result->ttl_ms = remaining_ttl_ms(kv, entry);
-    if (NK_BUG_INJECTED(increment_renews_ttl)) {
-        result->ttl_ms = op->ttl_ms;
-    }
     return KV_STATUS_OK;
 }
 
@@ -105,18 +102,10 @@ static enum nk_err evaluate_op(struct kv *kv, const struct kv_stamp *stamp,
     bool is_increment = op->type == KV_KEY_INCREMENT;
     kv_key_make(&key, KV_SPACE_USER, op->key);
     enum nk_err err = kv_read(kv, &key, &entry, is_increment ? &kv->scratch : NULL);
-    if (err == NK_WOULD_BLOCK && is_increment && NK_BUG_INJECTED(uncached_counter_missing)) {
-        err = NK_NOT_FOUND;
-    }
-    if (err == NK_WOULD_BLOCK && op->type == KV_KEY_DELETE &&
-        NK_BUG_INJECTED(uncached_key_not_deleted)) {
-        err = NK_NOT_FOUND;
-    }
     if (err != NK_OK && err != NK_NOT_FOUND) {
         return err;
     }
-    uint64_t margin_ms = op->has_if_match && NK_BUG_INJECTED(condition_expires_key_early) ? 300 : 0;
-    if (err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms + margin_ms)) {
+    if (err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms)) {
         result->found = lsm_entry_version(&entry);
     }
     if (op->keep_ttl) {

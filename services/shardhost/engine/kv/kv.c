@@ -5,7 +5,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/codec.h"
-#include "common/base/injected_bug.h"
 #include "common/base/warm.h"
 
 #include "command.h"
@@ -93,9 +92,6 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     if (err != NK_OK) {
         kv_close(&kv);
         return err;
-    }
-    if (NK_BUG_INJECTED(idempotency_records_not_recovered)) {
-        kv->sessions_after_index = applied.index;
     }
     *out_kv = kv;
     return NK_OK;

@@ -15,7 +15,6 @@
 #include "services/shardhost/engine/kv/kv.h"
 
 #include "common/base/alloc.h"
-#include "common/base/injected_bug.h"
 #include "common/base/warm.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
@@ -344,8 +343,7 @@ static enum nk_err add_item(struct kv_scan *scan, struct cursor *cursor)
 static enum nk_err examine_record(struct kv_scan *scan, struct cursor *cursor)
 {
     struct kv_scan_source *source = &cursor->source;
-    bool ignore_expiry = NK_BUG_INJECTED(scan_returns_expired_keys);
-    if (!kv_entry_is_live(&cursor->entry, ignore_expiry ? 0 : source->reader.time_ms)) {
+    if (!kv_entry_is_live(&cursor->entry, source->reader.time_ms)) {
         count_skipped(scan, cursor, 1);
         cursor->passed_dead_key = true;
         return NK_OK;
@@ -356,7 +354,7 @@ static enum nk_err examine_record(struct kv_scan *scan, struct cursor *cursor)
     cursor->live_count++;
     scan->live_count++;
     scan->work++;
-    if (!ignore_expiry && !kv_entry_is_live(&cursor->entry, source->now_ms)) {
+    if (!kv_entry_is_live(&cursor->entry, source->now_ms)) {
         source->omitted_live_key = true;
         return NK_OK;
     }

@@ -5,13 +5,12 @@
 #include "session.h"
 
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 
 #include "expire.h"
 #include "outcome.h"
 
-enum nk_err kv_session_find(struct kv *kv, struct lsm_sequence version,
-                            const struct kv_command *command, struct kv_result *out_result)
+enum nk_err kv_session_find(struct kv *kv, const struct kv_command *command,
+                            struct kv_result *out_result)
 {
     struct kv_key key;
     kv_key_make(&key, KV_SPACE_SESSION, command->idempotency_key);
@@ -20,10 +19,7 @@ enum nk_err kv_session_find(struct kv *kv, struct lsm_sequence version,
     if (err != NK_OK) {
         return err;
     }
-    if (!kv_entry_is_live(&entry, kv->time.log_ms) ||
-        entry.sequence.index <= kv->sessions_after_index ||
-        (NK_BUG_INJECTED(idempotency_records_displaced) &&
-         version.index - entry.sequence.index > 40)) {
+    if (!kv_entry_is_live(&entry, kv->time.log_ms)) {
         return NK_NOT_FOUND;
     }
     return kv_outcome_decode(nk_buf_bytes(&kv->scratch), command, out_result);

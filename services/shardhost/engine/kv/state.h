@@ -52,10 +52,6 @@ struct kv {
     bool independent;
     bool persists_independence;
 
-    /* Sessions created at or before this log index are ignored. It is nonzero only for an injected
-     * bug. */
-    uint64_t sessions_after_index;
-
     /* The shared arena that holds the decoded request during apply. */
     struct nk_arena *arena;
 

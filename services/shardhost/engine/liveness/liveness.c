@@ -4,7 +4,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
 /* Returns the earliest time at which replicas may vote. A restarted node does not know which
@@ -13,7 +12,7 @@
  * leases were granted with those settings. */
 static uint64_t votes_from_ms(const struct liveness_options *options, uint64_t now_ms)
 {
-    if (options->support_ms_last == 0 || NK_BUG_INJECTED(votes_immediately_after_restart)) {
+    if (options->support_ms_last == 0) {
         return now_ms;
     }
     return now_ms + (options->support_ms > options->support_ms_last ? options->support_ms

@@ -131,7 +131,7 @@ static bool accept_header(struct liveness *liveness, struct liveness_peer *from,
         /* The peer has started a new stream, so adopt it. */
         begin_stream(from, header->stream);
     }
-    if (header->number > from->received + 1 && !NK_BUG_INJECTED(frame_gap_ignored)) {
+    if (header->number > from->received + 1) {
         /* A gap in the frame numbers means that a frame was lost, which ends the stream. */
         begin_stream_after(liveness, from, from->stream);
         return false;

@@ -42,11 +42,8 @@ static uint64_t lease_end_ms(const struct liveness *liveness,
 
 uint64_t liveness_epoch_first(const struct liveness *liveness)
 {
-    uint64_t start =
-        NK_BUG_INJECTED(epoch_reused_after_restart) ? 1 : liveness->options.incarnation;
-
     /* Including the incarnation ensures that a restart begins a new epoch. */
-    return start << 32;
+    return liveness->options.incarnation << 32;
 }
 
 uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64_t now_ms)
@@ -120,7 +117,7 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
 
     /* Ignore heartbeats from a peer that does not receive this node's frames. Otherwise, a leader
      * that can send but not receive would be supported forever. */
-    if (heartbeat->receives_from_peer || NK_BUG_INJECTED(support_without_inbound_link)) {
+    if (heartbeat->receives_from_peer) {
         extend_support(liveness, from);
 
         /* Local leaders that are no longer supported by a quorum must resign before the reply is
@@ -154,8 +151,7 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
 static uint32_t lapse_ms(const struct liveness *liveness)
 {
     uint64_t oldest_ms = liveness->now_ms;
-    for (size_t i = 0; i < liveness->peer_count && !NK_BUG_INJECTED(lease_expiry_not_reported);
-         i++) {
+    for (size_t i = 0; i < liveness->peer_count; i++) {
         const struct liveness_support *support = &liveness->peers[i].support;
         oldest_ms = support->active ? nk_min_u64(oldest_ms, support->until_ms) : oldest_ms;
     }
@@ -181,7 +177,7 @@ void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer)
 
         /* Advance the epoch, because local followers may vote for another leader before this node
          * supports the peer again. */
-        peer->given_epoch += !NK_BUG_INJECTED(epoch_not_incremented);
+        peer->given_epoch++;
         liveness_report(liveness, LIVENESS_SUPPORT_GIVEN_ENDED, peer);
     }
 }
@@ -238,8 +234,7 @@ void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
 
     /* An express reply cannot be used for follower reads, because it may have overtaken the appends
      * that carry the commit index. */
-    bool ordered = !reply->express || NK_BUG_INJECTED(express_reply_counts_as_fresh);
-    if (plausible && ordered && reply->number > support->ordered_heartbeat) {
+    if (plausible && !reply->express && reply->number > support->ordered_heartbeat) {
         support->ordered_heartbeat = reply->number;
         support->fresh_ms = reply->sent_ms - nk_min_u64(reply->sent_ms, reply->lapse_ms);
     }
@@ -253,17 +248,13 @@ static uint64_t lease_end_ms(const struct liveness *liveness,
                              const struct liveness_heartbeat_reply *reply)
 {
     uint64_t support_duration_ms = (uint64_t)reply->support_duration_ms * 9 / 10;
-    if (NK_BUG_INJECTED(lease_ignores_peer_settings)) {
-        support_duration_ms = UINT64_MAX;
-    }
     uint64_t from_ms = NK_BUG_INJECTED(lease_starts_at_reply) ? liveness->now_ms : reply->sent_ms;
     return from_ms + nk_min_u64(liveness->options.lease_ms, support_duration_ms);
 }
 
 uint64_t liveness_active_until_ms(const struct liveness_peer *peer)
 {
-    return peer->given && !NK_BUG_INJECTED(resigns_on_lease_expiry) ? UINT64_MAX
-                                                                    : peer->support.until_ms;
+    return peer->given ? UINT64_MAX : peer->support.until_ms;
 }
 
 void liveness_check_received_support(struct liveness *liveness)
@@ -285,9 +276,7 @@ uint64_t liveness_round_trip_ms(const struct liveness *liveness, uint64_t store)
 
 uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store)
 {
-    return NK_BUG_INJECTED(timeouts_ignore_round_trip)
-               ? 0
-               : nk_min_u64(2 * liveness_round_trip_ms(liveness, store), ALLOWANCE_MAX_MS);
+    return nk_min_u64(2 * liveness_round_trip_ms(liveness, store), ALLOWANCE_MAX_MS);
 }
 
 uint64_t liveness_backoff_ms(const struct liveness *liveness)

@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "services/shardhost/engine/lsm/directory.h"
 #include "services/shardhost/engine/lsm/table_check.h"
 #include "services/shardhost/engine/lsm/names.h"
@@ -21,14 +20,6 @@ struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db)
     struct lsm_checkpoint *checkpoint = nk_alloc_zero(1, sizeof *checkpoint);
     checkpoint->db = db;
     checkpoint->version = lsm_version_ref(db->versions.current);
-    const struct lsm_level *l0 = &db->versions.current->levels[0];
-    if (NK_BUG_INJECTED(checkpoint_lacks_table) && l0->count > 1) {
-        struct lsm_level_table oldest = {.level = 0, .table = l0->tables[l0->count - 1]};
-        lsm_version_release(&checkpoint->version);
-        lsm_version_apply(db->versions.current,
-                          &(struct lsm_change){.removed = &oldest, .removed_count = 1},
-                          &checkpoint->version);
-    }
     checkpoint->position = db->versions.durable;
     checkpoint->number_next = atomic_load_explicit(&db->versions.number_next, memory_order_relaxed);
     db->snapshot_count++;

@@ -31,7 +31,6 @@
 /* Limits the election backoff to a factor of 16. */
 #define RAFT_FAILURES_MAX ((uint32_t)4)
 
-static uint64_t random_ms(struct raft_node *node, uint64_t min, uint64_t max);
 static void schedule_campaign(struct raft_node *node, raft_id lost);
 static void schedule_campaign_retry(struct raft_node *node);
 static void record_campaign(struct raft_node *node);
@@ -95,38 +94,30 @@ static void schedule_campaign(struct raft_node *node, raft_id lost)
     }
     const struct raft_options *options = &node->options;
     uint64_t wait_ms = election_round_ms(node);
-    if (position != UINT64_MAX && !node->corrupt &&
-        !NK_BUG_INJECTED(election_timeout_not_randomized)) {
+    if (position != UINT64_MAX && !node->corrupt) {
         wait_ms = (position + count - options->shard % count) % count * wait_ms / count;
     }
 
     /* After a restart, a replica must not campaign until all leases that may depend on this store
      * have expired. A sole voter does not have to wait. */
     uint64_t from_ms = is_always_sole_voter(node) ? 0 : raft_votes_from_ms(node);
-    node->campaign_ms = nk_max_u64(node->now_ms, from_ms) + wait_ms +
-                        random_ms(node, options->heartbeat_ms / 8, options->heartbeat_ms / 4);
+    node->campaign_ms =
+        nk_max_u64(node->now_ms, from_ms) + wait_ms +
+        nk_prng_between(&node->prng, options->heartbeat_ms / 8, options->heartbeat_ms / 4);
 }
 
-/* Returns a random delay. The jitter makes split votes unlikely. */
-static uint64_t random_ms(struct raft_node *node, uint64_t min, uint64_t max)
-{
-    return NK_BUG_INJECTED(election_timeout_not_randomized)
-               ? max
-               : nk_prng_between(&node->prng, min, max);
-}
-
+/* The random part of the delay makes split votes unlikely. */
 static void schedule_campaign_retry(struct raft_node *node)
 {
     uint64_t wait_ms = nk_backoff(election_round_ms(node), UINT64_MAX, node->failures);
-    node->campaign_ms = node->now_ms + random_ms(node, wait_ms, 2 * wait_ms);
+    node->campaign_ms = node->now_ms + nk_prng_between(&node->prng, wait_ms, 2 * wait_ms);
 }
 
 /* Records a campaign by this replica or by a candidate that it voted for, and increases the backoff
  * if the previous campaign did not lead to a commit. */
 static void record_campaign(struct raft_node *node)
 {
-    if (node->campaigned && node->failures < RAFT_FAILURES_MAX &&
-        !NK_BUG_INJECTED(no_election_backoff)) {
+    if (node->campaigned && node->failures < RAFT_FAILURES_MAX) {
         node->failures++;
     }
     node->campaigned = true;
@@ -184,7 +175,7 @@ void raft_campaign(struct raft_node *node)
     if (!raft_hard_state_durable(node)) {
         return;
     }
-    if (sole_voter || NK_BUG_INJECTED(no_pre_vote) || NK_BUG_INJECTED(stale_vote_request_granted)) {
+    if (sole_voter) {
         become_candidate(node, false);
         return;
     }
@@ -319,8 +310,8 @@ static void count_votes(struct raft_node *node)
 {
     /* A candidate must not become leader until its own vote is persisted, because it could
      * otherwise vote again in the same term after a crash. */
-    bool own_vote_counts = raft_hard_state_durable(node) || NK_BUG_INJECTED(leads_before_own_vote);
-    if (node->role == RAFT_ROLE_CANDIDATE && own_vote_counts && is_quorum(node, node->votes)) {
+    if (node->role == RAFT_ROLE_CANDIDATE && raft_hard_state_durable(node) &&
+        is_quorum(node, node->votes)) {
         raft_become_leader(node);
     }
 }
@@ -379,8 +370,7 @@ void raft_receive_vote_reply(struct raft_node *node, const struct raft_message *
 static bool may_vote(const struct raft_node *node)
 {
     bool supports_leader = node->role == RAFT_ROLE_LEADER || node->following.leader.id != 0;
-    return (!supports_leader || NK_BUG_INJECTED(votes_despite_live_leader)) &&
-           node->now_ms >= raft_votes_from_ms(node);
+    return !supports_leader && node->now_ms >= raft_votes_from_ms(node);
 }
 
 void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *message)
@@ -388,7 +378,7 @@ void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *me
     struct raft_replica from = {message->from, message->from_store};
     if (node->role == RAFT_ROLE_LEADER) {
         struct raft_progress *follower = raft_follower_add(node, from);
-        if (follower != NULL && !NK_BUG_INJECTED(pre_vote_ignored)) {
+        if (follower != NULL) {
             /* The sender has no leader, so the leader announces itself with an append. */
             follower->append_requested = true;
         }
@@ -402,8 +392,7 @@ void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *me
 
     /* If two replicas request pre-votes at the same time, the one with the higher ID backs off to
      * avoid a split vote. */
-    if (grant && node->collecting_pre_votes && message->from < node->options.id &&
-        !NK_BUG_INJECTED(election_timeout_not_randomized)) {
+    if (grant && node->collecting_pre_votes && message->from < node->options.id) {
         node->collecting_pre_votes = false;
         schedule_campaign_retry(node);
     }
@@ -422,7 +411,7 @@ void raft_receive_vote(struct raft_node *node, const struct raft_message *messag
          * previous term has stepped down. */
         raft_leader_lost(node);
     }
-    if (!may_vote(node) && !NK_BUG_INJECTED(stale_vote_request_granted)) {
+    if (!may_vote(node)) {
         /* Ignore the request, including its term, so that it cannot disrupt the current leader. */
         return;
     }
@@ -494,7 +483,7 @@ void raft_receive_resign(struct raft_node *node, const struct raft_message *mess
     if (message->successor == node->options.id && may_vote(node) &&
         raft_is_voter(&node->configuration, node->options.id)) {
         become_candidate(node, true);
-    } else if (message->successor != 0 && !NK_BUG_INJECTED(transfer_target_preempted)) {
+    } else if (message->successor != 0) {
         /* Delay this replica's campaign so that the vote request of a distant transfer target has
          * time to arrive. Otherwise, this replica would win the election, and the transfer would be
          * retried indefinitely. */

@@ -25,7 +25,7 @@ static bool contradicts_commit(const struct raft_node *node, const struct raft_m
 static size_t count_existing_entries(const struct raft_node *node,
                                      const struct raft_message *append);
 static bool has_capacity(const struct raft_node *node);
-static void reply_buffer_full(struct raft_node *node, const struct raft_message *append);
+static void reply_buffer_full(struct raft_node *node);
 static void reject_append(struct raft_node *node, const struct raft_message *append);
 static void update_snapshot_fetch(struct raft_node *node, const struct raft_message *append);
 static struct raft_message *reply_to_leader(struct raft_node *node);
@@ -43,10 +43,6 @@ void raft_receive_append(struct raft_node *node, const struct raft_message *mess
     bool second_leader = message->term == node->term && leader != 0 && leader != message->from;
     if (second_leader || contradicts_commit(node, message)) {
         /* Only a faulty or malicious peer can send such a message. */
-        return;
-    }
-    if (NK_BUG_INJECTED(unknown_leader_ignored) &&
-        raft_member_position(&node->configuration, message->from) == node->configuration.count) {
         return;
     }
     raft_freshness_sample(node);
@@ -69,7 +65,7 @@ void raft_receive_append(struct raft_node *node, const struct raft_message *mess
         accept_entries(node, message, changed || !message->reply_optional);
     } else if (node->snapshot != NULL) {
         /* Pause replication until the snapshot is installed. */
-        reply_buffer_full(node, message);
+        reply_buffer_full(node);
     } else {
         reject_append(node, message);
     }
@@ -135,7 +131,7 @@ static void accept_entries(struct raft_node *node, const struct raft_message *ap
     }
     following->full |= full;
     if (full) {
-        reply_buffer_full(node, append);
+        reply_buffer_full(node);
     } else if (count == 0 && must_reply) {
         (void)reply_to_leader(node);
     }
@@ -167,14 +163,9 @@ static struct raft_message *reply_to_leader(struct raft_node *node)
 
 /* Reports that this replica cannot accept entries. The leader pauses replication until the replica
  * requests an append. */
-static void reply_buffer_full(struct raft_node *node, const struct raft_message *append)
+static void reply_buffer_full(struct raft_node *node)
 {
-    struct raft_message *reply = reply_to_leader(node);
-    reply->follower_full = true;
-    if (NK_BUG_INJECTED(full_follower_acknowledges)) {
-        reply->index = append->index + append->entry_count;
-        reply->durable = reply->index;
-    }
+    reply_to_leader(node)->follower_full = true;
     node->paused_term = node->term;
 }
 
@@ -201,8 +192,7 @@ void raft_request_append(struct raft_node *node)
 
 void raft_follower_stream_began(struct raft_node *node, uint64_t store)
 {
-    if (node->following.leader.id != 0 && node->following.leader.store == store &&
-        !NK_BUG_INJECTED(frame_loss_not_reported)) {
+    if (node->following.leader.id != 0 && node->following.leader.store == store) {
         /* Messages in the previous stream may have been lost, so the follower reports its position
          * to the leader. */
         raft_request_append(node);
@@ -218,7 +208,7 @@ void raft_follower_persisted(struct raft_node *node)
 
 void raft_follower_applied(struct raft_node *node)
 {
-    if (node->following.full && has_capacity(node) && !NK_BUG_INJECTED(free_space_not_reported)) {
+    if (node->following.full && has_capacity(node)) {
         node->following.full = false;
 
         /* Enough memory has been freed, so ask the leader to resume replication. */

@@ -62,8 +62,7 @@ void raft_resign(struct raft_node *node, raft_id successor)
     /* Step down before notifying the followers, because the notification allows them to elect a new
      * leader. */
     raft_leader_lost(node);
-    for (size_t i = 0; i < node->leading.count && !NK_BUG_INJECTED(resignation_not_announced);
-         i++) {
+    for (size_t i = 0; i < node->leading.count; i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
         if (follower->last_reply != RAFT_REPLY_NOT_FOUND) {
             struct raft_replica to = {follower->id, follower->store};
@@ -114,7 +113,7 @@ static void append_configuration(struct raft_node *node,
 
 void raft_leader_advance(struct raft_node *node)
 {
-    if (raft_established(node) && !is_supported(node) && !NK_BUG_INJECTED(leads_without_support)) {
+    if (raft_established(node) && !is_supported(node)) {
         /* An established leader resigns as soon as it loses the support of a quorum. */
         raft_resign(node, 0);
         return;
@@ -157,7 +156,7 @@ static void maybe_commit(struct raft_node *node)
         return;
     }
     if (!raft_established(node)) {
-        if (!is_supported(node) && !NK_BUG_INJECTED(commits_without_support)) {
+        if (!is_supported(node)) {
             /* The first commit of a term requires the support of a quorum. This commit makes the
              * leader established, and an established leader without that support would have to
              * resign immediately. */
@@ -202,8 +201,7 @@ static void advance_membership_change(struct raft_node *node)
         struct raft_configuration next;
         raft_configuration_leave_joint(&node->configuration, &next);
         append_configuration(node, &next);
-    } else if (!raft_is_voter(&node->configuration, node->options.id) &&
-               !NK_BUG_INJECTED(removed_leader_never_resigns)) {
+    } else if (!raft_is_voter(&node->configuration, node->options.id)) {
         /* A leader that is no longer a voter resigns before it announces the new commit index. */
         raft_resign(node, 0);
     }
@@ -277,7 +275,7 @@ void raft_leader_tick(struct raft_node *node)
         node->now_ms < leading->establish_deadline_ms) {
         return;
     }
-    if (!is_supported(node) && !NK_BUG_INJECTED(unsupported_leader_never_resigns)) {
+    if (!is_supported(node)) {
         /* Resign, because the leader has neither committed an entry of its term nor gained the
          * support of a quorum within the timeout. */
         raft_resign(node, 0);

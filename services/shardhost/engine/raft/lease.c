@@ -60,7 +60,7 @@ static struct liveness_support support_of_follower(const struct raft_node *node,
     if (follower != NULL && follower->epoch != 0) {
         struct liveness_support support =
             liveness_received_support(node->options.liveness, follower->store);
-        if (support.epoch == follower->epoch || NK_BUG_INJECTED(lease_ignores_epoch)) {
+        if (support.epoch == follower->epoch) {
             return support;
         }
     }
@@ -98,12 +98,11 @@ enum nk_err raft_read_begin(const struct raft_node *node, struct raft_read *out_
     if (node->role != RAFT_ROLE_LEADER) {
         return NK_NOT_LEADER;
     }
-    raft_index first = NK_BUG_INJECTED(read_before_first_commit) ? 0 : node->leading.first;
     *out_read = (struct raft_read){
         .term = node->term,
         .heartbeat =
             node->options.liveness != NULL ? liveness_last_heartbeat(node->options.liveness) : 0,
-        .index = nk_max_u64(node->log.commit, first),
+        .index = nk_max_u64(node->log.commit, node->leading.first),
     };
     return NK_OK;
 }

@@ -11,7 +11,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
 /* An empty log retains at most this many slots, so that idle groups use little memory. */
@@ -193,7 +192,7 @@ bool raft_log_install(struct raft_log *log, raft_index index, raft_term term)
 {
     NK_ASSERT(index >= log->base);
     bool matches = index <= raft_log_last(log) && raft_log_term(log, index) == term;
-    if (!matches || NK_BUG_INJECTED(stale_snapshot_installed)) {
+    if (!matches) {
         raft_log_deinit(log);
         raft_log_init(log, index, term);
         return false;

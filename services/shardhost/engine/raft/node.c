@@ -57,7 +57,7 @@ static void restore_log(struct raft_node *node, const struct raft_restore *resto
  * still depend on this replica. The replica therefore must not vote until that support ends. */
 static void restore_leader(struct raft_node *node, const struct raft_restore *restore)
 {
-    if (restore->leader == 0 || NK_BUG_INJECTED(leader_not_restored_on_reopen) ||
+    if (restore->leader == 0 ||
         raft_give_support(node, restore->leader_store) != restore->leader_epoch) {
         return;
     }

@@ -186,7 +186,6 @@ static bool has_entries_for(const struct raft_node *node, const struct raft_prog
 static bool must_send_commit(const struct raft_node *node, const struct raft_progress *follower)
 {
     return follower->last_reply != RAFT_REPLY_NOT_FOUND &&
-           !NK_BUG_INJECTED(commit_index_not_sent) &&
            (follower->sent_commit < node->log.commit || follower->last_reply == RAFT_REPLY_NONE);
 }
 
@@ -389,7 +388,7 @@ void raft_receive_append_reply(struct raft_node *node, const struct raft_message
         return;
     }
     if (node->role != RAFT_ROLE_LEADER || message->term != node->term) {
-        if (message->epoch != 0 && !NK_BUG_INJECTED(former_leader_ignores_replies)) {
+        if (message->epoch != 0) {
             /* The sender still follows this replica, so the earlier resignation may have been lost.
              * Send it again. */
             struct raft_replica from = {message->from, message->from_store};
@@ -419,9 +418,6 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
     } else {
         follower->match = nk_max_u64(follower->match, nk_min_u64(reply->durable, reply->index));
         raft_progress_matched(follower, reply->index);
-        if (NK_BUG_INJECTED(slow_sync_mistaken_for_loss)) {
-            follower->next = follower->match + 1;
-        }
     }
     follower->follower_full |= reply->follower_full;
     if (reply->send_append) {
@@ -450,7 +446,7 @@ static bool should_offer_snapshot(const struct raft_node *node,
 {
     return follower->snapshot_min_index != 0 &&
            follower->snapshot_min_index != RAFT_SNAPSHOT_POSTPONED &&
-           follower->last_reply != RAFT_REPLY_NOT_FOUND && !NK_BUG_INJECTED(snapshot_not_offered) &&
+           follower->last_reply != RAFT_REPLY_NOT_FOUND &&
            raft_member_position(&node->configuration, follower->id) < node->configuration.count;
 }
 

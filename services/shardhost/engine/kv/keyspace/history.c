@@ -7,7 +7,6 @@
 
 #include "commands.h"
 
-#include "common/base/injected_bug.h"
 #include "services/shardhost/engine/kv/expire.h"
 
 void keyspace_restart_history(struct keyspace_meta *meta, int64_t revision)
@@ -25,9 +24,7 @@ static void schedule_collection(struct keyspace_plan *plan)
     struct keyspace_meta *meta = &plan->view.meta;
     if (meta->collecting == meta->collected && meta->compacted > meta->collected) {
         meta->collecting = meta->compacted;
-        meta->collect_at_ms = NK_BUG_INJECTED(history_collected_early)
-                                  ? plan->time.log_ms
-                                  : kv_expire_at(plan->time.log_ms, KV_COLLECTION_DELAY_MS);
+        meta->collect_at_ms = kv_expire_at(plan->time.log_ms, KV_COLLECTION_DELAY_MS);
     }
     plan->changes_meta = true;
 }

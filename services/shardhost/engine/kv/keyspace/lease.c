@@ -2,7 +2,6 @@
 
 #include "commands.h"
 
-#include "common/base/injected_bug.h"
 #include "services/shardhost/engine/kv/expire.h"
 
 /* An expiration does not start on another lease once it has deleted this many keys. */
@@ -105,8 +104,7 @@ enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *
         /* The lease may have been renewed or revoked since the leader found it. */
         struct keyspace_lease lease;
         enum nk_err err = keyspace_get_lease(&plan->view, ids[i], &lease);
-        if (err == NK_OK &&
-            (lease.deadline_ms <= plan->time.log_ms || NK_BUG_INJECTED(lease_revoked_early))) {
+        if (err == NK_OK && lease.deadline_ms <= plan->time.log_ms) {
             err = revoke_lease(plan, ids[i]);
         }
         if (err != NK_OK && err != NK_NOT_FOUND) {

@@ -2,7 +2,6 @@
 
 #include "commands.h"
 
-#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "services/shardhost/engine/kv/expire.h"
 
@@ -36,8 +35,7 @@ static enum nk_err review_leases(struct kv_keyspace_review *review, struct keysp
            (err = keyspace_next_lease(&cursor, &lease)) == NK_OK) {
         review->lease_due_ms = nk_min_u64(review->lease_due_ms, lease.deadline_ms);
         bool is_spared = review->lease_limit_ms != 0 && lease.deadline_ms >= review->lease_limit_ms;
-        if ((lease.deadline_ms <= review->now_ms && !is_spared) ||
-            NK_BUG_INJECTED(lease_revoked_early)) {
+        if (lease.deadline_ms <= review->now_ms && !is_spared) {
             ids[expired.n_ids++] = lease.id;
         }
     }
