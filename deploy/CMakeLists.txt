@@ -22,7 +22,7 @@ install(CODE "
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/norikv.service ${CMAKE_CURRENT_BINARY_DIR}/norikv-secret.service
   DESTINATION lib/systemd/system)
 install(FILES config/norikv.yaml DESTINATION ${CMAKE_INSTALL_DOCDIR}/examples)
-install(DIRECTORY docs DESTINATION ${CMAKE_INSTALL_DOCDIR} FILES_MATCHING REGEX "\\.(md|png|svg|yaml)$")
+install(DIRECTORY docs DESTINATION ${CMAKE_INSTALL_DOCDIR} FILES_MATCHING REGEX "\\.(md|png|svg|txt|yaml)$")
 install(CODE "
   set(DOCS \"\$ENV{DESTDIR}\${CMAKE_INSTALL_PREFIX}/${CMAKE_INSTALL_DOCDIR}/docs\")
   include(\"${CMAKE_CURRENT_SOURCE_DIR}/install-docs.cmake\")
