@@ -59,6 +59,7 @@ static void free_call(struct call *call)
 /* Completes the request with call->response, after freeing all other memory of the call. */
 static void complete_call(struct call *call)
 {
+    NK_ASSERT(!call->shard.is_running);
     struct etcd_calls *calls = call->calls;
     struct gateway_request *request = call->request;
     struct nk_buf response = call->response;
@@ -77,6 +78,8 @@ static void respond(struct call *call, const ProtobufCMessage *response)
 
 static void fail_call(struct call *call, struct etcd_error error)
 {
+    NK_ASSERT(error.err != NK_OK);
+
     /* Any other error would imply that the request has had no effect. */
     if ((call->txn.has_writes && call->first != NULL) || call->is_revoking) {
         error = ETCD_ERROR(NK_TIMEOUT, "the write was applied, but its response is unavailable");
@@ -240,6 +243,9 @@ static void send_write(struct call *call, keyspace_write *write)
 
 static void read_txn(struct call *call, keyspace_txn *txn)
 {
+    if (call->txn.has_writes) {
+        NK_ASSERT(call->first != NULL);
+    }
     keyspace_read read = KEYSPACE_PB(READ__INIT);
     read.query_case = KEYSPACE_PB(READ__QUERY_TXN);
     read.txn = txn;

@@ -52,6 +52,7 @@ static void send_events(struct etcd_watch *watch, etcd_header header)
     response.watch_id = watch->id;
     for (struct nk_bytes rest = nk_buf_bytes(&watch->events); rest.size > 0;) {
         size_t size = watch->allows_fragments ? fragment_bytes_of(rest) : rest.size;
+        NK_ASSERT(size > 0);
         response.fragment = size < rest.size;
         etcd_stream_send(watch->stream, &response, nk_bytes_of(rest.data, size));
         rest = nk_bytes_of(rest.data + size, rest.size - size);
@@ -65,12 +66,14 @@ static void clear_events(struct etcd_watch *watch)
     if (watch->feed != NULL && watch->feed->oversized == watch) {
         watch->feed->oversized = NULL;
     }
+    NK_ASSERT(watch->events.size <= watch->stream->collected_bytes);
     watch->stream->collected_bytes -= watch->events.size;
     if (watch->events.capacity > 0) {
         nk_charge_remove(watch->stream->charge, watch->events.capacity);
     }
     nk_buf_deinit(&watch->events);
     watch->collected_revision = 0;
+    watch->complete_bytes = 0;
 }
 
 /* ---- Matching ---- */
@@ -91,6 +94,7 @@ static bool has_room(const struct etcd_watch *watch)
  * again. */
 static void fall_behind(struct etcd_watch *watch)
 {
+    NK_ASSERT(watch->complete_bytes <= watch->events.size);
     watch->stream->collected_bytes -= watch->events.size - watch->complete_bytes;
     watch->events.size = watch->complete_bytes;
     watch->next_revision = watch->collected_revision;
@@ -107,6 +111,7 @@ static bool may_exceed_window(struct etcd_watch *watch)
     if (feed != &watch->stream->catch_up || (feed->oversized != NULL && feed->oversized != watch)) {
         return false;
     }
+    NK_ASSERT(nk_list_linked(&watch->matched_link));
     feed->oversized = watch;
     watch->exceeds_limit =
         watch->events.size - watch->complete_bytes > watch->stream->revision_bytes_max;
@@ -116,6 +121,7 @@ static bool may_exceed_window(struct etcd_watch *watch)
 /* A watch receives all events of a revision or none. */
 static void collect_event(struct etcd_watch *watch, int64_t revision, struct nk_bytes packed)
 {
+    NK_ASSERT(revision >= watch->next_revision);
     struct etcd_stream *stream = watch->stream;
     if (!nk_list_linked(&watch->matched_link)) {
         nk_list_append(&watch->feed->matched, &watch->matched_link);
@@ -164,6 +170,7 @@ static void match_event(struct etcd_feed *feed, const etcd_event *event)
     for (struct range_node *node = range_index_first(&feed->index, key); node != NULL;
          node = range_index_next(node, key)) {
         struct etcd_watch *watch = NK_CONTAINER_OF(node, struct etcd_watch, node);
+        NK_ASSERT(watch->feed == feed);
         if (accepts_event(watch, event)) {
             bool has_prev_kv = event->kv->mod_revision > watch->prev_kv_after;
             if (packed[has_prev_kv].size == 0) {
@@ -200,6 +207,7 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
             fell_behind(watch);
         }
     }
+    NK_ASSERT(feed->oversized == NULL);
 }
 
 /* ---- Feeds ---- */
@@ -219,17 +227,25 @@ void etcd_feed_init(struct etcd_feed *feed, const char *keyspace, uint64_t rando
 
 void etcd_feed_deinit(struct etcd_feed *feed)
 {
+    NK_ASSERT(feed->watch_count == 0);
+    NK_ASSERT(nk_list_empty(&feed->matched));
     keyspace_call_cancel(&feed->call);
     nk_arena_deinit(&feed->arena);
 }
 
 void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed)
 {
+    if (feed != NULL) {
+        NK_ASSERT(watch->feed == NULL);
+        NK_ASSERT(!etcd_feed_has_passed(feed, watch->next_revision));
+        NK_ASSERT(feed->reads_prev_kv || watch->prev_kv_after == INT64_MAX);
+    }
     if (watch->feed != NULL) {
         if (!watch->is_falling_behind && watch->next_revision < watch->feed->cursor.revision) {
             watch->next_revision = watch->feed->cursor.revision;
         }
         range_index_remove(&watch->feed->index, &watch->node);
+        NK_ASSERT(watch->feed->watch_count > 0);
         watch->feed->watch_count--;
     }
     clear_events(watch);
@@ -246,9 +262,10 @@ void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed)
 void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
                     struct nk_key_range range, uint32_t wait_ms)
 {
+    NK_ASSERT(feed->watch_count > 0);
     Norikv__Internal__V1__KeyspaceEventsQuery query = KEYSPACE_PB(EVENTS_QUERY__INIT);
     query.start = &feed->cursor;
-    query.count_max = (uint32_t)(MATCHES_MAX / nk_max_size(feed->watch_count, 1)) + 1;
+    query.count_max = (uint32_t)(MATCHES_MAX / feed->watch_count) + 1;
 
     /* Truncating a bound to this size does not change its order relative to any stored key. */
     range.start.size = nk_min_size(range.start.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);

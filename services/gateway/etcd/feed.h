@@ -131,6 +131,13 @@ struct etcd_watch {
     uint8_t bounds[];
 };
 
+/* Returns whether the cursor is after the first event of `revision`. */
+static inline bool etcd_feed_has_passed(const struct etcd_feed *feed, int64_t revision)
+{
+    return feed->cursor.revision > revision ||
+           (feed->cursor.revision == revision && feed->cursor.event > 0);
+}
+
 /* `keyspace` is borrowed. */
 void etcd_feed_init(struct etcd_feed *feed, const char *keyspace, uint64_t random_seed,
                     void (*done)(struct keyspace_call *call, const keyspace_response *response));
@@ -138,11 +145,12 @@ void etcd_feed_init(struct etcd_feed *feed, const char *keyspace, uint64_t rando
 /* Releases a feed that has no watches. */
 void etcd_feed_deinit(struct etcd_feed *feed);
 
-/* Moves a watch to a feed whose cursor is not after the watch's next revision. If `feed` is NULL,
- * the watch waits in its stream. Discards the events of an incomplete revision. */
+/* Moves a waiting watch to a feed that has not passed the watch's next revision. If `feed` is NULL,
+ * any watch returns to waiting in its stream. Discards the events of an incomplete revision. */
 void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed);
 
-/* Starts to read the events in `range` at the cursor. The leader may wait for `wait_ms`. */
+/* Starts to read the events in `range` at the cursor of a feed that has watches. The leader may
+ * wait for `wait_ms`. */
 void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
                     struct nk_key_range range, uint32_t wait_ms);
 

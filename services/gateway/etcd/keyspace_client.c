@@ -12,6 +12,7 @@ void keyspace_client_deinit(struct keyspace_client *client)
 
 static void schedule_call(struct keyspace_call *call, uint64_t due_us)
 {
+    NK_ASSERT(call->is_running);
     call->due.order = due_us;
     nk_heap_push(&call->client->due, &call->due);
 }
@@ -52,7 +53,9 @@ static void submit_attempt(struct keyspace_call *call)
 static void start_call(struct keyspace_client *client, struct keyspace_call *call,
                        enum gateway_op op, const ProtobufCMessage *message)
 {
-    NK_ASSERT(!call->is_running && (call->is_persistent || call->parent != NULL));
+    NK_ASSERT(!call->is_running);
+    NK_ASSERT(call->is_persistent || call->parent != NULL);
+    NK_ASSERT(call->message.size == 0);
     call->is_running = true;
     call->client = client;
     call->retry_count = 0;
@@ -80,6 +83,7 @@ void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *
 void keyspace_client_write(struct keyspace_client *client, struct keyspace_call *call,
                            keyspace_write *write)
 {
+    NK_ASSERT(!call->is_persistent);
     write->keyspace = nk_binary_of(nk_bytes_of_string(call->keyspace));
 
     /* Only a renewal and the commands of a copy may be applied twice. */

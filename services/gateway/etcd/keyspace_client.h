@@ -42,7 +42,7 @@ struct keyspace_call {
     struct gateway_request *parent;
     struct nk_charge *charge;
 
-    /* Set to repeat the call for as long as the shard is unavailable or overloaded. Each attempt
+    /* Set to repeat a read for as long as the shard is unavailable or overloaded. Each attempt
      * then has the default timeout. */
     bool is_persistent;
 

@@ -90,6 +90,7 @@ static int compare_shards(const void *a, const void *b)
 
 static void finish_listing(struct call *call)
 {
+    NK_ASSERT(call->next_shard == call->calls->total_shards);
     Norikv__V1__ListKeyspacesResponse response = NORIKV__V1__LIST_KEYSPACES_RESPONSE__INIT;
     response.keyspaces = (void *)call->keyspaces.data;
     response.n_keyspaces = call->keyspaces.size / sizeof(void *);
@@ -191,6 +192,7 @@ static void delete_keyspace(struct call *call, const Norikv__V1__DeleteKeyspaceR
  * the import takes its place, because it is unique too. */
 static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceRequest *request)
 {
+    NK_ASSERT(request->n_keys <= NK_KEYSPACE_CHUNK_KEYS_MAX);
     etcd_key_value *kvs[NK_KEYSPACE_CHUNK_KEYS_MAX];
     uint32_t events[NK_KEYSPACE_CHUNK_KEYS_MAX];
     int64_t lease_ids[NK_KEYSPACE_CHUNK_KEYS_MAX];

@@ -89,6 +89,11 @@ static bool has_duplicate_key(const struct etcd_txn *txn, size_t first)
 static struct etcd_txn_op *append_op(struct etcd_txn *txn, int32_t guard,
                                      Norikv__Internal__V1__KeyspaceOp__OpCase kind)
 {
+    if (guard != 0) {
+        size_t condition = (size_t)abs(guard) - 1;
+        NK_ASSERT(condition < txn->op_count);
+        NK_ASSERT(etcd_txn_op_at(txn, condition)->message.op_case == KEYSPACE_PB(OP__OP_CONDITION));
+    }
     struct etcd_txn_op *op = nk_arena_alloc(txn->arena, sizeof *op);
     *op = (struct etcd_txn_op){.message = KEYSPACE_PB(OP__INIT), .end = ++txn->op_count};
     keyspace_op *message = &op->message;

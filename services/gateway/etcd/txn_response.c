@@ -41,6 +41,7 @@ bool etcd_txn_add_results(struct etcd_txn *txn, const keyspace_response *respons
 
 bool etcd_txn_add_page(struct etcd_txn *txn, const keyspace_response *response)
 {
+    NK_ASSERT(txn->complete_count < txn->op_count);
     const keyspace_page *page = response->n_results == 1 ? response->results[0]->page : NULL;
     if (page != NULL) {
         struct etcd_txn_op *op = etcd_txn_op_at(txn, txn->complete_count);
@@ -237,6 +238,7 @@ static void pack_txn(struct etcd_txn *txn, size_t index, struct op_response *res
     response.responses = list;
     for (size_t i = index + 1; i < op->end; i = etcd_txn_op_at(txn, i)->end) {
         if (etcd_txn_op_at(txn, i)->result != NULL) {
+            NK_ASSERT(response.n_responses < NK_COUNT_OF(list));
             list[response.n_responses++] = &responses[i].wrapper;
         }
     }
@@ -272,6 +274,8 @@ static void build_response(struct etcd_txn *txn, size_t index, struct op_respons
 
 void etcd_txn_pack_response(struct etcd_txn *txn, etcd_header *header, struct nk_buf *out)
 {
+    NK_ASSERT(txn->complete_count == txn->op_count);
+
     /* The reverse order builds the operations of a transaction before the transaction itself. */
     struct op_response *responses = nk_arena_alloc(txn->arena, txn->op_count * sizeof *responses);
     for (size_t i = txn->op_count - 1; i > 0; i--) {

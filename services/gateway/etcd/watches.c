@@ -113,7 +113,8 @@ static void free_watch(struct etcd_watch *watch)
 {
     struct etcd_stream *stream = watch->stream;
     uint64_t key = map_key_of(stream, watch->id);
-    (void)nk_map_remove(&stream->by_id, nk_map_key_u64(&key));
+    const void *removed = nk_map_remove(&stream->by_id, nk_map_key_u64(&key));
+    NK_ASSERT(removed == watch);
     etcd_watch_move(watch, NULL);
     nk_list_remove(&watch->link);
     nk_charge_remove(stream->charge, watch->charged_bytes);
@@ -147,7 +148,7 @@ static void try_to_go_live(struct etcd_watch *watch, int64_t revision)
         live->cursor.event = 0;
         live->reads_prev_kv = false;
     }
-    if (watch->next_revision < live->cursor.revision + (live->cursor.event > 0)) {
+    if (etcd_feed_has_passed(live, watch->next_revision)) {
         mark_pending(watch->stream);
         return;
     }
@@ -281,6 +282,8 @@ static void handle_catch_up_read(struct keyspace_call *call, const keyspace_resp
 static void fill_catch_up_feed(struct etcd_stream *stream)
 {
     struct etcd_feed *feed = &stream->catch_up;
+    NK_ASSERT(feed->watch_count == 0);
+    NK_ASSERT(!feed->call.is_running);
     feed->cursor.revision = INT64_MAX;
     feed->cursor.event = 0;
     feed->reads_prev_kv = false;
@@ -314,6 +317,8 @@ static void continue_catch_up(struct etcd_stream *stream)
  * just caught up can be ahead of the feed, and the answer then waits for the feed. */
 static void answer_progress(struct etcd_stream *stream)
 {
+    NK_ASSERT(nk_list_empty(&stream->waiting));
+    NK_ASSERT(stream->catch_up.watch_count == 0);
     int64_t revision = NK_BUG_INJECTED(progress_precedes_events)
                            ? stream->progress_revision
                            : stream->keyspace->live.cursor.revision - 1;
@@ -473,7 +478,8 @@ static const char *admit_watch(struct etcd_watch *watch)
         } while (find_watch(stream, watch->id) != NULL);
     }
     uint64_t key = map_key_of(stream, watch->id);
-    (void)nk_map_put(&stream->by_id, nk_map_key_u64(&key), watch);
+    const void *replaced = nk_map_put(&stream->by_id, nk_map_key_u64(&key), watch);
+    NK_ASSERT(replaced == NULL);
     nk_gauge_add(&stream->owner->watch_count, 1);
     etcd_watch_move(watch, NULL);
     return NULL;
@@ -577,6 +583,8 @@ void etcd_watches_remove(struct gateway_watch *base)
     for (struct nk_map_entry *entry; (entry = nk_map_next(&stream->by_id, &position)) != NULL;) {
         free_watch(entry->value);
     }
+    NK_ASSERT(nk_list_empty(&stream->waiting));
+    NK_ASSERT(stream->collected_bytes == 0);
     etcd_feed_deinit(&stream->catch_up);
     nk_map_deinit(&stream->by_id);
     nk_list_remove(&stream->link);

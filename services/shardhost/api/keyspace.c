@@ -149,6 +149,8 @@ static bool hold_poll(const struct request *poll, struct kv_query *query, raft_i
     if (response->events == NULL) {
         return false;
     }
+    NK_ASSERT(kv_query_request(query)->query_case ==
+              NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_EVENTS);
 
     /* A quarter of the timeout is left for the response. */
     const Norikv__Internal__V1__KeyspaceEventsQuery *events = kv_query_request(query)->events;
@@ -218,6 +220,7 @@ uint64_t keyspace_api_next_us(const struct host *host)
 static void complete_query(const struct request *read, struct kv_query *query, raft_index index,
                            enum nk_err err)
 {
+    NK_ASSERT(err != NK_WOULD_BLOCK);
     struct replica *replica = read->replica;
     if (err != NK_OK) {
         read_fail(read, err);
@@ -246,7 +249,9 @@ static void query_slice_done(struct nk_job *job)
         nk_worker_submit(worker, NK_LANE_READ, job) == NK_OK) {
         return;
     }
-    read->replica->turns.reading &= ~kv_query_costly_bit(read->query);
+    uint64_t costly_bit = kv_query_costly_bit(read->query);
+    NK_ASSERT((read->replica->turns.reading & costly_bit) == costly_bit);
+    read->replica->turns.reading &= ~costly_bit;
     schedule_turns(read->replica);
     const struct request *request = table_read_request(read);
     if (request != NULL && read->err == NK_WOULD_BLOCK) {
@@ -274,6 +279,7 @@ static void run_query(const struct request *read, struct kv_query **query)
         return;
     }
     if (table_read_begin_query(read, query, query_slice_run, query_slice_done) == NK_OK) {
+        NK_ASSERT((read->replica->turns.reading & costly_bit) == 0);
         read->replica->turns.reading |= costly_bit;
     } else {
         read_reject(read, NK_BUSY, too_many_reads_text);

@@ -191,6 +191,10 @@ static void review_keyspaces_run(struct nk_job *job)
  * follows. Returns false if a command could not be proposed. */
 static bool follow_review(struct replica *replica, const struct kv_keyspace_review *review)
 {
+    NK_ASSERT(review->lease_command_count <= review->command_count);
+    if (!review->checks_leases) {
+        NK_ASSERT(review->lease_command_count == 0);
+    }
     struct replica_keyspaces *state = &replica->keyspaces;
     size_t first = review->lease_command_count == 0 || may_revoke_leases(replica, review)
                        ? 0
@@ -253,6 +257,9 @@ static void start_review(struct replica *replica)
     struct host *host = replica->host;
     struct keyspace_review *current = host->keyspace_review;
     struct replica_keyspaces *state = &replica->keyspaces;
+    NK_ASSERT(current->replica == NULL);
+    NK_ASSERT(is_scheduled(replica));
+    NK_ASSERT(replica_applied(replica).index >= state->proposed_index);
     current->replica = replica;
     current->term = replica->term;
     current->review = (struct kv_keyspace_review){

@@ -134,11 +134,7 @@ static enum nk_err check_keyspace(struct check *check)
     check->key_count = 0;
     check->leased_key_count = 0;
     check->bytes = 0;
-    enum nk_err err = require(check,
-                              meta->collected <= meta->collecting &&
-                                  (meta->collecting == 0 || meta->collecting <= meta->compacted),
-                              "the collected revision exceeds the compacted revision");
-    err = err == NK_OK ? check_heads(check) : err;
+    enum nk_err err = check_heads(check);
     err = err == NK_OK ? check_events(check) : err;
     if (err == NK_OK) {
         err = require(check, check->key_count == meta->key_count && check->bytes == meta->bytes,

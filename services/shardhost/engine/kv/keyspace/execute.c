@@ -60,6 +60,25 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
     return err;
 }
 
+/* Asserts what every successful command guarantees. `before` is the state in which it started. */
+static void assert_plan_is_complete(const struct keyspace_plan *plan, const write_message *request,
+                                    const struct keyspace_meta *before)
+{
+    const struct keyspace_meta *after = &plan->view.meta;
+    NK_ASSERT(plan->outcome.error == KEYSPACE_ERROR(NONE));
+    NK_ASSERT(plan->event_count == 0);
+    NK_ASSERT(after->revision >= before->revision);
+    NK_ASSERT(after->compacted >= before->compacted);
+    if (after->revision > before->revision || after->compacted > before->compacted) {
+        NK_ASSERT(plan->changes_meta);
+    }
+
+    /* A restore resumes no poll, because its shard is closed. */
+    if (request->command_case != KEYSPACE_COMMAND(CHUNK)) {
+        NK_ASSERT(plan->outcome.raises_revision == (after->revision > before->revision));
+    }
+}
+
 /* Appends the finished plan to `out`, as its outcome, its results and its batch. */
 static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach reach,
                                 const write_message *request, struct kv_time time,
@@ -72,6 +91,7 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
     const struct keyspace_meta before = plan.view.meta;
     err = err == NK_OK ? plan_command(&plan, request) : err;
     if (err == NK_OK) {
+        assert_plan_is_complete(&plan, request, &before);
         if (plan.changes_meta) {
             keyspace_plan_meta(&plan, KV_SPACE_KEYSPACE_NAME, &plan.view.meta,
                                !plan.view.has_record);
@@ -83,6 +103,7 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
         nk_buf_append(out, nk_buf_bytes(&plan.results));
         nk_buf_append(out, nk_buf_bytes(&plan.batch));
     } else if (err == NK_CONFLICT) {
+        NK_ASSERT(plan.outcome.error != KEYSPACE_ERROR(NONE));
         const struct keyspace_outcome rejected = {
             .error = plan.outcome.error, .shard = reader->keyspaces, .meta = before};
         nk_buf_append(out, nk_bytes_of(&rejected, sizeof rejected));
@@ -137,9 +158,12 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
         return err;
     }
 
-    /* The commit frees kv->provided, but the response still needs the outcome and the results. */
+    /* The outcome and the results are copied, because the response needs them after the commit has
+     * freed kv->provided. */
+    NK_ASSERT(kv->provided.size >= sizeof(struct keyspace_outcome));
     size_t result_count = ((const struct keyspace_outcome *)kv->provided.data)->result_count;
     size_t size = sizeof(struct keyspace_outcome) + result_count * sizeof(struct keyspace_result);
+    NK_ASSERT(size <= kv->provided.size);
     nk_buf_clear(&kv->scratch);
     nk_buf_append(&kv->scratch, nk_bytes_of(kv->provided.data, size));
     struct keyspace_outcome *outcome = (struct keyspace_outcome *)kv->scratch.data;
@@ -147,6 +171,10 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     outcome->request = request;
     outcome->hash = nk_xxh64(batch, (uint64_t)outcome->error);
 
+    /* The shard has applied nothing since the plan's snapshot, even if a worker has computed it. */
+    NK_ASSERT(outcome->shard.floor == kv->keyspaces.floor);
+    NK_ASSERT(outcome->shard.last_id >= kv->keyspaces.last_id);
+    NK_ASSERT(outcome->shard.highest_revision >= kv->keyspaces.highest_revision);
     keyspace_batch_apply(kv, version, batch);
     kv->keyspaces = outcome->shard;
     if (outcome->raises_revision) {

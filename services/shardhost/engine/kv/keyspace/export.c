@@ -63,6 +63,7 @@ void keyspace_export_close(struct keyspace_export **export)
 
 static void add_lease(struct keyspace_export *export, const struct keyspace_lease *lease)
 {
+    NK_ASSERT(export->chunk.n_lease_id < NK_KEYSPACE_CHUNK_KEYS_MAX);
     export->lease_ids[export->chunk.n_lease_id++] = lease->id;
     export->lease_ttls_s[export->chunk.n_lease_ttl_s++] = lease->ttl_s;
 }
@@ -79,6 +80,7 @@ static enum nk_err export_lease(struct keyspace_export *export)
 
 static enum nk_err export_key(struct keyspace_export *export)
 {
+    NK_ASSERT(export->chunk.n_kvs < NK_KEYSPACE_CHUNK_KEYS_MAX);
     struct nk_bytes key;
     struct keyspace_head head;
     enum nk_err err = keyspace_next_head(&export->records, &key, &head);
@@ -133,6 +135,7 @@ static enum nk_err fill_chunk(struct keyspace_export *export)
 
 static enum nk_err start_keyspace(struct keyspace_export *export)
 {
+    NK_ASSERT(export->records.iter == NULL);
     enum nk_err err;
     do {
         err = keyspace_select_next(&export->names, &export->name);
@@ -168,6 +171,7 @@ enum nk_err keyspace_export_next(struct keyspace_export *export, struct kv_expor
         request.chunk = chunk;
         nk_buf_clear(&export->packed);
         nk_pack(&request.base, &export->packed);
+        NK_ASSERT(export->packed.size <= NK_KEYSPACE_PACKED_BYTES_MAX + KEYSPACE_CHUNK_BYTES);
         *out_record = (struct kv_exported){.key = export->name,
                                            .value = nk_buf_bytes(&export->packed),
                                            .keyspace = true,

@@ -11,6 +11,7 @@
 
 void keyspace_restart_history(struct keyspace_meta *meta, int64_t revision)
 {
+    NK_ASSERT(revision >= meta->revision);
     meta->revision = revision;
     meta->compacted = revision;
     meta->collecting = revision;
@@ -46,6 +47,7 @@ enum nk_err keyspace_plan_compaction(struct keyspace_plan *plan, int64_t revisio
 static void remove_event(struct keyspace_plan *plan, struct keyspace_position position,
                          uint32_t bytes)
 {
+    NK_ASSERT(position.revision <= plan->view.meta.collecting);
     struct kv_key name;
     keyspace_event_key(&name, plan->view.meta.id, position);
     keyspace_plan_remove(plan, &name, bytes);
@@ -79,6 +81,8 @@ enum nk_err keyspace_plan_collection(struct keyspace_plan *plan)
     if (meta->collecting == meta->collected || plan->time.log_ms < meta->collect_at_ms) {
         return NK_OK;
     }
+    NK_ASSERT(meta->collected < meta->collecting);
+    NK_ASSERT(meta->collecting <= meta->compacted);
     struct keyspace_cursor cursor;
     struct keyspace_position first = {meta->collected, 0};
     keyspace_open_events(&cursor, &plan->view, meta->cursor.revision != 0 ? meta->cursor : first);

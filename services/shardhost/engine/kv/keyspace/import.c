@@ -32,6 +32,8 @@ static enum nk_err import_lease(struct keyspace_plan *plan, int64_t id, int64_t 
 static enum nk_err import_key(struct keyspace_plan *plan, const Mvccpb__KeyValue *kv,
                               uint32_t event)
 {
+    NK_ASSERT(kv->version > 0);
+    NK_ASSERT(kv->mod_revision <= plan->view.meta.revision);
     const struct keyspace_head head = {
         .position = {kv->mod_revision, event},
         .create_revision = kv->create_revision,
@@ -57,6 +59,8 @@ static enum nk_err import_key(struct keyspace_plan *plan, const Mvccpb__KeyValue
 /* Adds a chunk to the keyspace or copy in view.meta. */
 static enum nk_err import_chunk(struct keyspace_plan *plan, const chunk_message *chunk)
 {
+    NK_ASSERT(chunk->n_event == chunk->n_kvs);
+    NK_ASSERT(chunk->n_lease_ttl_s == chunk->n_lease_id);
     if (chunk->revision >= plan->view.meta.revision) {
         keyspace_restart_history(&plan->view.meta, chunk->revision);
     }
@@ -108,6 +112,7 @@ static enum nk_err extend_copy(struct keyspace_plan *plan, const struct keyspace
     enum nk_err err = import_chunk(plan, chunk);
     keyspace_plan_meta(plan, KV_SPACE_KEYSPACE_COPY, &plan->view.meta, false);
     plan->view.meta = original;
+    NK_ASSERT(!plan->changes_meta);
     return err;
 }
 
@@ -138,6 +143,8 @@ static void publish_copy(struct keyspace_plan *plan, const struct keyspace_meta 
 
 enum nk_err keyspace_plan_copy(struct keyspace_plan *plan, const write_message *request)
 {
+    NK_ASSERT(request->copy_id != 0);
+
     /* The commands of a copy that has been published are repetitions. */
     if (plan->view.meta.copy_id == request->copy_id) {
         return NK_OK;
@@ -170,6 +177,7 @@ enum nk_err keyspace_plan_copy(struct keyspace_plan *plan, const write_message *
         publish_copy(plan, &copy);
         return NK_OK;
     default:
+        NK_ASSERT(request->command_case == KEYSPACE_COMMAND(DISCARD_COPY));
         if (is_current) {
             keyspace_plan_discard(plan, copy.id);
             remove_copy(plan);

@@ -33,6 +33,8 @@ void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, 
 
 enum nk_err keyspace_plan_grant(struct keyspace_plan *plan, int64_t id, int64_t ttl_s)
 {
+    NK_ASSERT(id != 0);
+    NK_ASSERT(ttl_s > 0);
     if (plan->is_full) {
         return keyspace_reject(plan, KEYSPACE_ERROR(NO_SPACE));
     }
@@ -62,6 +64,7 @@ enum nk_err keyspace_plan_renewal(struct keyspace_plan *plan, int64_t id)
  * revocation. */
 static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
 {
+    NK_ASSERT(plan->event_count == 0);
     struct keyspace_cursor cursor;
     keyspace_open_attachments(&cursor, &plan->view, id, (struct nk_bytes){0});
     struct nk_bytes key;
@@ -70,7 +73,7 @@ static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
            plan->event_count < NK_KEYSPACE_READ_KEYS_MAX) {
         struct keyspace_head head;
         err = keyspace_get_head(&plan->view, key, &head);
-        if (err != NK_OK || head.lease != id) {
+        if (err != NK_OK || head.lease != id || head.version == 0) {
             err = err == NK_OK ? NK_CORRUPT : err;
             break;
         }

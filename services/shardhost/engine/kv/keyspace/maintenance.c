@@ -85,6 +85,8 @@ static enum nk_err review_compaction(struct kv_keyspace_review *review, struct k
             high = middle - 1;
         }
     }
+    NK_ASSERT(low > view->meta.compacted);
+    NK_ASSERT(low <= view->meta.revision);
     write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
     command.command_case = KEYSPACE_COMMAND(COMPACT);
     command.compact = low;
@@ -174,6 +176,7 @@ static enum nk_err review_garbage(struct kv_keyspace_review *review, struct keys
 enum nk_err kv_reader_review_keyspaces(const struct kv_reader *reader,
                                        struct kv_keyspace_review *review)
 {
+    NK_ASSERT(review->command_count == 0);
     review->lease_due_ms = UINT64_MAX;
     review->history_due_ms = UINT64_MAX;
     struct keyspace_view view = {.reader = reader, .reach = LSM_DISK};

@@ -58,6 +58,8 @@ Mvccpb__KeyValue *keyspace_output_kv(struct keyspace_output *output,
     kv->version = head->version;
     kv->value = keyspace_output_bytes(output, value);
     kv->lease = head->lease;
+    NK_INVARIANT(protobuf_c_message_get_packed_size(&kv->base) <=
+                 keyspace_event_bytes(key.size, value.size));
     return kv;
 }
 
@@ -68,6 +70,7 @@ void keyspace_output_append(struct keyspace_output *output, const void *message)
 
 void *keyspace_output_take_list(struct keyspace_output *output, size_t size, size_t *out_count)
 {
+    NK_ASSERT(output->list.size % size == 0);
     void *array = keyspace_output_bytes(output, nk_buf_bytes(&output->list)).data;
     *out_count = output->list.size / size;
     nk_buf_clear(&output->list);

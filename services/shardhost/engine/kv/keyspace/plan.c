@@ -43,6 +43,7 @@ static void add_to_batch(struct keyspace_plan *plan, const struct kv_key *key, u
 
 void keyspace_plan_write(struct keyspace_plan *plan, const struct kv_key *key, bool is_new)
 {
+    NK_ASSERT(plan->record.size < TOMBSTONE_BIT);
     add_to_batch(plan, key, (uint32_t)plan->record.size);
     nk_buf_append(&plan->batch, nk_buf_bytes(&plan->record));
     nk_buf_clear(&plan->record);
@@ -58,6 +59,8 @@ void keyspace_plan_remove(struct keyspace_plan *plan, const struct kv_key *key, 
 void keyspace_plan_meta(struct keyspace_plan *plan, enum kv_space space,
                         const struct keyspace_meta *meta, bool is_new)
 {
+    NK_ASSERT(space == KV_SPACE_KEYSPACE_NAME || space == KV_SPACE_KEYSPACE_COPY);
+    NK_ASSERT(plan->record.size == 0);
     struct kv_key key;
     kv_key_make(&key, space, plan->name);
     keyspace_meta_encode(meta, &plan->record);
@@ -102,6 +105,7 @@ void keyspace_plan_event(struct keyspace_plan *plan, struct nk_bytes key,
                          const struct keyspace_head *old, const struct keyspace_head *head,
                          struct nk_bytes value)
 {
+    NK_ASSERT(plan->record.size == 0);
     struct keyspace_meta *meta = &plan->view.meta;
     const struct keyspace_event event = {
         .head = *head,
@@ -140,6 +144,9 @@ static struct keyspace_position take_position(struct keyspace_plan *plan)
 void keyspace_plan_put(struct keyspace_plan *plan, struct nk_bytes key,
                        const struct keyspace_head *old, struct nk_bytes value, int64_t lease)
 {
+    NK_ASSERT(key.size > 0);
+    NK_ASSERT(key.size <= NK_KEYSPACE_KEY_BYTES_MAX);
+    NK_ASSERT(!plan->is_full);
     struct keyspace_position position = take_position(plan);
     const struct keyspace_head head = {
         .position = position,
@@ -154,6 +161,7 @@ void keyspace_plan_put(struct keyspace_plan *plan, struct nk_bytes key,
 void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
                           const struct keyspace_head *old)
 {
+    NK_ASSERT(old->version != 0);
     const struct keyspace_head head = {.position = take_position(plan)};
     keyspace_plan_event(plan, key, old, &head, (struct nk_bytes){0});
 }

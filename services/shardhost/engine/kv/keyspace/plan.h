@@ -114,7 +114,7 @@ void keyspace_plan_event(struct keyspace_plan *plan, struct nk_bytes key,
                          const struct keyspace_head *old, const struct keyspace_head *head,
                          struct nk_bytes value);
 
-/* These functions add an event to the next revision. */
+/* These functions add an event to the next revision. Only a live key may be deleted. */
 void keyspace_plan_put(struct keyspace_plan *plan, struct nk_bytes key,
                        const struct keyspace_head *old, struct nk_bytes value, int64_t lease);
 void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,

@@ -99,6 +99,7 @@ uint64_t kv_query_costly_bit(const struct kv_query *query)
 
 response_message *kv_query_response(struct kv_query *query)
 {
+    NK_ASSERT(query->has_started);
     return &query->response;
 }
 
@@ -109,6 +110,7 @@ static void add_results(struct kv_query *query, const txn_message *txn,
 {
     struct keyspace_output *output = &query->output;
     for (size_t i = 0; i < count; i++) {
+        NK_ASSERT(results[i].op < txn->n_ops);
         result_message *message =
             keyspace_output_new(output, &norikv__internal__v1__keyspace_result__descriptor);
         message->op = results[i].op;
@@ -152,6 +154,7 @@ static enum nk_err evaluate_txn(struct kv_query *query, const txn_message *txn)
 {
     struct keyspace_plan *plan = &query->plan;
     enum nk_err err = keyspace_plan_txn(plan, txn);
+    NK_ASSERT(plan->batch.size == 0);
     if (err == NK_OK) {
         add_results(query, txn, (const struct keyspace_result *)plan->results.data,
                     plan->results.size / sizeof(struct keyspace_result));
@@ -285,6 +288,9 @@ static enum nk_err read_lease(struct kv_query *query)
         }
     }
     message->keys = keyspace_output_take_list(output, sizeof *message->keys, &message->n_keys);
+    if (message->next_key.len > 0) {
+        NK_ASSERT(message->n_keys > 0);
+    }
     return keyspace_cursor_finish(&cursor, err);
 }
 
@@ -410,7 +416,10 @@ enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
 {
     struct keyspace_plan *plan = &query->plan;
     if (query->has_started) {
-        NK_ASSERT(reach == LSM_DISK && plan->view.reach == LSM_DISK);
+        NK_ASSERT(reach == LSM_DISK);
+        NK_ASSERT(plan->view.reach == LSM_DISK);
+        NK_ASSERT(plan->view.reader == reader);
+        NK_ASSERT(query->range_is_open);
         plan->view.work = 0;
         return read_pages(query);
     }
@@ -452,6 +461,7 @@ struct kv_query *kv_query_of_write(struct kv *kv, const struct keyspace_outcome 
     }
     query->response.lease_has_keys = outcome->lease.id != 0 && outcome->lease.ttl_s == 0;
     if (outcome->result_count > 0) {
+        NK_ASSERT(request->command_case == KEYSPACE_COMMAND(TXN));
         add_results(query, request->txn, keyspace_results(outcome), outcome->result_count);
         read_pages_of_write(query, kv, &outcome->meta);
     }

@@ -15,6 +15,8 @@ bool keyspace_range_open(struct keyspace_range *range, struct keyspace_view *vie
     } else {
         return false;
     }
+    NK_ASSERT(range->cursor.iter == NULL);
+    NK_ASSERT(output->list.size == 0);
     range->request = request;
     range->position = position;
     range->skips_count = op->skip_count;
@@ -48,6 +50,7 @@ static enum nk_err rewind_key(struct keyspace_range *range)
         range->head = (struct keyspace_head){0};
         range->is_rewinding = false;
     } else {
+        NK_ASSERT(keyspace_is_before(event.previous, range->head.position));
         range->head.position = event.previous;
     }
     return NK_OK;
@@ -63,6 +66,7 @@ static enum nk_err visit_key(struct keyspace_range *range)
 {
     const Etcdserverpb__RangeRequest *request = &range->request;
     const struct keyspace_head *head = &range->head;
+    NK_ASSERT(keyspace_is_before(head->position, range->position));
     page_message *page = range->page;
     page->count += !range->skips_count;
     if (request->count_only ||
@@ -113,5 +117,8 @@ enum nk_err keyspace_range_run(struct keyspace_range *range)
         }
     }
     page->kvs = keyspace_output_take_list(range->output, sizeof *page->kvs, &page->n_kvs);
+    if (range->request.limit > 0) {
+        NK_ASSERT((int64_t)page->n_kvs <= range->request.limit);
+    }
     return keyspace_cursor_finish(&range->cursor, err);
 }

@@ -9,6 +9,7 @@ static_assert(KEYSPACE_PREFIX_BYTES + 8 + NK_KEYSPACE_KEY_BYTES_MAX + 1 <= 1 + N
 
 static void append_number(struct kv_key *key, uint64_t number)
 {
+    NK_ASSERT(key->size + 8 <= sizeof key->bytes);
     kv_put_ordered_u64(key->bytes + key->size, number);
     key->size += 8;
 }
@@ -16,6 +17,7 @@ static void append_number(struct kv_key *key, uint64_t number)
 static void append_user_key(struct kv_key *key, struct nk_bytes user_key)
 {
     size_t size = nk_min_size(user_key.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);
+    NK_ASSERT(key->size + size <= sizeof key->bytes);
     if (size > 0) {
         memcpy(key->bytes + key->size, user_key.data, size);
         key->size += size;
@@ -109,6 +111,12 @@ static enum nk_err finish_reading(const struct nk_reader *reader)
 
 void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
 {
+    NK_ASSERT(meta->compacted >= -1);
+    NK_ASSERT(meta->compacted <= meta->revision);
+    NK_ASSERT(meta->collected <= meta->collecting);
+    if (meta->collecting != 0) {
+        NK_ASSERT(meta->collecting <= meta->compacted);
+    }
     add_varint(out, META_VERSION);
     add_varint(out, meta->id);
     add_varint(out, (uint64_t)meta->revision);
@@ -135,7 +143,8 @@ enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *ou
     out->revision = read_bounded(&reader, KEYSPACE_REVISION_MAX);
     out->compacted = read_bounded(&reader, out->revision + 1) - 1;
     out->collected = read_bounded(&reader, out->revision);
-    out->collecting = read_bounded(&reader, out->revision);
+    out->collecting = read_bounded(&reader, out->compacted > 0 ? out->compacted : 0);
+    reader.failed |= out->collected > out->collecting;
     out->collect_at_ms = nk_read_varint(&reader);
     out->cursor = read_position(&reader);
     out->key_count = nk_read_varint(&reader);
@@ -148,6 +157,13 @@ enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *ou
 
 void keyspace_head_encode(const struct keyspace_head *head, struct nk_buf *out)
 {
+    NK_ASSERT(head->position.revision > 0);
+    NK_ASSERT(head->value_size <= NK_KEYSPACE_PACKED_BYTES_MAX);
+    if (head->version == 0) {
+        NK_ASSERT(head->create_revision == 0);
+        NK_ASSERT(head->lease == 0);
+        NK_ASSERT(head->value_size == 0);
+    }
     add_position(out, head->position);
     add_varint(out, (uint64_t)head->create_revision);
     add_varint(out, (uint64_t)head->version);
@@ -173,6 +189,7 @@ enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *ou
 
 void keyspace_event_encode(const struct keyspace_event *event, struct nk_buf *out)
 {
+    NK_ASSERT(event->value.size == event->head.value_size);
     keyspace_head_encode(&event->head, out);
     add_varint(out, event->time_ms);
     add_position(out, event->previous);
@@ -199,6 +216,9 @@ enum nk_err keyspace_event_decode(struct nk_bytes value, struct keyspace_event *
 
 void keyspace_lease_encode(const struct keyspace_lease *lease, struct nk_buf *out)
 {
+    NK_ASSERT(lease->ttl_s >= 0);
+    NK_ASSERT(lease->ttl_s <= NK_KEYSPACE_LEASE_TTL_S_MAX);
+    NK_ASSERT((lease->ttl_s == 0) == (lease->deadline_ms == 0));
     add_varint(out, (uint64_t)lease->ttl_s);
     add_varint(out, lease->deadline_ms);
 }

@@ -45,7 +45,8 @@ struct keyspace_meta {
 
     /* The history before `collected` has been removed. If `collecting` is higher, a collection up
      * to that revision starts at `collect_at_ms`. `cursor` is the next event of a collection that
-     * has started, and is otherwise zero. collected <= collecting <= max(compacted, 0). */
+     * has started, and is otherwise zero. The decoder rejects a record unless
+     * collected <= collecting <= max(compacted, 0) <= revision. */
     int64_t collected;
     int64_t collecting;
     uint64_t collect_at_ms;

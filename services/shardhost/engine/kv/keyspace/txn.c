@@ -56,6 +56,7 @@ static enum nk_err next_live_key(struct keyspace_plan *plan, struct keyspace_cur
 static enum nk_err read_value(struct keyspace_plan *plan, const struct keyspace_head *head,
                               struct nk_bytes *out_value)
 {
+    NK_ASSERT(head->version != 0);
     struct keyspace_event event;
     enum nk_err err = charge_read(plan, 0, head->value_size);
     if (err == NK_OK) {
@@ -266,6 +267,7 @@ static enum nk_err plan_op(struct keyspace_plan *plan, const op_message *op, boo
         err = plan_delete_range(plan, op->delete_range, is_alone);
         result->deleted = plan->event_count - first_event;
     } else if (*range_error == KEYSPACE_ERROR(NONE)) {
+        NK_ASSERT(op->op_case == KEYSPACE_OP(RANGE));
         *range_error = locate_range(&plan->view, op, is_alone, &result->position);
     }
     result->revision = plan->view.meta.revision + (plan->event_count > 0);
@@ -280,7 +282,9 @@ enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < txn->n_ops && err == NK_OK; i++) {
         const op_message *op = txn->ops[i];
-        if (selected[op->guard < 0 ? -op->guard : op->guard] != op->guard) {
+        size_t condition = (size_t)(op->guard < 0 ? -op->guard : op->guard);
+        NK_ASSERT(condition <= i);
+        if (selected[condition] != op->guard) {
             continue;
         }
         struct keyspace_result result = {.op = (uint32_t)i};
@@ -290,6 +294,7 @@ enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn
         selected[number] = result.succeeded ? number : -number;
     }
     nk_free(selected);
+    NK_ASSERT(plan->event_count <= NK_KEYSPACE_OPS_MAX + NK_KEYSPACE_READ_KEYS_MAX);
     keyspace_plan_end_revision(plan);
     return err == NK_OK && range_error != KEYSPACE_ERROR(NONE) ? keyspace_reject(plan, range_error)
                                                                : err;

@@ -158,6 +158,7 @@ static void open_up_to(struct keyspace_cursor *cursor, const struct kv_key *limi
 /* Opens the iterator for the keys from cursor->start on that have the same prefix. */
 static void open_within_prefix(struct keyspace_cursor *cursor)
 {
+    NK_ASSERT(cursor->prefix_size <= cursor->start.size);
     struct kv_key limit;
     limit.size = cursor->prefix_size;
     memcpy(limit.bytes, cursor->start.bytes, limit.size);
@@ -288,6 +289,7 @@ enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor, struct keyspace_
 
 enum nk_err keyspace_select_next(struct keyspace_cursor *cursor, struct nk_bytes *out_name)
 {
+    NK_ASSERT(cursor->start.bytes[0] == KV_SPACE_KEYSPACE_NAME);
     enum nk_err err;
     do {
         err = keyspace_next_key(cursor, out_name);

@@ -794,6 +794,17 @@ KEYSPACE_TEST(a_transaction_cannot_skip_the_same_deleted_keys_without_limit)
 
 /* ---- Invariants ---- */
 
+/* Writes a record directly to the tree, or deletes it if `value` is NULL. Then advances log time
+ * until any collection is due. */
+static void tamper_with(struct nk_bytes key, const struct nk_bytes *value)
+{
+    lsm_write(store.db, &(struct lsm_record){.key = key,
+                                             .value = value != NULL ? *value : (struct nk_bytes){0},
+                                             .sequence = {store.term, store.entry_count + 1},
+                                             .tombstone = value == NULL});
+    store_clock(&store, store.stamp.time.log_ms + KV_COLLECTION_DELAY_MS);
+}
+
 Test(kv_keyspace, the_check_detects_every_missing_record)
 {
     for (size_t damaged = 0; damaged < 4; damaged++) {
@@ -806,16 +817,110 @@ Test(kv_keyspace, the_check_detects_every_missing_record)
         keyspace_event_key(&keys[1], 1, (struct keyspace_position){2, 0});
         keyspace_lease_key(&keys[2], 1, 1);
         keyspace_attachment_key(&keys[3], 1, 1, nk_bytes_of_string("a"));
-        lsm_write(store.db, &(struct lsm_record){.key = kv_key_bytes(&keys[damaged]),
-                                                 .sequence = {store.term, 4},
-                                                 .tombstone = true});
-        store_clock(&store, 2000);
+        tamper_with(kv_key_bytes(&keys[damaged]), NULL);
         char problem[128];
         cr_expect_eq(check_invariants(problem), NK_CORRUPT, "record %zu", damaged);
         cr_expect_not_null(strstr(problem, "keyspace default: "));
         store_stop(&store);
         store_stop(&follower);
     }
+}
+
+Test(kv_keyspace, a_record_with_revisions_out_of_order_is_corrupt)
+{
+    struct nk_buf record = {0};
+    keyspace_meta_encode(
+        &(struct keyspace_meta){.revision = 9, .compacted = 7, .collected = 3, .collecting = 5},
+        &record);
+    struct keyspace_meta meta;
+    cr_assert_eq(keyspace_meta_decode(nk_buf_bytes(&record), &meta), NK_OK);
+
+    /* Each field has one byte. These offsets are those of `collected` and `collecting`. */
+    record.data[4] = 6;
+    cr_expect_eq(keyspace_meta_decode(nk_buf_bytes(&record), &meta), NK_CORRUPT);
+    record.data[5] = 8;
+    cr_expect_eq(keyspace_meta_decode(nk_buf_bytes(&record), &meta), NK_CORRUPT);
+    nk_buf_deinit(&record);
+}
+
+/* Applies a write to a store that may be inconsistent, and returns the error of kv_apply. */
+static enum nk_err try_write(const write_message *request)
+{
+    struct nk_buf payload = {0};
+    kv_command_encode(KV_OP_KEYSPACE, &store.stamp, test_keyspace_pack(request), &payload);
+    enum nk_err err = store_try(&store, nk_buf_bytes(&payload));
+    nk_buf_deinit(&payload);
+    return err;
+}
+
+Test(kv_keyspace, revoking_a_lease_of_a_deleted_key_reports_corruption)
+{
+    start_stores();
+    (void)apply_write(test_write_grant(1, 10));
+    (void)apply_write(WRITE({.put = "a", .value = "1", .lease = 1}));
+    struct kv_key key;
+    keyspace_head_key(&key, 1, nk_bytes_of_string("a"));
+
+    /* This head has revision 2, version 0 and lease 1. */
+    tamper_with(kv_key_bytes(&key), &(struct nk_bytes){(const uint8_t *)"\2\0\0\0\1\0", 6});
+    cr_expect_eq(try_write(COMMAND(REVOKE_LEASE, 1)), NK_CORRUPT);
+    store_stop(&store);
+    store_stop(&follower);
+}
+
+/* Deletes the record of the keyspace tables that has this number. Returns false if there are too
+ * few records. */
+static bool lose_record(size_t number)
+{
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(store.db);
+    struct lsm_iter *iter;
+    lsm_iter_open(snapshot, nk_bytes_of_string("c"), nk_bytes_of_string("n"), &iter);
+    struct nk_bytes key;
+    struct lsm_entry entry;
+    size_t count = 0;
+    while (count <= number && lsm_iter_next(iter, &key, &entry, NULL) == NK_OK) {
+        count++;
+    }
+    if (count > number) {
+        tamper_with(key, NULL);
+    }
+    lsm_iter_close(&iter);
+    lsm_snapshot_release(&snapshot);
+    return count > number;
+}
+
+/* A failed assertion would stop every replica that applies the command. */
+Test(kv_keyspace, no_missing_record_fails_an_assertion)
+{
+    write_message *collect = COMMAND(COMPACT, 0);
+    collect->command_case = KEYSPACE_COMMAND(COLLECT);
+    const write_message *writes[] = {
+        collect,
+        WRITE({.put = "a"}, {.put = "b", .value = "5", .lease = 1}),
+        WRITE({.compare = "a", .value = "2"}, {.remove = "a", .end = ""}),
+        COMMAND(RENEW_LEASE, 1),
+        COMMAND(REVOKE_LEASE, 1),
+        START(8, true),
+        FINISH(7, true, 0),
+        drop(),
+    };
+    size_t corrupt_count = 0;
+    bool is_lost = true;
+    for (size_t i = 0; is_lost; i++) {
+        start_stores();
+        (void)apply_write(test_write_grant(1, 10));
+        (void)apply_write(WRITE({.put = "a", .value = "1"}, {.put = "b", .value = "1"}));
+        (void)apply_write(WRITE({.put = "a", .value = "2", .lease = 1}, {.remove = "b"}));
+        (void)apply_write(COMMAND(COMPACT, put("c", "3")));
+        (void)apply_write(START(7, true));
+        is_lost = lose_record(i / NK_COUNT_OF(writes));
+        enum nk_err err = try_write(writes[i % NK_COUNT_OF(writes)]);
+        cr_expect(err == NK_OK || err == NK_CORRUPT, "case %zu: %s", i, nk_err_name(err));
+        corrupt_count += err == NK_CORRUPT;
+        store_stop(&store);
+        store_stop(&follower);
+    }
+    cr_expect_gt(corrupt_count, 0);
 }
 
 /* ---- Random histories ---- */
