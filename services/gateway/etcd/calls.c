@@ -80,7 +80,8 @@ static void fail_call(struct call *call, struct etcd_error error)
 {
     NK_ASSERT(error.err != NK_OK);
 
-    /* Any other error would imply that the request has had no effect. */
+    /* A write that has been applied fails with a timeout, because any other error would imply that
+     * the request has had no effect. */
     if ((call->txn.has_writes && call->first != NULL) || call->is_revoking) {
         error = ETCD_ERROR(NK_TIMEOUT, "the write was applied, but its response is unavailable");
     }
@@ -228,7 +229,7 @@ static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase
     keyspace_write write = KEYSPACE_PB(WRITE__INIT);
     write.command_case = command;
 
-    /* The response of a write cannot wait for memory, so larger results are read afterward. */
+    /* Larger results are read afterward, because the response of a write cannot wait for memory. */
     write.page_bytes = GATEWAY_SMALL_RESPONSE_BYTES;
     return write;
 }
@@ -304,7 +305,7 @@ static void start_compact(struct call *call)
     keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_COMPACT));
     write.compact = request->revision;
 
-    /* A compaction removes the history of all keys. */
+    /* The caller must be allowed to write all keys, because a compaction removes their history. */
     ProtobufCBinaryData all = nk_binary_of(nk_bytes_of("", 1));
     if (authorize_write(call, all, all, false)) {
         send_write(call, &write);
@@ -347,7 +348,7 @@ static void start_grant(struct call *call)
     }
     request->ttl = request->ttl > 0 ? request->ttl : 1;
 
-    /* A counter could issue an ID again after a restore. */
+    /* The ID is random, because a counter could issue an ID again after a restore. */
     if (request->id == 0) {
         request->id = (int64_t)nk_prng_between(&call->calls->prng, 1, INT64_MAX);
     }
@@ -389,7 +390,8 @@ static void send_revocation(struct call *call)
     send_write(call, &write);
 }
 
-/* A revocation deletes the attached keys, so a restricted user must be allowed to write them. */
+/* A restricted user must be allowed to write the attached keys, because a revocation deletes
+ * them. */
 static void start_revoke(struct call *call)
 {
     const Etcdserverpb__LeaseRevokeRequest *request = call->message;
@@ -400,7 +402,8 @@ static void start_revoke(struct call *call)
     }
 }
 
-/* Only the responses to the reads describe the lease. */
+/* Handles the response to a read of the lease's keys, or to a revocation. Only the response to a
+ * read has `lease`. */
 static void continue_revoke(struct call *call, const keyspace_response *result)
 {
     const Etcdserverpb__LeaseRevokeRequest *request = call->message;
@@ -649,13 +652,15 @@ static void handle_shard_response(struct keyspace_call *shard, const keyspace_re
     const struct method *method = &methods[call->request->op];
     struct etcd_error error = etcd_error_of_response(response);
 
-    /* The client sees no difference, but the metrics must not report a quota as a full disk. */
+    /* An exceeded quota has its own error, so that the metrics do not report it as a full disk. The
+     * client sees no difference. */
     if (error.err == NK_NO_SPACE && call->tenant.quota_bytes != 0 &&
         response->bytes > call->tenant.quota_bytes) {
         error.err = NK_RESPONSE_FULL;
     }
 
-    /* The leader may complete a revocation before the gateway does. */
+    /* A revocation in progress accepts a missing lease, because the leader may complete it before
+     * the gateway does. */
     bool accepts_missing_lease = method->accepts_missing_lease || call->is_revoking;
     if (error.err != NK_OK && !(error.err == NK_NOT_FOUND && accepts_missing_lease)) {
         fail_call(call, error);
@@ -676,7 +681,8 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
     call->shard.arena = &call->arena;
     call->shard.parent = request;
 
-    /* The message of a stream has no charge that could grow, so it must fit into its fixed cost. */
+    /* The message of a stream must fit into its fixed cost, because it has no charge that could
+     * grow. */
     bool is_streamed =
         request->op == GATEWAY_OP_ETCD_WATCH || request->op == GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE;
     nk_arena_init(&call->request_arena, ARENA_CHUNK_BYTES,

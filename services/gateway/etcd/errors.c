@@ -64,7 +64,8 @@ struct etcd_error etcd_error_for_client(struct etcd_error error,
     case NK_DENIED:
         return ETCD_ERROR(NK_DENIED, "etcdserver: permission denied");
     case NK_UNAUTHENTICATED:
-        /* Clients retry after this message, which cannot help if they have only a certificate. */
+        /* Only a caller with a token receives "invalid auth token", because clients retry after
+         * that message, which cannot help if they have only a certificate. */
         return caller->token[0] != '\0'
                    ? ETCD_ERROR(NK_UNAUTHENTICATED, "etcdserver: invalid auth token")
                : caller->certificate_name[0] != '\0'

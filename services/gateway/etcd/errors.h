@@ -1,6 +1,7 @@
 #pragma once
 
-/* The errors of the etcd API. Clients compare them as strings, so the texts must be those of etcd.
+/* The errors of the etcd API. The texts must be those of etcd, because clients compare them as
+ * strings.
  *
  * Inside the gateway, a request for the etcd API fails with an ordinary error, which retains the
  * distinctions that the metrics need. A frontend converts that error with etcd_error_for_client.

@@ -5,8 +5,8 @@
 /* The field number of WatchResponse.events. */
 #define FIELD_EVENTS      11
 
-/* Every event may match every watch. This limit on their product in one response keeps the event
- * loop from stalling for more than about 30 ms. */
+/* The limit on the number of events in one response times the number of watches. Every event may
+ * match every watch, and the limit keeps the event loop from stalling for more than about 30 ms. */
 #define MATCHES_MAX       ((size_t)1 << 21)
 
 #define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
@@ -267,7 +267,7 @@ void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
     query.start = &feed->cursor;
     query.count_max = (uint32_t)(MATCHES_MAX / feed->watch_count) + 1;
 
-    /* Truncating a bound to this size does not change its order relative to any stored key. */
+    /* Long bounds are truncated, which does not change their order relative to any stored key. */
     range.start.size = nk_min_size(range.start.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);
     range.end.size = nk_min_size(range.end.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);
     query.key = nk_binary_of(range.start);

@@ -63,8 +63,8 @@ struct etcd_stream {
     /* The size of the largest revision that a watch can receive. */
     size_t revision_bytes_max;
 
-    /* Set once the budget has reclaimed the stream. Events may be missing from then on, so nothing
-     * more is sent. */
+    /* Set once the budget has reclaimed the stream. Nothing more is sent, because events may be
+     * missing from then on. */
     bool is_reclaimed;
 
     /* The links in the keyspace's streams, and in the list of those that have watches outside the

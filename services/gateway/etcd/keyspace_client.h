@@ -2,8 +2,8 @@
 
 /* Sends the requests of keyspace.proto through the dispatcher, and decodes their responses.
  *
- * The dispatcher's callback must not call into the dispatcher, so a call completes in the next
- * keyspace_client_tick instead. Its `done` callback may therefore start and cancel any call. All
+ * A call completes in the next keyspace_client_tick, because the dispatcher's callback must not
+ * call into the dispatcher. Its `done` callback may therefore start and cancel any call. All
  * functions must be called on the event loop thread. */
 
 #include "services/gateway/etcd/errors.h"

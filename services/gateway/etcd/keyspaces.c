@@ -59,7 +59,7 @@ static void complete_call(struct call *call, struct etcd_error error,
         gateway_request_set_error(request, error.err, error.text);
     }
     if (error.err == NK_EXISTS) {
-        /* The usual prefix of this error refers to a key. */
+        /* The text replaces the usual prefix of this error, which refers to a key. */
         nk_copy_string(request->text, sizeof request->text, error.text);
     }
     free_call(call);
@@ -164,7 +164,7 @@ static void handle_write_done(struct keyspace_call *shard, const keyspace_respon
         return;
     }
 
-    /* The response of a deletion has no fields. */
+    /* A deletion uses the same message without a revision, because its response has no fields. */
     Norikv__V1__ImportKeyspaceResponse response = NORIKV__V1__IMPORT_KEYSPACE_RESPONSE__INIT;
     response.revision =
         part->call->request->op == GATEWAY_OP_IMPORT_KEYSPACE ? result->revision : 0;
@@ -188,8 +188,8 @@ static void delete_keyspace(struct call *call, const Norikv__V1__DeleteKeyspaceR
     send_write(call, request->name, &write);
 }
 
-/* An export does not record the order of the events within a revision. The number of a key within
- * the import takes its place, because it is unique too. */
+/* Sends the keys of an ADD step. The number of each event is that of its key within the import,
+ * which is unique, because an export does not record the order of the events within a revision. */
 static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceRequest *request)
 {
     NK_ASSERT(request->n_keys <= NK_KEYSPACE_CHUNK_KEYS_MAX);
@@ -219,7 +219,8 @@ static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceReques
         if (key->lease != 0) {
             lease_ids[chunk.n_lease_id++] = key->lease;
 
-            /* A TTL of 0 would mark the lease as revoked. The shardhost rejects a negative one. */
+            /* A TTL of 0 becomes -1, which the shardhost rejects, because 0 would mark the lease as
+             * revoked. */
             lease_ttls_s[chunk.n_lease_ttl_s++] = key->lease_ttl_s != 0 ? key->lease_ttl_s : -1;
         }
     }

@@ -7,7 +7,8 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 
-/* Clients such as kube-apiserver and Patroni select features by these versions. */
+/* The versions that the gateway reports. Clients such as kube-apiserver and Patroni select features
+ * by them. */
 #define ETCD_API_VERSION     "3.5.16"
 #define ETCD_CLUSTER_VERSION "3.5.0"
 

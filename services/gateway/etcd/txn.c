@@ -177,7 +177,8 @@ static struct etcd_error add_op(struct etcd_txn *txn, const etcd_request_op *op,
     case ETCD_PB(REQUEST_OP__REQUEST_REQUEST_DELETE_RANGE):
         return add_deletion(txn, op->request_delete_range, guard);
     case ETCD_PB(REQUEST_OP__REQUEST_REQUEST_TXN): {
-        /* Each level of nesting copies the bytes of the levels within it. */
+        /* The limit is checked at each level of nesting, because each level copies the bytes of the
+         * levels within it. */
         const struct nk_arena *arena = txn->request_arena;
         if (arena->limit_bytes != 0 &&
             arena->used_bytes + 2 * op->request_txn.len > arena->limit_bytes) {
@@ -265,7 +266,7 @@ struct etcd_error etcd_txn_init(struct etcd_txn *txn, ProtobufCMessage *request,
     struct etcd_error error = add_request(txn, request);
     txn->is_serializable &= !txn->has_writes;
 
-    /* etcd looks for duplicates only after it has validated all operations. */
+    /* A duplicate key is reported only if all operations are valid, as in etcd. */
     return error.err == NK_OK && txn->has_duplicate_key
                ? ETCD_ERROR(NK_INVALID, ETCD_DUPLICATE_KEY_TEXT)
                : error;

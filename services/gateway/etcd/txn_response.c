@@ -115,7 +115,7 @@ keyspace_txn *etcd_txn_next_page(struct etcd_txn *txn, size_t *out_remaining_byt
 
 /* ---- Sorting ---- */
 
-/* qsort passes no context, so each element carries the request. */
+/* Each element carries the request, because qsort passes no context. */
 struct sorted_key {
     etcd_key_value *key;
     const etcd_range_request *range;

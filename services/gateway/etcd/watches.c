@@ -227,7 +227,7 @@ static void notify_idle_watches(struct etcd_keyspace *keyspace)
 {
     int64_t next_revision = keyspace->live.cursor.revision;
     NK_LIST_FOR_EACH (struct etcd_watch, watch, &keyspace->live.watches, link) {
-        /* A client would resume a watch of a future revision too early. */
+        /* A watch of a future revision is skipped, because its client would resume it too early. */
         if (watch->wants_progress && !watch->is_active && watch->next_revision <= next_revision) {
             send_progress(watch->stream, watch->id, next_revision - 1);
         }
@@ -249,7 +249,8 @@ static void handle_live_read(struct keyspace_call *call, const keyspace_response
     }
 }
 
-/* The leader holds the read until the next notifications are due, so they need no timer. */
+/* Starts or cancels the read of the live feed. The notifications need no timer, because the leader
+ * holds the read only until they are due. */
 static void continue_live_feed(struct etcd_keyspace *keyspace, uint64_t now_us)
 {
     struct etcd_feed *live = &keyspace->live;
@@ -323,7 +324,7 @@ static void answer_progress(struct etcd_stream *stream)
                            ? stream->progress_revision
                            : stream->keyspace->live.cursor.revision - 1;
     if (stream->by_id.count == 0) {
-        /* etcd does not answer either. */
+        /* A stream without watches receives no response, as in etcd. */
         stream->progress_revision = 0;
     } else if (stream->progress_revision != 0 && revision >= stream->progress_revision &&
                revision >= stream->sent_revision) {
@@ -441,7 +442,8 @@ static struct etcd_watch *new_watch(struct etcd_stream *stream,
     watch->next_revision =
         request->start_revision != 0 ? request->start_revision : status->revision + 1;
 
-    /* The previous values of the compacted revision are no longer part of the history. */
+    /* Events of the compacted revision have no previous values, because those values are no longer
+     * part of the history. */
     watch->prev_kv_after = request->prev_kv ? status->compacted_revision : INT64_MAX;
     watch->allows_fragments = request->fragment;
     watch->wants_progress = request->progress_notify;
@@ -535,7 +537,7 @@ void etcd_watches_execute(struct gateway_watch *base, const etcd_watch_request *
         stream->progress_revision = status->revision;
         break;
     default:
-        /* etcd ignores a request that it does not know. */
+        /* An unknown request is ignored, as in etcd. */
         break;
     }
     mark_pending(stream);

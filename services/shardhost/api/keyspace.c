@@ -63,9 +63,9 @@ static bool remove_values(write_message *request)
     return has_put;
 }
 
-/* Serves a write while the disks accept no puts, for the reason `err`. Only applying a transaction
- * shows whether it selects a put, so it is proposed with a flag that makes its puts fail. Their
- * values would only take up space in the log. */
+/* Serves a write while the disks accept no puts, for the reason `err`. A transaction is proposed
+ * with a flag that makes its puts fail, because only applying it shows whether it selects a put.
+ * The values are removed, because they would only take up space in the log. */
 static void serve_without_puts(const struct request *write, enum nk_err err, const char *message)
 {
     struct nk_arena *arena = &write->replica->host->decode;
@@ -123,7 +123,8 @@ static struct pending *find_free_turn(struct replica *replica)
     return NULL;
 }
 
-/* A request need not take its turn, for example if it fails, so the next one is tried too. */
+/* Serves the waiting requests whose turn is free. A keyspace can have several such requests,
+ * because a request that fails does not take its turn. */
 static void serve_turns(struct replica *replica)
 {
     struct pending *pending;
@@ -167,7 +168,8 @@ static bool hold_poll(const struct request *poll, struct kv_query *query, raft_i
     return true;
 }
 
-/* A poll that is held again joins the end of the list, so the polls are marked first. */
+/* The polls are marked before any is resumed, because a poll that is held again joins the end of
+ * the list. */
 void keyspace_api_observe(struct replica *replica)
 {
     schedule_turns(replica);

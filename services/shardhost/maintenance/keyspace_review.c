@@ -75,8 +75,9 @@ static uint64_t review_time_us(const struct replica *replica, uint64_t now_us)
     return nk_max_u64(due_us, state->retry_us);
 }
 
-/* Adds up the intervals that end with an applied entry and contain no rejected renewal. A deferred
- * write may be a renewal that will be rejected, so the time since its arrival is not counted yet.
+/* Adds up the intervals that end with an applied entry and contain no rejected renewal. The time
+ * since the arrival of a deferred write is not counted yet, because that write may be a renewal
+ * that will be rejected.
  *
  * A lease is abandoned once a whole grace period that began after its deadline has been counted.
  * Without this rule, one rejection every few seconds would keep every lease forever. */
@@ -118,7 +119,8 @@ void keyspace_review_schedule(struct replica *replica)
     }
     record_availability(replica, now_us);
 
-    /* The entries may have added events or compacted, which needs no command before this delay. */
+    /* The history is reviewed again after the shorter of the two delays, because the entries may
+     * have added events or compacted. */
     uint64_t history_ms = host->config->etcd.history_ms;
     uint64_t delay_ms =
         nk_min_u64(history_ms != 0 ? history_ms : UINT64_MAX, KV_COLLECTION_DELAY_MS);
@@ -187,8 +189,9 @@ static void review_keyspaces_run(struct nk_job *job)
     current->err = kv_reader_review_keyspaces(&current->reader, &current->review);
 }
 
-/* A due time remains in the past after its command has been proposed, so that another review
- * follows. Returns false if a command could not be proposed. */
+/* Proposes the commands of a review, and schedules the next review. Returns false if a command
+ * could not be proposed. A due time remains in the past after its command has been proposed, so
+ * that another review follows. */
 static bool follow_review(struct replica *replica, const struct kv_keyspace_review *review)
 {
     NK_ASSERT(review->lease_command_count <= review->command_count);
@@ -205,7 +208,8 @@ static bool follow_review(struct replica *replica, const struct kv_keyspace_revi
     if (review->checks_leases) {
         state->lease_due_ms = nk_min_u64(state->lease_due_ms, review->lease_due_ms);
 
-        /* Reading all leases is expensive, so it is paced unless the revocations fall behind. */
+        /* Reviews of leases are paced unless the revocations fall behind, because reading all
+         * leases is expensive. */
         bool is_behind = first == 0 && review->lease_due_ms < review->now_ms &&
                          review->now_ms - review->lease_due_ms > 2 * EXPIRATION_INTERVAL_MS;
         state->lease_not_before_us = host_now_us(replica->host) + (is_behind ? 0 : INTERVAL_US);

@@ -246,7 +246,8 @@ static enum nk_err assess_shard(struct remains *remains, uint32_t id)
     shard->existed |= shard->has_tables || shard->tables_corrupt;
     follow_commands(shard);
 
-    /* The last vote may be lost. It is not needed, because the new replica has another ID. */
+    /* The term is at least that of the last entry, because the last vote may be lost. The vote
+     * itself is not needed, because the new replica has another ID. */
     replay->term = nk_max_u64(replay->term, remains_last_position(shard).term);
     remains->highest_term = nk_max_u64(remains->highest_term, replay->term);
     const char *what;
@@ -255,10 +256,12 @@ static enum nk_err assess_shard(struct remains *remains, uint32_t id)
         shard->continuity == REMAINS_CONTINUOUS ||
         (shard->continuity == REMAINS_AFTER_GAP && !raftlog_may_have_lost(remains->losses, id));
 
-    /* A log without entries does not prove that corrupt tables were empty. */
+    /* The log replaces corrupt tables only if it has entries, because a log without entries does
+     * not prove that the tables were empty. */
     bool replaces_tables = !shard->tables_corrupt || (replay->count > 0 && !replay->had_base);
 
-    /* A checkpoint does not cover released entries, which a gap may have overwritten. */
+    /* A replica with peers must have applied all released entries, because a checkpoint does not
+     * cover them and a gap may have overwritten them. */
     bool has_first_entries = !shard->had_peers || replay->applied.index >= replay->released.index;
     shard->complete =
         err == NK_OK && has_records && has_first_entries && has_last_entry && replaces_tables;
@@ -266,9 +269,10 @@ static enum nk_err assess_shard(struct remains *remains, uint32_t id)
     return err == NK_FORMAT_TOO_NEW ? err : NK_OK;
 }
 
-/* Only a checkpoint can prove that a gap hides no configuration, because the entries that follow a
- * flush do not. If a shard lacks records that no gap explains, the log has lost segments or is
- * older than the tables. */
+/* Returns whether the log provably has the latest configuration of the system shard. Only a
+ * checkpoint can prove that a gap hides no configuration, because the entries that follow a flush
+ * do not. If a shard lacks records that no gap explains, the log has lost segments or is older than
+ * the tables. */
 static bool has_current_members(const struct remains *remains)
 {
     uint32_t system_id = remains->shard_count - 1;

@@ -233,12 +233,14 @@ static void stage_replica(const struct salvage *salvage, struct raftlog *log, ui
         raftlog_release_never_written(log, id, applied.index, applied.term);
     }
 
-    /* The log fills in the released position only once it knows the shard. */
+    /* The record is staged again, because the log fills in the released position only once it knows
+     * the shard. */
     raftlog_stage(log, &state);
     nk_buf_deinit(&encoded);
 }
 
-/* Stages the surviving entries. The configurations name the old store, so they become no-ops. */
+/* Stages the surviving entries. The configurations become no-ops, because they name the old
+ * store. */
 static void stage_entries(struct raftlog *log, uint32_t id, const struct replay *replay)
 {
     struct raft_entry *entries = replay_entries(replay);
@@ -446,7 +448,8 @@ static enum nk_err settle_new_log(const struct nk_fs *fs)
         return err == NK_OK ? move_durably(fs, "", NEW_LOG, "", PARTIAL_LOG) : err;
     }
 
-    /* Locking the data directory creates an empty log directory. */
+    /* The log directory is removed first, because locking the data directory creates an empty
+     * one. */
     err = remove_log(fs, DATA_LOG_DIRECTORY);
     return err == NK_OK ? move_durably(fs, "", NEW_LOG, "", DATA_LOG_DIRECTORY) : err;
 }
@@ -490,8 +493,8 @@ static enum nk_err replace_files(struct salvage *salvage)
     const struct nk_meta *meta = &salvage->context->env->meta;
     enum nk_err err = create_salvage_directory(salvage);
     if (err == NK_OK && !salvage->alone) {
-        /* A group that has a leader deletes the salvaged replica, even if a recovery has re-created
-         * the shard empty. */
+        /* The tables are linked, because a group that has a leader deletes the salvaged replica,
+         * even if a recovery has re-created the shard empty. */
         err = remains_link_tables(salvage->context, &salvage->remains, salvage->directory);
     }
     if (err == NK_OK) {
@@ -570,7 +573,8 @@ static enum nk_err replace_store(struct salvage *salvage, struct nk_text *reason
 
 /* ---- The report ---- */
 
-/* A complete shard can have been closed earlier, for example by an interrupted salvage. */
+/* Returns whether a shard is complete and does not await a restore. A complete shard can have been
+ * closed earlier, for example by an interrupted salvage. */
 static bool is_intact(const struct shard_remains *shard)
 {
     return shard->complete && shard->restore.phase != KV_PHASE_AWAITING;

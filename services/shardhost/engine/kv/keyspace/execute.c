@@ -51,7 +51,8 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
     /* Any other command that changes something creates the keyspace. */
     meta->id = meta->id != 0 ? meta->id : plan->outcome.shard.last_id + 1;
 
-    /* The deletions of the last revision can be collected only after another revision. */
+    /* The quota does not apply to a keyspace without keys whose history has been collected, because
+     * the deletions of its last revision can be collected only after another revision. */
     bool can_shrink = meta->key_count > 0 || meta->collected < meta->revision;
     plan->is_full = request->disk_full ||
                     (request->quota_bytes != 0 && meta->bytes > request->quota_bytes && can_shrink);

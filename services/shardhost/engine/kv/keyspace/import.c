@@ -82,7 +82,8 @@ enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_messag
         shard->highest_revision = chunk->revision;
     }
 
-    /* The revisions of an existing keyspace may denote other events than those of the backup. */
+    /* A keyspace that predates the restore is skipped, because its revisions may denote other
+     * events than those of the backup. */
     if (meta->id <= shard->closed_id) {
         return NK_OK;
     }
@@ -123,8 +124,8 @@ static void remove_copy(struct keyspace_plan *plan)
     keyspace_plan_remove(plan, &key, 0);
 }
 
-/* Clients may have seen the revisions of the replaced keyspace, and also later revisions of the
- * source than the copy has. */
+/* Replaces the keyspace with its copy, at an unused revision. Clients may have seen the revisions
+ * of the replaced keyspace, and also later revisions of the source than the copy has. */
 static void publish_copy(struct keyspace_plan *plan, const struct keyspace_meta *copy)
 {
     struct keyspace_meta *meta = &plan->view.meta;
@@ -145,7 +146,7 @@ enum nk_err keyspace_plan_copy(struct keyspace_plan *plan, const write_message *
 {
     NK_ASSERT(request->copy_id != 0);
 
-    /* The commands of a copy that has been published are repetitions. */
+    /* The commands of a copy that has been published are ignored, because they are repetitions. */
     if (plan->view.meta.copy_id == request->copy_id) {
         return NK_OK;
     }

@@ -1,4 +1,5 @@
-/* A lease lives until a command revokes it, so a renewal succeeds even after the deadline. */
+/* Grants, renews and revokes leases. A renewal succeeds even after the deadline, because a lease
+ * exists until a command revokes it. */
 
 #include "commands.h"
 
@@ -104,7 +105,8 @@ enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id)
 enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids, size_t count)
 {
     for (size_t i = 0; i < count && plan->read_keys < EXPIRED_KEYS_SOFT; i++) {
-        /* The lease may have been renewed or revoked since the leader found it. */
+        /* Each lease is checked again, because it may have been renewed or revoked since the leader
+         * found it. */
         struct keyspace_lease lease;
         enum nk_err err = keyspace_get_lease(&plan->view, ids[i], &lease);
         if (err == NK_OK && lease.deadline_ms <= plan->time.log_ms) {

@@ -8,7 +8,8 @@
 typedef enum nk_err review_function(struct kv_keyspace_review *review, struct keyspace_view *view,
                                     struct nk_bytes name);
 
-/* A command that does not fit is found again, because its due time has passed. */
+/* Adds a command unless the review is full. The next review finds an omitted command again, because
+ * its due time has passed. */
 static void add_command(struct kv_keyspace_review *review, struct nk_bytes name,
                         write_message *command)
 {
@@ -60,12 +61,12 @@ static enum nk_err find_due_time(const struct kv_keyspace_review *review,
     return err;
 }
 
-/* Compacts at the newest revision that is due. Log time never decreases, so a binary search finds
- * that revision. */
+/* Compacts at the newest revision that is due. A binary search finds that revision, because log
+ * time never decreases. */
 static enum nk_err review_compaction(struct kv_keyspace_review *review, struct keyspace_view *view,
                                      struct nk_bytes name)
 {
-    /* Revision 1 has no event. */
+    /* The search starts at revision 2 or later, because revision 1 has no event. */
     int64_t low = view->meta.compacted > 1 ? view->meta.compacted + 1 : 2;
     int64_t high = view->meta.revision;
     uint64_t due_ms = UINT64_MAX;
@@ -111,7 +112,8 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
         command.command_case = KEYSPACE_COMMAND(COLLECT);
         command.collect = true;
 
-        /* One command for each review could fall behind the writers of a long history. */
+        /* A collection that has started gets several commands, because one for each review could
+         * fall behind the writers of a long history. */
         for (size_t i = meta->cursor.revision != 0 ? KV_REVIEW_COMMANDS_MAX / 2 : 1; i > 0; i--) {
             add_command(review, name, &command);
         }

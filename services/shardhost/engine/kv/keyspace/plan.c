@@ -68,7 +68,8 @@ void keyspace_plan_meta(struct keyspace_plan *plan, enum kv_space space,
     struct kv_keyspaces *shard = &plan->outcome.shard;
     shard->last_id = nk_max_u64(shard->last_id, meta->id);
 
-    /* A copy may never be published, so it must not affect the floor of the other keyspaces. */
+    /* The revision of a copy does not count toward the floor, because the copy may never be
+     * published. */
     int64_t revision = space == KV_SPACE_KEYSPACE_NAME ? meta->revision : 1;
     if (revision > shard->highest_revision) {
         shard->highest_revision = revision;

@@ -1,7 +1,8 @@
 #pragma once
 
-/* Reads one page of a range at a position. Counting a large range, or following the events of a key
- * that has been written often since that position, can take long, so the read runs in slices. */
+/* Reads one page of a range at a position. The read runs in slices, because it can take long to
+ * count a large range, or to follow the events of a key that has been written often since that
+ * position. */
 
 #include "output.h"
 #include "view.h"

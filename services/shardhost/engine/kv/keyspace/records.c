@@ -209,7 +209,7 @@ enum nk_err keyspace_event_decode(struct nk_bytes value, struct keyspace_event *
     out->key = nk_read_bytes(&reader, (uint64_t)read_bounded(&reader, NK_KEYSPACE_KEY_BYTES_MAX));
     out->value = nk_read_bytes(&reader, out->head.value_size);
 
-    /* A read follows the chain of previous events, which must therefore end. */
+    /* The previous event must be earlier, so that a read that follows the chain ends. */
     return keyspace_is_before(out->previous, out->head.position) ? finish_reading(&reader)
                                                                  : NK_CORRUPT;
 }

@@ -73,7 +73,8 @@ static bool chunk_key_is_valid(const chunk_message *chunk, const Mvccpb__KeyValu
 
 static bool chunk_is_valid(const chunk_message *chunk)
 {
-    /* The revision leaves room for the floor and for later writes. */
+    /* The revision is limited to half of the maximum, which leaves room for the floor and for later
+     * writes. */
     bool valid = chunk->revision > 0 && chunk->revision <= KEYSPACE_REVISION_MAX / 2 &&
                  chunk->n_kvs == chunk->n_event && chunk->n_lease_id == chunk->n_lease_ttl_s &&
                  chunk->n_kvs <= NK_KEYSPACE_CHUNK_KEYS_MAX &&
@@ -135,7 +136,8 @@ bool keyspace_read_is_valid(const read_message *request, size_t packed_size)
            (request->query_case != KEYSPACE_QUERY(EVENTS) || request->events->start != NULL);
 }
 
-/* An equality reads a value only if the operand has the same size. */
+/* Returns whether a comparison scans a range or orders values. A test for equality is cheap,
+ * because it reads a value only if the operand has the same size. */
 static bool comparison_is_costly(const Etcdserverpb__Compare *compare)
 {
     return compare->range_end.len > 0 ||

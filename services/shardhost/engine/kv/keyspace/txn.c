@@ -8,9 +8,10 @@
 #define TARGET(name)       ETCDSERVERPB__COMPARE__COMPARE_TARGET__##name
 #define RESULT(name)       ETCDSERVERPB__COMPARE__COMPARE_RESULT__##name
 
-/* A deleted key is skipped in about 100 ns, but keeps its head until its history is collected.
- * Tombstones cannot be counted at all, so only the number of ranges bounds their cost. A
- * transaction that is not nested cannot exceed that number. */
+/* The numbers of deleted keys that a transaction may skip, and of ranges that it may scan. A
+ * deleted key keeps its head until its history is collected, and takes about 100 ns to skip. The
+ * second limit bounds the cost of tombstones, which cannot be counted. Only a nested transaction
+ * can exceed it. */
 #define SKIPPED_KEYS_MAX   ((size_t)1000000)
 #define SCANNED_RANGES_MAX ((size_t)256)
 
@@ -20,7 +21,8 @@ static const char delete_marker;
 
 /* ---- Reading ---- */
 
-/* Only live records are counted, because the replicas have different tombstones. */
+/* Adds to the amounts that the plan has read, and rejects the request if it exceeds any limit. Only
+ * live records are counted, because the replicas have different tombstones. */
 static enum nk_err charge_read(struct keyspace_plan *plan, size_t keys, size_t bytes)
 {
     plan->read_keys += keys;
@@ -169,8 +171,8 @@ static enum nk_err evaluate_condition(struct keyspace_plan *plan, const op_messa
 
 /* ---- Operations ----
  *
- * etcd checks an operation slightly differently if it is not part of a Txn. `is_alone` reproduces
- * that, so that a request with several faults has the same error. */
+ * `is_alone` is set if the operation is not part of a Txn. It changes the checks as in etcd, so
+ * that a request with several faults has the same error. */
 
 static enum nk_err plan_put(struct keyspace_plan *plan, const Etcdserverpb__PutRequest *put,
                             bool is_alone)
@@ -251,8 +253,8 @@ static keyspace_error locate_range(const struct keyspace_view *view, const op_me
                                                     : KEYSPACE_ERROR(NONE);
 }
 
-/* etcd checks all puts before any range, so the first error of a range is only recorded in
- * *range_error. */
+/* Plans one operation. The first error of a range is only recorded in *range_error, because etcd
+ * checks all puts before any range. */
 static enum nk_err plan_op(struct keyspace_plan *plan, const op_message *op, bool is_alone,
                            struct keyspace_result *result, keyspace_error *range_error)
 {

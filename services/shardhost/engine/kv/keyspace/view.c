@@ -24,8 +24,9 @@ enum nk_err keyspace_get(struct keyspace_view *view, const struct kv_key *key)
     return err == NK_OK && entry.tombstone ? NK_NOT_FOUND : err;
 }
 
-/* Raising the floor rewrites no record, so every keyspace catches up with it when it is read. No
- * request can use the history below the floor, which may therefore be collected at once. */
+/* Advances a keyspace to the floor. This happens on every read, because raising the floor rewrites
+ * no record. The history below the floor may be collected at once, because no request can use
+ * it. */
 static void apply_floor(struct keyspace_meta *meta, int64_t floor)
 {
     if (meta->revision < floor) {
@@ -111,8 +112,8 @@ static struct nk_bytes without_prefix(struct nk_bytes key, size_t prefix_size)
     return nk_bytes_of(key.data + prefix_size, key.size - prefix_size);
 }
 
-/* Clients could not renew their leases during a restore or an import, and a recovery may have lost
- * renewals. Each of them therefore restarts all TTLs, without rewriting any lease. */
+/* Decodes a lease, and restarts its TTL at the last restore, import or recovery. Clients could not
+ * renew their leases during a restore or an import, and a recovery may have lost renewals. */
 static enum nk_err decode_lease(const struct keyspace_view *view, struct nk_bytes suffix,
                                 struct nk_bytes value, struct keyspace_lease *out_lease)
 {
@@ -163,7 +164,7 @@ static void open_within_prefix(struct keyspace_cursor *cursor)
     limit.size = cursor->prefix_size;
     memcpy(limit.bytes, cursor->start.bytes, limit.size);
 
-    /* The first byte is a letter, so the carry ends there. */
+    /* The limit is the prefix plus one. The carry ends at the first byte, which is a letter. */
     while (++limit.bytes[limit.size - 1] == 0) {
         limit.size--;
     }
@@ -201,7 +202,7 @@ void keyspace_open_heads(struct keyspace_cursor *cursor, struct keyspace_view *v
     init_cursor(cursor, view, KEYSPACE_PREFIX_BYTES);
     keyspace_head_key(&cursor->start, view->meta.id, key);
     if (range_end.size == 0) {
-        /* Unlike an iterator, a point lookup can use the Bloom filters. */
+        /* A single key is read with a point lookup, which can use the Bloom filters. */
         cursor->start_is_pending = true;
     } else if (keyspace_is_unbounded(range_end)) {
         open_within_prefix(cursor);
