@@ -1,5 +1,5 @@
 // The load generator of tests/bench/go_client. It runs one measurement, and prints the result as JSON.
-// It uses only the API of release 0.10.0, so that it can also be built with that client.
+// It uses only the API of the last release, so that it can also be built with that client.
 package main
 
 import (

@@ -506,30 +506,17 @@ class Requests(conformance.Checks):
         kv.start("scan", prefix=prefix, page_size=1, timeout_ms=FOREVER_MS).fails("snapshot_lost")
 
     def check_a_conditional_touch_requires_the_version(self, s):
-        for is_legacy in (False, True):
-            gateway, _, kv = self.connect(s)
-            gateway.is_legacy = is_legacy
-            s.put(s.key, "a")
-            outdated = s.version(s.key)
-            s.put(s.key, "b")
-            touch = {"key": s.key, "ttl_ms": HOUR_MS}
-            kv.start("touch", **touch, if_match=outdated).fails("conflict")
-            self.assertEqual(s.ttl_ms(s.key), 0)
-            self.assertTrue(kv.call("touch", **touch, if_match=s.version(s.key))["existed"])
-            self.assertGreater(s.ttl_ms(s.key), 0)
-            s.delete(s.key)
-            kv.start("touch", **touch, if_match=outdated).fails("conflict")
-
-    def check_the_fallback_of_touch_neither_overwrites_nor_resurrects_a_key(self, s):
-        for write, expected in ((lambda: s.put(s.key, "concurrent"), "concurrent"),
-                                (lambda: s.delete(s.key), None)):
-            gateway, _, kv = self.connect(s)
-            gateway.is_legacy = True
-            s.put(s.key, "a")
-            gateway.rules["Put"] = lambda call, write=write: None if call.number else write()
-            existed = kv.call("touch", key=s.key, ttl_ms=HOUR_MS).get("existed", False)
-            self.assertEqual((existed, s.value(s.key)), (bool(expected), expected))
-            self.assertTrue(not expected or s.ttl_ms(s.key))
+        kv = s.client()
+        s.put(s.key, "a")
+        outdated = s.version(s.key)
+        s.put(s.key, "b")
+        touch = {"key": s.key, "ttl_ms": HOUR_MS}
+        kv.start("touch", **touch, if_match=outdated).fails("conflict")
+        self.assertEqual(s.ttl_ms(s.key), 0)
+        self.assertTrue(kv.call("touch", **touch, if_match=s.version(s.key))["existed"])
+        self.assertGreater(s.ttl_ms(s.key), 0)
+        s.delete(s.key)
+        kv.start("touch", **touch, if_match=outdated).fails("conflict")
 
     def check_a_write_whose_response_is_lost_is_applied_once(self, s):
         counter = op("increment", s.key, delta="1")

@@ -182,22 +182,18 @@ class Locks(conformance.Checks):
         self.assertTrue(any(getattr(call, "responded_at", float("inf")) < lock.creation.finished_at
                             for call in gateway.calls("Touch")))
 
-    def check_lost_responses_do_not_lose_the_lock(self, s, renewal="Touch"):
+    def check_lost_responses_do_not_lose_the_lock(self, s):
         """Loses the response to the acquisition, to a renewal, and to the release."""
         gateway = s.interceptor()
-        gateway.is_legacy = renewal == "Put"
         link = s.link(gateway.address)
         proxies.lose_response(gateway, "Put", link.disconnect)
         lock = s.client([link]).lock(s.key, ttl_ms=8000, wait_ms=0).ready()
-        proxies.lose_response(gateway, renewal, link.disconnect, len(gateway.calls(renewal)))
+        proxies.lose_response(gateway, "Touch", link.disconnect, len(gateway.calls("Touch")))
         s.wait_for_renewals(s.key, 2)
         self.assertTrue(lock.held())
         proxies.lose_response(gateway, "Delete", link.disconnect)
         lock.close()
         self.assertIsNone(s.get(s.key))
-
-    def check_lost_responses_do_not_lose_the_lock_without_touch(self, s):
-        self.check_lost_responses_do_not_lose_the_lock(s, renewal="Put")
 
     def check_a_renewal_leaves_a_silent_gateway(self, s):
         links = s.links()

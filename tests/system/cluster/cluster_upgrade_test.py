@@ -61,24 +61,9 @@ class Fixture(unittest.TestCase):
         cluster.start().wait_healthy()
         status = cluster.json("status")
         self.assertEqual((status["version"], status["version_held"]), (self.version, True))
-        self.expect_touch(cluster, is_supported=self.version != "0.10.0")
         self.ctl(cluster, "cluster-version", "release", "--yes")
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
-        self.expect_touch(cluster, is_supported=True)
         return cluster
-
-    def expect_touch(self, cluster, is_supported):
-        """Checks that cluster version 0.10.0 rejects a touch, and that norikvctl falls back."""
-        written = self.ctl(cluster, "put", "touched", "value")
-        touched = self.ctl(cluster, "touch", "--ttl", "1h", "touched")
-        self.assertEqual(touched == written, is_supported)
-        status, _ = cluster.nodes[0].request(
-            "PATCH", "touched?ttl_ms=0", headers=keys.bearer(self.manifest["tokens"]["operator"]))
-        self.assertEqual(status, 200 if is_supported else 501)
-        self.ctl(cluster, "delete", "touched")
-        result = cluster.ctl("lock", "--secret-file", self.keys.secret_file, "--ttl", "4s",
-                             "touched", "--", "sleep", "3.2")
-        self.assertEqual(result.returncode, 0, result)
 
     def ctl(self, cluster, *words):
         return cluster.json(*words, "--secret-file", self.keys.secret_file)

@@ -365,13 +365,10 @@ class Interceptor(grpc.GenericRpcHandler):
     """A gRPC server with TLS that records the calls of the Kv service and forwards them.
 
     `rules` maps a method name to a function that receives an InterceptedCall. The function returns
-    or yields the responses, or raises Status. If it returns None, the call is forwarded.
-
-    While `is_legacy` is set, the interceptor rejects the methods that version 0.10 lacks."""
+    or yields the responses, or raises Status. If it returns None, the call is forwarded."""
 
     def __init__(self, channel, cert_file, key_file):
         self.rules = {}
-        self.is_legacy = False
         self.violations = []
         self._calls = []
         self._streams = []
@@ -440,7 +437,7 @@ class Interceptor(grpc.GenericRpcHandler):
                     yield response.SerializeToString()
             except Status as status:
                 context.abort(status.code, status.message)
-        if service != "norikv.v1.Kv" or self.is_legacy and method in ("Pipeline", "Touch"):
+        if service != "norikv.v1.Kv":
             return None
         if method in ("Pipeline", "MultiWatch"):
             return grpc.stream_stream_rpc_method_handler(handle_stream)
