@@ -110,9 +110,6 @@ func (r *call) invoke(method string, request, response proto.Message) error {
 		return err
 	}
 	defer a.end()
-	if method == "Touch" && a.conn.generation.Load() == legacyGateway {
-		return statusError(codes.Unimplemented, "the cluster version does not support Touch")
-	}
 	r.conn, a.unary = a.conn, r.unary
 	a.setPatient(r.patient())
 
@@ -146,7 +143,7 @@ func (r *call) patient() bool { return r.silences >= len(r.client.endpoints) }
 func (r *call) record(a *attempt, e *Error) *Error {
 	// An earlier failure is more informative than an attempt that the deadline has interrupted.
 	interrupted := !e.fromGateway() && (r.ctx.Err() != nil || !time.Now().Before(r.deadline))
-	if (r.last == nil || !interrupted) && e.Code != codes.Unimplemented {
+	if r.last == nil || !interrupted {
 		r.last = e
 	}
 	if a.conn.silent.Load() {

@@ -226,16 +226,6 @@ func TestScanReportsALostSnapshot(t *testing.T) {
 	equal(t, scanner.Next() && !scanner.IsSnapshot(), true)
 }
 
-func TestTouchRewritesTheKeyOnALegacyGateway(t *testing.T) {
-	g := newLegacyGateway(t)
-	unary(g, "Get", func(*pb.GetRequest) (any, error) {
-		return &pb.GetResponse{Version: &pb.Version{Term: 1, Index: 1}}, nil
-	})
-	existed, err := connect(t, g).Touch(ctx, "a", time.Hour)
-	check(t, err, nil)
-	equal(t, fmt.Sprint(existed, g.count("Touch"), g.count("Put")), "true 0 1")
-}
-
 func TestWatchResumesAndResets(t *testing.T) {
 	events := func(token string, synced bool, keys ...string) *pb.WatchResponse {
 		response := &pb.WatchResponse{ResumeToken: []byte(token), Synced: synced}

@@ -27,15 +27,6 @@ const (
 	monitorInterval   = 100 * time.Millisecond
 )
 
-// These are the values of conn.generation.
-const (
-	unknownGateway int32 = iota
-	// A currentGateway has Pipeline, Touch and lock waits on MultiWatch streams.
-	currentGateway
-	// A legacyGateway runs version 0.10, or its cluster version is still 0.10.
-	legacyGateway
-)
-
 var bidirectional = grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
 
 // conn is a connection to one endpoint.
@@ -57,8 +48,6 @@ type conn struct {
 	silent atomic.Bool
 	// rejection is the reason why the latest TLS handshake was rejected.
 	rejection atomic.Pointer[error]
-	// generation is the result of the latest conclusive attempt to open a pipeline.
-	generation atomic.Int32
 
 	// client.mu guards the fields below.
 	attempts int
@@ -66,9 +55,8 @@ type conn struct {
 	unary map[*context.CancelFunc]struct{}
 	// pipeline is the latest pipeline, which may have ended.
 	pipeline *pipeline
-	// streams has the streams with subscriptions, including shared unless that is nil.
-	streams            map[*multiWatch]struct{}
-	shared             *multiWatch
+	// multiWatch is nil while there are no subscriptions.
+	multiWatch         *multiWatch
 	streamSilenceLimit time.Duration
 	// idle is the time since an attempt was last in progress.
 	idle time.Duration
@@ -124,7 +112,6 @@ func (c *Client) connectLocked() (*conn, error) {
 		client:             c,
 		endpoint:           c.next,
 		unary:              map[*context.CancelFunc]struct{}{},
-		streams:            map[*multiWatch]struct{}{},
 		streamSilenceLimit: silenceLimit,
 		wake:               make(chan struct{}, 1),
 	}
@@ -254,19 +241,6 @@ func (cn *conn) silenceError() *Error {
 	return statusError(codes.Unavailable, "no response from "+cn.client.endpoints[cn.endpoint])
 }
 
-// openStream starts a call with one request and a stream of responses.
-func (cn *conn) openStream(ctx context.Context, method string, request any) (grpc.ClientStream, error) {
-	s, err := cn.grpc.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, service+method)
-	if err != nil {
-		return nil, err
-	}
-	// After io.EOF, RecvMsg returns the status.
-	if err := s.SendMsg(request); err != nil && !errors.Is(err, io.EOF) {
-		return nil, err
-	}
-	return s, s.CloseSend()
-}
-
 // run monitors the connection whenever it is in use, and finally closes it.
 func (cn *conn) run() {
 	for cn.ctx.Err() == nil {
@@ -315,9 +289,9 @@ func (cn *conn) monitor() {
 		if cn.patient.Load() > 0 {
 			limit = cn.client.attemptTimeout + silenceLimit
 		}
-		// If the whole connection is quiet, another probe on it would only delay the failover.
+		// If the whole connection is quiet, a new pipeline on it would only delay the failover.
 		if silence < silenceLimit/2 {
-			cn.tickProbe(limit)
+			cn.tickPipeline(limit)
 		}
 	}
 	cn.silent.Store(true)
@@ -329,8 +303,8 @@ func (cn *conn) monitor() {
 func (cn *conn) tick() bool {
 	cn.client.mu.Lock()
 	defer cn.client.mu.Unlock()
-	for m := range cn.streams {
-		m.tickLocked()
+	if cn.multiWatch != nil {
+		cn.multiWatch.tickLocked()
 	}
 	if cn.attempts == 0 {
 		cn.idle += monitorInterval
@@ -345,8 +319,7 @@ func (cn *conn) tick() bool {
 // receiveHeartbeats keeps a Heartbeat stream open until ctx ends. It closes requested after the
 // first request.
 func (cn *conn) receiveHeartbeats(ctx context.Context, requested chan<- struct{}) {
-	request := &pb.HeartbeatRequest{IntervalMs: heartbeatMs}
-	s, err := cn.openStream(ctx, "Heartbeat", request)
+	s, err := cn.openHeartbeat(ctx)
 	close(requested)
 	for {
 		for err == nil {
@@ -360,8 +333,20 @@ func (cn *conn) receiveHeartbeats(ctx context.Context, requested chan<- struct{}
 		if !cn.client.sleep(ctx, heartbeatInterval) {
 			return
 		}
-		s, err = cn.openStream(ctx, "Heartbeat", request)
+		s, err = cn.openHeartbeat(ctx)
 	}
+}
+
+func (cn *conn) openHeartbeat(ctx context.Context) (grpc.ClientStream, error) {
+	s, err := cn.grpc.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, service+"Heartbeat")
+	if err != nil {
+		return nil, err
+	}
+	// After io.EOF, RecvMsg returns the status.
+	if err := s.SendMsg(&pb.HeartbeatRequest{IntervalMs: heartbeatMs}); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	return s, s.CloseSend()
 }
 
 // notify wakes the goroutine that receives from c, whose capacity must be 1.

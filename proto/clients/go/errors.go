@@ -133,12 +133,6 @@ func (e *Error) hasPrefix(prefixes ...string) bool {
 	return false
 }
 
-// isUnimplemented reports whether err means that the cluster lacks the method.
-func isUnimplemented(err error) bool {
-	e, ok := err.(*Error)
-	return ok && e.Code == codes.Unimplemented
-}
-
 // isTransient reports whether err is an *Error that a retry may avoid.
 func isTransient(err error) bool {
 	e, ok := err.(*Error)

@@ -66,14 +66,6 @@ func newGateway(t *testing.T) *gateway {
 	return g
 }
 
-// newLegacyGateway returns a gateway of version 0.10.
-func newLegacyGateway(t *testing.T) *gateway {
-	g := newGateway(t)
-	fail(g, "Pipeline", codes.Unimplemented, "unknown method")
-	fail(g, "Touch", codes.Unimplemented, "unknown method")
-	return g
-}
-
 func (g *gateway) set(method string, handler func(grpc.ServerStream) error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -261,12 +253,12 @@ func newClient(t *testing.T, gateways ...*gateway) *Client {
 	return c
 }
 
-// connect is like newClient, but also waits for the result of the probe.
+// connect is like newClient, but also waits until the gateway has confirmed the pipeline.
 func connect(t *testing.T, gateways ...*gateway) *Client {
 	c := newClient(t, gateways...)
 	_, err := c.Delete(ctx, "a")
 	check(t, err, nil)
-	receive(t, currentPipeline(c).probed)
+	eventually(t, func() bool { return currentPipeline(c).confirmed.Load() })
 	return c
 }
 

@@ -81,11 +81,8 @@ func (k *KeepAlive) renew(r *call) error {
 		err := r.extend(k.key, k.ttl, k.version)
 		if err == nil {
 			k.uncertain = false
-		} else if isUnimplemented(err) {
-			err = k.put(r, k.version)
-		}
-		if errors.Is(err, ErrConflict) {
-			err = k.put(r, Version{})
+		} else if errors.Is(err, ErrConflict) {
+			err = k.create(r)
 		}
 		if !errors.Is(err, ErrConflict) || !k.uncertain {
 			return err
@@ -104,8 +101,9 @@ func (k *KeepAlive) renew(r *call) error {
 	}
 }
 
-func (k *KeepAlive) put(r *call, expected Version) error {
-	version, err := r.put(OpPut(k.key, k.value, WithTTL(k.ttl), IfMatch(expected)))
+// create writes the key if it is missing.
+func (k *KeepAlive) create(r *call) error {
+	version, err := r.put(OpPut(k.key, k.value, WithTTL(k.ttl), IfAbsent()))
 	if err == nil {
 		k.version, k.uncertain = version, false
 	} else if !errors.Is(err, ErrConflict) {
@@ -140,7 +138,7 @@ func (k *KeepAlive) Close(ctx context.Context) error {
 	timer := time.NewTimer(time.Until(r.deadline))
 	defer timer.Stop()
 
-	// A renewal in progress may finish, because it can change the version that the delete needs.
+	// A renewal in progress may finish, because it may create the key with a new version.
 	k.stop()
 	select {
 	case <-k.done:

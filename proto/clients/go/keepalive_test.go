@@ -19,7 +19,7 @@ type register struct {
 	loseResponses bool
 }
 
-func newRegister(g *gateway, hasTouch bool) *register {
+func newRegister(g *gateway) *register {
 	r := &register{}
 	compare := func(expected *pb.Version) error {
 		if expected != nil && expected.Index != r.version {
@@ -53,55 +53,47 @@ func newRegister(g *gateway, hasTouch bool) *register {
 		}
 		return &pb.DeleteResponse{}, err
 	})
-	if hasTouch {
-		unary(g, "Touch", func(request *pb.TouchRequest) (any, error) {
-			return &pb.TouchResponse{}, compare(request.IfMatch)
-		})
-	}
+	unary(g, "Touch", func(request *pb.TouchRequest) (any, error) {
+		return &pb.TouchResponse{}, compare(request.IfMatch)
+	})
 	return r
 }
 
 func TestKeepAlive(t *testing.T) {
-	for name, create := range map[string]func(*testing.T) *gateway{"current": newGateway, "legacy": newLegacyGateway} {
-		t.Run(name, func(t *testing.T) {
-			g := create(t)
-			r, c := newRegister(g, name == "current"), newClient(t, g)
-			locked := func(f func()) string {
-				g.mu.Lock()
-				defer g.mu.Unlock()
-				f()
-				return r.value
-			}
-			k, err := c.KeepAlive(ctx, "a", []byte("old"), 300*time.Millisecond)
-			check(t, err, nil)
-
-			// The key is created again, and the helper recognizes that write despite the lost response.
-			locked(func() { r.value, r.version, r.loseResponses = "", 0, true })
-			eventually(t, func() bool { err = k.Err(); return locked(func() {}) == "old" && err != nil })
-			check(t, err, ErrUnavailable)
-			locked(func() { r.loseResponses = false })
-			eventually(t, func() bool { err = k.Err(); return !isTransient(err) })
-			check(t, err, nil)
-
-			_, err = c.Put(ctx, "a", []byte("new"))
-			check(t, err, nil)
-			receive(t, k.Done())
-			check(t, k.Err(), ErrConflict)
-			check(t, k.Close(ctx), nil)
-			equal(t, locked(func() {}), "new")
-			if name == "current" {
-				locked(func() { equal(t, r.writes, 3) })
-			}
-		})
+	g := newGateway(t)
+	r, c := newRegister(g), newClient(t, g)
+	locked := func(f func()) string {
+		g.mu.Lock()
+		defer g.mu.Unlock()
+		f()
+		return r.value
 	}
+	k, err := c.KeepAlive(ctx, "a", []byte("old"), 300*time.Millisecond)
+	check(t, err, nil)
+
+	// The key is created again, and the helper recognizes that write despite the lost response.
+	locked(func() { r.value, r.version, r.loseResponses = "", 0, true })
+	eventually(t, func() bool { err = k.Err(); return locked(func() {}) == "old" && err != nil })
+	check(t, err, ErrUnavailable)
+	locked(func() { r.loseResponses = false })
+	eventually(t, func() bool { err = k.Err(); return !isTransient(err) })
+	check(t, err, nil)
+
+	_, err = c.Put(ctx, "a", []byte("new"))
+	check(t, err, nil)
+	receive(t, k.Done())
+	check(t, k.Err(), ErrConflict)
+	check(t, k.Close(ctx), nil)
+	equal(t, locked(func() {}), "new")
+	locked(func() { equal(t, r.writes, 3) })
 }
 
 func TestKeepAliveDoesNotAdoptAnEqualValueAfterARenewal(t *testing.T) {
 	g := newGateway(t)
-	newRegister(g, true)
+	newRegister(g)
 	c := newClient(t, g)
 	k := &KeepAlive{client: c, key: "a", value: []byte("same"), ttl: time.Hour}
-	check(t, k.put(c.newCall(ctx), Version{}), nil)
+	check(t, k.create(c.newCall(ctx)), nil)
 	k.uncertain = true
 	check(t, k.renew(c.newCall(ctx)), nil)
 	_, err := c.Put(ctx, "a", k.value)

@@ -82,53 +82,24 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64, opts ..
 }
 
 // Touch gives an existing key a new TTL, or removes its TTL if ttl is 0, and reports whether the
-// key existed. The key keeps its value and its version, and watches receive no event. Until the
-// cluster version is 0.11, Touch rewrites the key instead, but never overwrites a concurrent write.
-// Touch accepts [IfMatch], with which a missing key is a conflict too.
+// key existed. The key keeps its value and its version, and watches receive no event. Touch
+// accepts [IfMatch], with which a missing key is a conflict too.
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration, opts ...Option) (bool, error) {
 	op := OpTouch(key, ttl, opts...)
 	if op.err != nil {
 		return false, op.err
 	}
-	r := c.newCall(ctx)
 	var response pb.TouchResponse
 	request := func(w window) proto.Message { return op.touchRequest(w.key, w.untilMs) }
-	err := r.write("Touch", "", request, &response)
-	if isUnimplemented(err) {
-		return r.rewrite(op)
-	}
+	err := c.newCall(ctx).write("Touch", "", request, &response)
 	return err == nil && decodeVersion(response.Version) != Version{}, err
 }
 
 // extend renews the TTL of a key that must have the given version. The request has no idempotency
-// key, because repeating it is harmless. If isUnimplemented(err), the caller must rewrite the key.
+// key, because repeating it is harmless.
 func (r *call) extend(key string, ttl time.Duration, version Version) error {
 	op := OpTouch(key, ttl, IfMatch(version))
 	return r.read("Touch", op.touchRequest("", 0), &pb.TouchResponse{})
-}
-
-// rewrite replaces Touch on a cluster that does not support it.
-func (r *call) rewrite(touch Op) (bool, error) {
-	for {
-		entry, err := r.get(OpGet(touch.key))
-		if err != nil {
-			return false, err
-		}
-		if expected := decodeVersion(touch.ifMatch); touch.ifMatch != nil && expected != entry.Version {
-			return false, statusError(codes.FailedPrecondition,
-				fmt.Sprintf("version mismatch: expected %v, found %v", expected, entry.Version))
-		}
-		if !entry.Exists() {
-			return false, nil
-		}
-		_, err = r.put(OpPut(touch.key, entry.Value, WithTTL(touch.ttl), IfMatch(entry.Version)))
-		if !errors.Is(err, ErrConflict) {
-			return err == nil, err
-		}
-		if err := r.pause(); err != nil {
-			return false, err
-		}
-	}
 }
 
 // Txn atomically applies up to 128 writes and checks to keys that have the same hash tag, and

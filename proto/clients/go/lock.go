@@ -20,16 +20,12 @@ type Lock struct {
 	key    string
 	holder []byte
 	ttl    time.Duration
-	token  string
+	// version belongs to the write that created the key. Renewals do not change it.
+	version Version
 
 	// ctx ends when the lock is lost or released.
 	ctx    context.Context
 	cancel context.CancelFunc
-
-	// busy is a semaphore that guards version, which a renewal changes if the cluster lacks Touch. It
-	// is held during each request that depends on the version.
-	busy    chan struct{}
-	version Version
 
 	unlock    sync.Once
 	unlockErr error
@@ -37,6 +33,8 @@ type Lock struct {
 	mu sync.Mutex
 	// written is the value of Client.now before the last successful write was first sent.
 	written time.Duration
+	// rejection is the latest permanent error of a renewal since the last successful write.
+	rejection error
 	// err is the reason why the lock is no longer held.
 	err error
 }
@@ -59,13 +57,7 @@ func (c *Client) Lock(ctx context.Context, key string, opts ...Option) (*Lock, e
 		host, _ := os.Hostname()
 		o.holder = []byte(fmt.Sprintf("%s:%d", host, os.Getpid()))
 	}
-	l := &Lock{
-		client: c,
-		key:    key,
-		holder: o.holder,
-		ttl:    o.ttl,
-		busy:   make(chan struct{}, 1),
-	}
+	l := &Lock{client: c, key: key, holder: o.holder, ttl: o.ttl}
 	if err := l.acquire(ctx, shorter(o.wait, forever)); err != nil {
 		return nil, err
 	}
@@ -111,13 +103,16 @@ func (l *Lock) create(ctx context.Context, deadline time.Time) error {
 		r.soft = true
 		// A key whose creation remains unknown for this long has expired.
 		r.limit(l.ttl + l.client.attemptTimeout)
-		late, creating := time.Now().After(deadline), l.version == Version{}
-		sent, err := l.write(r)
+		// Any attempt may start the TTL, so the lease starts before the first one.
+		sent, late, creating := l.client.now(), time.Now().After(deadline), l.version == Version{}
+		var err error
+		if creating {
+			l.version, err = r.put(OpPut(l.key, l.holder, WithTTL(l.ttl), IfAbsent()))
+		} else {
+			err = r.extend(l.key, l.ttl, l.version)
+		}
 		switch {
 		case err == nil:
-			if creating {
-				l.token = fmt.Sprintf("%020d.%020d", l.version.Term, l.version.Index)
-			}
 			// If retries have used up half of the TTL, the next iteration renews the key.
 			if l.written = sent; l.client.now()-sent < l.ttl/2 {
 				return nil
@@ -133,22 +128,6 @@ func (l *Lock) create(ctx context.Context, deadline time.Time) error {
 	}
 }
 
-// write creates or renews the key. It returns the time before the first attempt, because any
-// attempt may have started the TTL.
-func (l *Lock) write(r *call) (sent time.Duration, err error) {
-	sent = l.client.now()
-	if l.version != (Version{}) {
-		if err := r.extend(l.key, l.ttl, l.version); !isUnimplemented(err) {
-			return sent, err
-		}
-	}
-	version, err := r.put(OpPut(l.key, l.holder, WithTTL(l.ttl), IfMatch(l.version)))
-	if err == nil {
-		l.version = version
-	}
-	return sent, err
-}
-
 // renew extends the lease after each quarter of the TTL, until the lock is no longer held.
 func (l *Lock) renew() {
 	for delay := time.Duration(0); l.client.sleep(l.ctx, delay); {
@@ -158,16 +137,7 @@ func (l *Lock) renew() {
 		if !l.client.sleepUntil(l.ctx, due) {
 			return
 		}
-		err := l.exclusively(l.ctx, forever, func(r *call) error {
-			sent, err := l.write(r)
-			l.mu.Lock()
-			defer l.mu.Unlock()
-			// A response that arrives after the end of the lease must not revive the lock.
-			if err == nil && l.remainingLocked() > 0 {
-				l.written = sent
-			}
-			return err
-		})
+		err := l.extendLease()
 		if delay = 0; errors.Is(err, ErrConflict) {
 			l.end(reasonConflict)
 		} else if err != nil {
@@ -176,42 +146,47 @@ func (l *Lock) renew() {
 	}
 }
 
+// extendLease renews the key. It retries transient failures until the lease ends.
+func (l *Lock) extendLease() error {
+	r, err := l.newCall(l.ctx, forever)
+	if err != nil {
+		return err
+	}
+	sent := l.client.now()
+	err = r.extend(l.key, l.ttl, l.version)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	// A response that arrives after the end of the lease must not revive the lock.
+	if err == nil && l.remainingLocked() > 0 {
+		l.written = sent
+	}
+	if !isTransient(err) {
+		l.rejection = err
+	}
+	return err
+}
+
 // expire ends the lock's context when the lease ends, even if a renewal is in progress.
 func (l *Lock) expire() {
 	for l.client.sleep(l.ctx, shorter(l.remaining(), time.Second)) {
 	}
 }
 
-// exclusively runs f while the version cannot change, with a call that ends with the lease or after
-// the timeout.
-func (l *Lock) exclusively(ctx context.Context, timeout time.Duration, f func(*call) error) error {
-	if err := l.Err(); err != nil {
-		return err
-	}
-	r := l.client.newRenewal(ctx, l.ttl, timeout)
-	timer := time.NewTimer(timeout)
-	defer timer.Stop()
-	select {
-	case l.busy <- struct{}{}:
-		defer func() { <-l.busy }()
-	case <-l.ctx.Done():
-		return l.Err()
-	case <-ctx.Done():
-		return r.failure()
-	case <-timer.C:
-		return r.failure()
-	}
+// newCall returns a call that ends with the lease or after the timeout. It fails if the lock is no
+// longer held.
+func (l *Lock) newCall(ctx context.Context, timeout time.Duration) (*call, error) {
 	remaining := l.remaining()
 	if remaining <= 0 {
-		return l.Err()
+		return nil, l.Err()
 	}
-	r.limit(remaining)
-	return f(r)
+	return l.client.newRenewal(ctx, l.ttl, shorter(timeout, remaining)), nil
 }
 
 // FencingToken returns a string that is greater than the tokens of all earlier holders. Pass it to
 // the protected resource, which should reject any token that is lower than one that it has seen.
-func (l *Lock) FencingToken() string { return l.token }
+func (l *Lock) FencingToken() string {
+	return fmt.Sprintf("%020d.%020d", l.version.Term, l.version.Index)
+}
 
 // Err returns nil while the lock is held. Once the lock has been lost or released, it returns an
 // error that matches [ErrLockLost]. It sends no request.
@@ -248,29 +223,31 @@ func (c lockContext) Value(key any) any {
 // Txn is like [Client.Txn], but commits only if the lock is still held. The keys must have the same
 // hash tag as the lock, and the lock's own key must not be written. If the error matches
 // [ErrLockLost], nothing was written. Transient failures are retried until ctx or the lease ends.
-func (l *Lock) Txn(ctx context.Context, ops []Op) (results []Result, err error) {
+func (l *Lock) Txn(ctx context.Context, ops []Op) ([]Result, error) {
 	// Such a write could free the lock while Err still reports that it is held.
 	for i := range ops {
 		if ops[i].key == l.key && ops[i].kind != kindCheck {
 			return nil, invalidf("ops[%d]: a lock's transaction cannot change the lock %q", i, l.key)
 		}
 	}
-	err = l.exclusively(ctx, forever, func(r *call) (err error) {
-		guard := len(ops)
-		results, err = r.txn(append(ops[:guard:guard], OpCheck(l.key, IfMatch(l.version))), nil)
-		if err == nil {
-			results = results[:guard]
-		} else if e, ok := err.(*Error); ok {
-			if _, lost := e.Conflicts[guard]; lost {
-				return l.end(reasonConflict)
-			}
-			if e.Code == codes.InvalidArgument {
-				e.Message += fmt.Sprintf(" (ops[%d] checks the lock %q)", guard, l.key)
-			}
+	r, err := l.newCall(ctx, forever)
+	if err != nil {
+		return nil, err
+	}
+	guard := len(ops)
+	results, err := r.txn(append(ops[:guard:guard], OpCheck(l.key, IfMatch(l.version))), nil)
+	if err == nil {
+		return results[:guard], nil
+	}
+	if e, ok := err.(*Error); ok {
+		if _, lost := e.Conflicts[guard]; lost {
+			return nil, l.end(reasonConflict)
 		}
-		return err
-	})
-	return results, err
+		if e.Code == codes.InvalidArgument {
+			e.Message += fmt.Sprintf(" (ops[%d] checks the lock %q)", guard, l.key)
+		}
+	}
+	return nil, err
 }
 
 // Unlock releases the lock. It returns an error that matches [ErrLockLost] if the lock was lost
@@ -282,18 +259,20 @@ func (l *Lock) Unlock(ctx context.Context) error {
 	if ctx.Value(l) != nil {
 		ctx = context.Background()
 	}
-	l.unlock.Do(func() {
-		defer l.end(reasonReleased)
-		l.unlockErr = l.exclusively(ctx, timeout, func(r *call) error {
-			l.end(reasonReleased)
-			_, err := r.delete(OpDelete(l.key, IfMatch(l.version)))
-			if errors.Is(err, ErrConflict) {
-				return l.lostError(reasonConflict)
-			}
-			return err
-		})
-	})
+	l.unlock.Do(func() { l.unlockErr = l.release(ctx, timeout) })
 	return l.unlockErr
+}
+
+func (l *Lock) release(ctx context.Context, timeout time.Duration) error {
+	r, err := l.newCall(ctx, timeout)
+	if err != nil {
+		return err
+	}
+	l.end(reasonReleased)
+	if _, err = r.delete(OpDelete(l.key, IfMatch(l.version))); errors.Is(err, ErrConflict) {
+		return l.lostError(reasonConflict)
+	}
+	return err
 }
 
 const (
@@ -313,7 +292,9 @@ func (l *Lock) remaining() time.Duration {
 func (l *Lock) remainingLocked() time.Duration {
 	// The lease is shorter than the TTL, because the cluster's clocks may run faster.
 	remaining := l.written + l.ttl/10*9 - l.client.now()
-	if remaining <= 0 {
+	if remaining <= 0 && l.rejection != nil {
+		l.endLocked(fmt.Sprintf("%s (%v)", reasonExpired, l.rejection))
+	} else if remaining <= 0 {
 		l.endLocked(reasonExpired)
 	} else if l.client.ctx.Err() != nil {
 		l.endLocked(reasonClosed)

@@ -3,6 +3,7 @@ package norikv
 import (
 	"context"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -57,26 +58,45 @@ func TestLockIsRenewedAfterShortSuspend(t *testing.T) {
 	check(t, l.Unlock(ctx), nil)
 }
 
-func TestLockIsRewrittenOnALegacyGateway(t *testing.T) {
-	g := newLegacyGateway(t)
+func TestLostLockReportsWhyItsRenewalWasRejected(t *testing.T) {
+	g := newGateway(t)
+	fail(g, "Touch", codes.Unimplemented, "injected")
 	c := newClient(t, g)
 	suspend := suspender(c)
 	l, err := c.Lock(ctx, "a", WithTTL(time.Hour))
 	check(t, err, nil)
-	renewed, deleted := make(chan uint64, 1), make(chan uint64, 1)
-	unary(g, "Put", func(r *pb.PutRequest) (any, error) {
-		renewed <- r.IfMatch.Index
-		return &pb.PutResponse{Version: &pb.Version{Term: 1, Index: 9}}, nil
-	})
-	unary(g, "Delete", func(r *pb.DeleteRequest) (any, error) {
-		deleted <- r.IfMatch.Index
-		return &pb.DeleteResponse{}, nil
+	suspend(30 * time.Minute)
+	eventually(t, func() bool {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		return l.rejection != nil
 	})
 	suspend(30 * time.Minute)
-	equal(t, receive(t, renewed), 1)
+	check(t, l.Err(), ErrLockLost)
+	equal(t, strings.Contains(l.Err().Error(), "Unimplemented: injected"), true)
+}
+
+func TestPendingTxnDoesNotDelayTheRenewalOrTheRelease(t *testing.T) {
+	g, started, renewed := newGateway(t), make(chan struct{}, 1), make(chan struct{}, 1)
+	g.set("Txn", func(s grpc.ServerStream) error {
+		notify(started)
+		<-s.Context().Done()
+		return nil
+	})
+	unary(g, "Touch", func(r *pb.TouchRequest) (any, error) {
+		notify(renewed)
+		return &pb.TouchResponse{Version: r.IfMatch}, nil
+	})
+	c := newClient(t, g)
+	suspend := suspender(c)
+	l, err := c.Lock(ctx, "a", WithTTL(time.Hour))
+	check(t, err, nil)
+	result := start(func() ([]Result, error) { return l.Txn(l.Context(), nil) })
+	receive(t, started)
+	suspend(30 * time.Minute)
+	receive(t, renewed)
 	check(t, l.Unlock(ctx), nil)
-	equal(t, receive(t, deleted), 9)
-	equal(t, l.FencingToken(), "00000000000000000001.00000000000000000001")
+	check(t, receive(t, result), context.Canceled)
 }
 
 func TestHeldLockIsNotAnOutage(t *testing.T) {
@@ -110,71 +130,51 @@ func waiterCount(c *Client, key string) int {
 }
 
 func TestWaitersShareOnePlaceAndAcquireInOrder(t *testing.T) {
-	for name, create := range map[string]func(*testing.T) *gateway{"current": newGateway, "legacy": newLegacyGateway} {
-		t.Run(name, func(t *testing.T) {
-			g, turns, holders := create(t), make(chan bool), make(chan string, 1)
-			var places atomic.Int32
-			handle(g, "WaitForLock", func(_ *pb.WaitForLockRequest, s grpc.ServerStream) error {
-				places.Add(1)
-				for {
-					s.SendMsg(&pb.WaitForLockResponse{State: pb.WaitForLockResponse_QUEUED})
-					select {
-					case <-turns:
-						s.SendMsg(&pb.WaitForLockResponse{State: pb.WaitForLockResponse_TURN})
-						<-s.Context().Done()
-						return nil
-					case <-time.After(heartbeatInterval):
-					}
-				}
-			})
-			unary(g, "Put", func(r *pb.PutRequest) (any, error) {
-				holders <- string(r.Value)
-				return &pb.PutResponse{Version: &pb.Version{Term: 1, Index: 1}}, nil
-			})
-			c := newClient(t, g)
-			canceled, cancel := context.WithCancel(ctx)
-			var results []<-chan error
-			for i, ctx := range []context.Context{canceled, ctx, canceled, ctx, ctx} {
-				ctx, value := ctx, WithValue([]byte(fmt.Sprint(i)))
-				results = append(results, start(func() (*Lock, error) { return c.Lock(ctx, "a", value) }))
-				eventually(t, func() bool { return waiterCount(c, "a") == i+1 })
+	g, turns, holders := newGateway(t), make(chan bool), make(chan string, 1)
+	var places atomic.Int32
+	handle(g, "WaitForLock", func(_ *pb.WaitForLockRequest, s grpc.ServerStream) error {
+		places.Add(1)
+		for {
+			s.SendMsg(&pb.WaitForLockResponse{State: pb.WaitForLockResponse_QUEUED})
+			select {
+			case <-turns:
+				s.SendMsg(&pb.WaitForLockResponse{State: pb.WaitForLockResponse_TURN})
+				<-s.Context().Done()
+				return nil
+			case <-time.After(heartbeatInterval):
 			}
-			cancel()
-			check(t, receive(t, results[0]), context.Canceled)
-			check(t, receive(t, results[2]), context.Canceled)
-			for _, i := range []int{1, 3, 4} {
-				turns <- true
-				equal(t, receive(t, holders), fmt.Sprint(i))
-				check(t, receive(t, results[i]), nil)
-			}
-			equal(t, places.Load(), 3)
-			equal(t, g.count("WaitForLock") > 0, name == "legacy")
-			equal(t, waiterCount(c, "a"), 0)
-		})
+		}
+	})
+	unary(g, "Put", func(r *pb.PutRequest) (any, error) {
+		holders <- string(r.Value)
+		return &pb.PutResponse{Version: &pb.Version{Term: 1, Index: 1}}, nil
+	})
+	c := newClient(t, g)
+	canceled, cancel := context.WithCancel(ctx)
+	var results []<-chan error
+	for i, ctx := range []context.Context{canceled, ctx, canceled, ctx, ctx} {
+		ctx, value := ctx, WithValue([]byte(fmt.Sprint(i)))
+		results = append(results, start(func() (*Lock, error) { return c.Lock(ctx, "a", value) }))
+		eventually(t, func() bool { return waiterCount(c, "a") == i+1 })
 	}
+	cancel()
+	check(t, receive(t, results[0]), context.Canceled)
+	check(t, receive(t, results[2]), context.Canceled)
+	for _, i := range []int{1, 3, 4} {
+		turns <- true
+		equal(t, receive(t, holders), fmt.Sprint(i))
+		check(t, receive(t, results[i]), nil)
+	}
+	equal(t, places.Load(), 3)
+	equal(t, g.count("WaitForLock"), 0)
+	equal(t, waiterCount(c, "a"), 0)
 }
 
-func TestInconclusiveProbeIsRepeatedBeforeALockWait(t *testing.T) {
-	for name, end := range map[string]error{
-		"overloaded": status.Error(codes.ResourceExhausted, "OVERLOADED"),
-		"proxy":      status.Error(codes.Unavailable, "502 Bad Gateway"),
-		"reset":      status.Error(codes.Internal, "reset by a proxy"),
-		"silent":     nil,
-	} {
-		t.Run(name, func(t *testing.T) {
-			g, end := newGateway(t), end
-			g.set("Pipeline", func(s grpc.ServerStream) error {
-				g.set("Pipeline", g.servePipeline)
-				if end == nil {
-					<-s.Context().Done()
-				}
-				return end
-			})
-			c := newClient(t, g)
-			check(t, receive(t, start(func() (*Lock, error) { return c.Lock(ctx, "a") })), nil)
-			equal(t, g.count("WaitForLock"), 0)
-		})
-	}
+func TestLockWaitDoesNotNeedThePipeline(t *testing.T) {
+	g := newGateway(t)
+	ignore(g, "Pipeline")
+	c := newClient(t, g)
+	check(t, receive(t, start(func() (*Lock, error) { return c.Lock(ctx, "a") })), nil)
 }
 
 func TestPermanentFailureEndsAllWaiters(t *testing.T) {

@@ -30,9 +30,8 @@ const (
 // errBacklog follows the buffered responses of a subscription that exceeded maxBacklogBytes.
 var errBacklog = statusError(codes.ResourceExhausted, "the application reads the watch too slowly")
 
-// multiWatch is a gRPC stream that carries subscriptions, and is closed when the last one ends. It is
-// either the connection's shared MultiWatch stream, or a WaitForLock stream with one subscription.
-// Its receiver never waits for a subscriber.
+// multiWatch is the MultiWatch stream that carries the subscriptions of a connection, and is closed
+// when the last one ends. Its receiver never waits for a subscriber.
 type multiWatch struct {
 	conn   *conn
 	ctx    context.Context
@@ -72,17 +71,16 @@ type bufferedResponse struct {
 	bytes int
 }
 
-// subscribe starts a watch or a lock wait, and takes ownership of request. Unless shared is set, the
-// request must be a lock wait, which gets a stream of its own. The caller must call close.
-func (a *attempt) subscribe(request *pb.MultiWatchRequest, shared bool, blocked *atomic.Bool) (*subscription, error) {
+// subscribe starts a watch or a lock wait, and takes ownership of request. The caller must call close.
+func (a *attempt) subscribe(request *pb.MultiWatchRequest, blocked *atomic.Bool) (*subscription, error) {
 	cn, c := a.conn, a.conn.client
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.ctx.Err() != nil {
 		return nil, ErrClosed
 	}
-	m := cn.shared
-	if m == nil || !shared {
+	m := cn.multiWatch
+	if m == nil {
 		m = &multiWatch{
 			conn:          cn,
 			wake:          make(chan struct{}, 1),
@@ -90,17 +88,14 @@ func (a *attempt) subscribe(request *pb.MultiWatchRequest, shared bool, blocked 
 			limit:         cn.streamSilenceLimit,
 		}
 		m.ctx, m.cancel = context.WithCancel(cn.ctx)
-		cn.streams[m] = struct{}{}
-		heartbeats, receive := a.heartbeats, func() error { return m.receiveTurns(request) }
-		if shared {
-			cn.shared, receive = m, m.receiveShared
-		}
-		defer c.spawnLocked(func() {
+		cn.multiWatch = m
+		heartbeats := a.heartbeats
+		c.spawnLocked(func() {
 			select {
 			case <-heartbeats:
 			case <-m.ctx.Done():
 			}
-			m.fail(receive())
+			m.fail(m.receive())
 		})
 	}
 
@@ -205,16 +200,13 @@ func (s *subscription) endLocked(err *Error) {
 		m.heartbeatID, m.limit = 0, quietLimit
 	}
 	if len(m.subscriptions) == 0 {
-		delete(m.conn.streams, m)
-		if m.conn.shared == m {
-			m.conn.shared = nil
-		}
+		m.conn.multiWatch = nil
 		m.cancel()
 	}
 }
 
-// receiveShared serves a MultiWatch stream until it fails.
-func (m *multiWatch) receiveShared() error {
+// receive serves the stream until it fails.
+func (m *multiWatch) receive() error {
 	s, err := m.conn.grpc.NewStream(m.ctx, &bidirectional, service+"MultiWatch")
 	if err == nil {
 		err = m.conn.client.spawn(func() { m.send(s) })
@@ -223,18 +215,6 @@ func (m *multiWatch) receiveShared() error {
 		response := &pb.MultiWatchResponse{}
 		if err = s.RecvMsg(response); err == nil {
 			m.distribute(response)
-		}
-	}
-	return err
-}
-
-// receiveTurns serves a WaitForLock stream until it fails.
-func (m *multiWatch) receiveTurns(request *pb.MultiWatchRequest) error {
-	s, err := m.conn.openStream(m.ctx, "WaitForLock", request.GetWaitForLock())
-	for err == nil {
-		update := &pb.MultiWatchResponse_Lock{Lock: &pb.WaitForLockResponse{}}
-		if err = s.RecvMsg(update.Lock); err == nil {
-			m.distribute(&pb.MultiWatchResponse{WatchId: request.WatchId, Update: update})
 		}
 	}
 	return err

@@ -78,8 +78,7 @@ func OpIncrement(key string, delta int64, opts ...Option) Op {
 	return Op{kind: kindIncrement, key: key, delta: delta}.with(opts)
 }
 
-// OpTouch returns an operation like [Client.Touch]. It accepts [IfMatch], and requires a cluster
-// version of at least 0.11.
+// OpTouch returns an operation like [Client.Touch]. It accepts [IfMatch].
 func OpTouch(key string, ttl time.Duration, opts ...Option) Op {
 	op := Op{kind: kindTouch, key: key}.with(opts)
 	if op.ttl = ttl; op.err == nil {

@@ -64,14 +64,11 @@ func bodyField(request proto.Message) protowire.Number {
 type pipeline struct {
 	conn   *conn
 	cancel context.CancelFunc
+	opened time.Time
 
-	// probed is closed when the gateway has confirmed the stream, or the stream has ended.
-	probed chan struct{}
-	// end is set when the stream has ended.
-	end atomic.Pointer[pipelineEnd]
-	// silent is set if the stream was canceled because the gateway had not confirmed it in time.
-	silent atomic.Bool
-	// unconfirmedFor is how long the probe has taken so far. client.mu guards it.
+	// confirmed is set when the gateway has accepted the stream, and ended when the stream has ended.
+	confirmed, ended atomic.Bool
+	// unconfirmedFor is how long the confirmation has taken so far. client.mu guards it.
 	unconfirmedFor time.Duration
 
 	// callers counts the goroutines in invoke, including those that have a result but have not run.
@@ -89,12 +86,6 @@ type pipeline struct {
 	canceled []uint64
 	// waitingSince is the start of the first call after the latest response, or the zero time.
 	waitingSince time.Time
-}
-
-type pipelineEnd struct {
-	status *Error
-	// reopen is the earliest time at which a call may open the next stream.
-	reopen time.Time
 }
 
 // pipelineCall is one attempt on a pipeline. A goroutine other than the caller that removes the
@@ -122,13 +113,13 @@ var pipelineCalls = sync.Pool{New: func() any {
 	return &pipelineCall{timer: timer, done: make(chan pipelineResult, 1)}
 }}
 
-// openPipelineLocked starts to open a stream, which also probes the gateway's features.
+// openPipelineLocked starts to open a stream. Calls are unary until the gateway confirms it.
 func (cn *conn) openPipelineLocked() *pipeline {
 	ctx, cancel := context.WithCancel(cn.ctx)
 	p := &pipeline{
 		conn:   cn,
 		cancel: cancel,
-		probed: make(chan struct{}),
+		opened: time.Now(),
 		wake:   make(chan struct{}, 1),
 		calls:  map[uint64]*pipelineCall{},
 	}
@@ -145,21 +136,16 @@ func (cn *conn) openPipelineLocked() *pipeline {
 
 // needsSuccessor reports whether the stream has ended, and it is time to open another one.
 func (p *pipeline) needsSuccessor() bool {
-	end := p.end.Load()
-	return end != nil && !time.Now().Before(end.reopen)
+	return p.ended.Load() && time.Since(p.opened) >= maxBackoff
 }
 
-// tickProbe accounts for one tick of the monitor, and cancels the latest pipeline if it has been
+// tickPipeline accounts for one tick of the monitor, and cancels the latest pipeline if it has been
 // unconfirmed for the limit. A proxy may have sent that stream to a frozen gateway.
-func (cn *conn) tickProbe(limit time.Duration) {
+func (cn *conn) tickPipeline(limit time.Duration) {
 	cn.client.mu.Lock()
 	defer cn.client.mu.Unlock()
-	p := cn.pipeline
-	select {
-	case <-p.probed:
-	default:
+	if p := cn.pipeline; !p.confirmed.Load() {
 		if p.unconfirmedFor += monitorInterval; p.unconfirmedFor >= limit {
-			p.silent.Store(true)
 			p.cancel()
 		}
 	}
@@ -170,7 +156,7 @@ func (cn *conn) tickProbe(limit time.Duration) {
 func (p *pipeline) invoke(ctx context.Context, now, deadline time.Time,
 	request, response proto.Message) (e *Error, sent bool) {
 	field := bodyField(request)
-	if field == 0 || p.end.Load() != nil || ctx.Err() != nil || proto.Size(request) > maxPipelinedBytes {
+	if field == 0 || p.ended.Load() || ctx.Err() != nil || proto.Size(request) > maxPipelinedBytes {
 		return nil, false
 	}
 	c := pipelineCalls.Get().(*pipelineCall)
@@ -261,7 +247,7 @@ var errMalformed = status.Error(codes.Internal, "the gateway sent a malformed re
 
 // run serves the stream until it ends, and then fails the remaining calls.
 func (p *pipeline) run(ctx context.Context) {
-	cn, opened := p.conn, time.Now()
+	cn := p.conn
 	var first []byte
 	s, err := cn.grpc.NewStream(ctx, &bidirectional, service+"Pipeline", grpc.ForceCodec(rawCodec{}))
 	if err == nil {
@@ -270,26 +256,16 @@ func (p *pipeline) run(ctx context.Context) {
 	if err == nil {
 		err = cn.client.spawn(func() { p.send(ctx, s) })
 	}
-	confirmed := err == nil
-	if confirmed {
+	if err == nil {
 		cn.messages.Add(1)
-		cn.generation.Store(currentGateway)
 		p.mu.Lock()
 		p.open = true
 		p.mu.Unlock()
-		close(p.probed)
+		p.confirmed.Store(true)
 		err = p.receive(s)
 	}
 
 	e := cn.classify(err)
-	if p.silent.Load() {
-		e = cn.silenceError()
-	}
-	end := &pipelineEnd{status: e, reopen: opened.Add(maxBackoff)}
-	if !confirmed && e.Code == codes.Unimplemented {
-		cn.generation.Store(legacyGateway)
-		end.reopen = opened.Add(idleLimit)
-	}
 	p.mu.Lock()
 	calls := p.calls
 	p.open, p.calls = false, nil
@@ -299,10 +275,7 @@ func (p *pipeline) run(ctx context.Context) {
 		cn.failover()
 	}
 	p.cancel()
-	p.end.Store(end)
-	if !confirmed {
-		close(p.probed)
-	}
+	p.ended.Store(true)
 	// The status belongs to the stream. Whatever it is, each call may have been applied.
 	broken := statusError(codes.Unavailable, "the call was interrupted: "+e.Message)
 	for _, c := range calls {

@@ -131,7 +131,7 @@ func TestIdleStreamIsReopenedWithoutAFailover(t *testing.T) {
 	_, err := c.begin()
 	check(t, err, nil)
 	p := currentPipeline(c)
-	eventually(t, func() bool { return p.end.Load() != nil })
+	eventually(t, p.ended.Load)
 	g.set("Pipeline", g.servePipeline)
 	eventually(t, func() bool {
 		before := g.count("Get")
@@ -142,17 +142,30 @@ func TestIdleStreamIsReopenedWithoutAFailover(t *testing.T) {
 	equal(t, fmt.Sprint(g.count("Pipeline"), other.count("Heartbeat")), "2 0")
 }
 
-func TestUpgradeIsDetected(t *testing.T) {
-	g := newLegacyGateway(t)
-	echo(g)
-	c := connect(t, g)
-	g.set("Pipeline", g.servePipeline)
-	p := currentPipeline(c)
-	p.end.Store(&pipelineEnd{status: p.end.Load().status, reopen: time.Now()})
-	_, err := c.Get(ctx, "a")
-	check(t, err, nil)
-	receive(t, currentPipeline(c).probed)
-	equal(t, p.conn.generation.Load(), currentGateway)
+func TestCallsAreUnaryUntilAPipelineIsConfirmed(t *testing.T) {
+	for name, end := range map[string]error{
+		"overloaded": status.Error(codes.ResourceExhausted, "OVERLOADED"),
+		"silent":     nil,
+	} {
+		t.Run(name, func(t *testing.T) {
+			g, end := newGateway(t), end
+			echo(g)
+			g.set("Pipeline", func(s grpc.ServerStream) error {
+				g.set("Pipeline", g.servePipeline)
+				if end == nil {
+					<-s.Context().Done()
+				}
+				return end
+			})
+			c := newClient(t, g)
+			eventually(t, func() bool {
+				_, err := c.Get(ctx, "a")
+				check(t, err, nil)
+				return currentPipeline(c).confirmed.Load()
+			})
+			equal(t, g.count("Get") > 0, true)
+		})
+	}
 }
 
 // The gateway sends heartbeats but never reads the stream, like a frozen gateway behind a proxy.
@@ -167,7 +180,7 @@ func TestBlockedStreamKeepsNoCallerAndIsReplaced(t *testing.T) {
 	_, err := c.begin()
 	check(t, err, nil)
 	p := currentPipeline(c)
-	receive(t, p.probed)
+	eventually(t, p.confirmed.Load)
 	g.set("Pipeline", g.servePipeline)
 
 	short, cancel := context.WithTimeout(ctx, silenceLimit/4)

@@ -37,9 +37,8 @@ type Scanner struct {
 
 // Scan returns a Scanner for the keys of a range, in bytewise order. Pages are fetched on demand, and
 // the client's timeout applies to each page. If the range lies within one hash tag, all pages are read
-// from one snapshot, and the scan fails with [ErrSnapshotLost] if that snapshot is lost. Until the
-// cluster version is 0.11, the pages are read at different times; see [Scanner.IsSnapshot]. Scan accepts
-// [KeysOnly], [Reverse], [WithConsistency], [WithPageSize], [WithSegment] and [WithoutSnapshot].
+// from one snapshot, and the scan fails with [ErrSnapshotLost] if that snapshot is lost. Scan
+// accepts [KeysOnly], [Reverse], [WithConsistency], [WithPageSize], [WithSegment] and [WithoutSnapshot].
 func (c *Client) Scan(ctx context.Context, keys Range, opts ...Option) *Scanner {
 	var o options
 	err := o.apply(kindScan, opts)
@@ -78,7 +77,7 @@ func (s *Scanner) Next() bool {
 func (s *Scanner) Entry() Entry { return s.entry }
 
 // IsSnapshot reports whether all pages so far were read from one snapshot. It is false before the
-// first call of Next, for a range that spans hash tags, and until the cluster version is 0.11.
+// first call of Next, and for a range that spans hash tags.
 func (s *Scanner) IsSnapshot() bool { return s.snapshot }
 
 // Err returns the error that ended the scan, or nil.

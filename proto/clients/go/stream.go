@@ -60,46 +60,12 @@ func (s *stream) connect() (err error) {
 		return err
 	}
 	a.setPatient(s.patient())
-	shared := true
-	if s.request.GetWaitForLock() != nil {
-		shared, err = s.sharesLockWaits()
-	}
-	if err == nil {
-		s.subscription, err = a.subscribe(proto.Clone(s.request).(*pb.MultiWatchRequest), shared, &s.blocked)
-	}
+	s.subscription, err = a.subscribe(proto.Clone(s.request).(*pb.MultiWatchRequest), &s.blocked)
 	if err != nil {
 		a.end()
 	}
 	s.opened = time.Now()
 	return err
-}
-
-// sharesLockWaits reports whether the gateway accepts lock waits on the shared stream. Unlike a call,
-// it waits for the probe, because a stream for each lock would remain for the whole wait, and could
-// use up the streams of a new connection. For the same reason, it returns an error if the probe has
-// failed in a way that may be temporary.
-func (s *stream) sharesLockWaits() (bool, error) {
-	cn, p := s.attempt.conn, s.attempt.pipeline
-	if cn.generation.Load() == unknownGateway {
-		select {
-		case <-p.probed:
-		case <-s.ctx.Done():
-			return false, s.ctx.Err()
-		}
-	}
-	if generation := cn.generation.Load(); generation != unknownGateway {
-		return generation == currentGateway, nil
-	}
-	e := p.end.Load().status
-	if !e.transient() && e.Code != codes.ResourceExhausted {
-		return false, nil
-	}
-	if p.silent.Load() {
-		s.silences++
-	} else if e.needsFailover() {
-		cn.failover()
-	}
-	return false, s.record(&s.attempt, e)
 }
 
 // progress restores the silence limit after the stream has proved that it works.
