@@ -53,11 +53,11 @@ def next_changes(watch):
 
 
 class CallProxy(grpc.GenericRpcHandler):
-    """Forwards gRPC calls to a node, with faults that a gateway cannot produce on demand. Like
-    release 0.10.0, it has neither Pipeline nor Touch. Calls of the `ignored` method receive no
+    """Forwards gRPC calls to a node, with faults that a gateway cannot produce on demand. It
+    rejects Pipeline, so that all calls are unary. Calls of the `ignored` method receive no
     response, and the first MultiWatch stream ends with OK after its first response. If
     `unavailable` is set, all calls fail with that message. If `loses_response` is set, the next
-    response is replaced with an error that is not retried."""
+    response to a put is replaced with an error that is not retried."""
 
     def __init__(self, case, node, ignored=None, unavailable=None):
         self.call_count = 0
@@ -73,7 +73,7 @@ class CallProxy(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details):
         method = handler_call_details.method
-        if method.endswith(("/Heartbeat", "/Pipeline", "/Touch")):
+        if method.endswith(("/Heartbeat", "/Pipeline")):
             return None
         self.call_count += 1
 
@@ -89,7 +89,7 @@ class CallProxy(grpc.GenericRpcHandler):
             limit = next(self._response_limits, None) if method.endswith("/MultiWatch") else None
             try:
                 for response in itertools.islice(responses, limit):
-                    if self.loses_response:
+                    if self.loses_response and method.endswith("/Put"):
                         self.loses_response = False
                         context.abort(StatusCode.ABORTED, "the response was lost")
                     yield response
@@ -196,24 +196,11 @@ class DegradedGateway(unittest.TestCase):
             self.assertRaises(UnavailableError, kv.with_timeout(0.1).lock("a", wait=0).__enter__)
 
     def test_a_free_lock_is_acquired_if_its_queue_sends_no_response(self):
-        kv = self.client(CallProxy(self, self.node, ignored="WaitForLock").address)
+        kv = self.client(CallProxy(self, self.node, ignored="MultiWatch").address)
         kv.put("taken", "another holder")
         self.assertRaises(LockHeldError, in_background(kv.lock("taken", wait=0.2).__enter__))
         with kv.lock("free", wait=0.2) as lock:
             self.assertTrue(lock.held)
-
-    def test_keys_are_rewritten_if_the_cluster_has_no_touch(self):
-        kv = self.client(CallProxy(self, self.node).address)
-        self.assertFalse(kv.touch("old", 3600))
-        version = kv.put("old", "1")
-        self.assertTrue(kv.touch("old", 3600, if_match=version))
-        self.assertEqual((kv.get("old").value, round(kv.get("old").ttl, -3)), (b"1", 4000))
-        for key in ("old", "missing"):
-            self.assertRaises(ConflictError, kv.touch, key, 1, if_match=version)
-        with kv.lock("{old}lock", ttl=8, value="leader") as lock:
-            version = lock.txn([]).version
-            harness.wait_for(lambda: kv.get("{old}lock").version > version, "a renewal")
-            self.assertEqual(kv.get("{old}lock").value, b"leader")
 
     def test_a_keep_alive_recognizes_its_own_write_after_losing_the_response(self):
         proxy = CallProxy(self, self.node)
@@ -221,11 +208,13 @@ class DegradedGateway(unittest.TestCase):
         with self.client(proxy.address).keep_alive("doubt", "1", ttl=6) as alive:
             with self.assertLogs("norikv_client") as logs:
                 proxy.loses_response = True
-                harness.wait_for(lambda: logs.records, "a renewal to fail")
-            version = direct.get("doubt").version
-            harness.wait_for(lambda: not alive.held or direct.get("doubt").version > version,
-                             "a renewal")
+                direct.delete("doubt")
+                harness.wait_for(lambda: not proxy.loses_response and logs.records,
+                                 "the key to be created again")
+            direct.touch("doubt", None)
+            harness.wait_for(lambda: not alive.held or direct.get("doubt").ttl, "a renewal")
             self.assertTrue(alive.held)
+        self.assertIsNone(direct.get("doubt"))
 
 
 class Cluster(unittest.TestCase):

@@ -373,7 +373,6 @@ class SharedStreams(harness.NodeTest, unittest.IsolatedAsyncioTestCase):
         keys = [f"many/{i}" for i in range(1100)]
         async with aio.Client(self.node.rpc_address) as other:
             await other.batch(Put(key, "another holder") for key in keys)
-        # The first calls of the client find a connection whose capabilities are unknown.
         waiters = asyncio.gather(*map(acquire, keys))
         watches = await asyncio.gather(*(self.kv.watch(key, initial_state=False) for key in keys))
         await self.wait_for_gauge("gateway_lock_waiters", len(keys))
@@ -462,6 +461,11 @@ def send_heartbeats(context, requests):
         time.sleep(0.1)
 
 
+def has_pipeline(client):
+    pipeline = client._transport.connection()._pipeline
+    return pipeline and pipeline.confirmed
+
+
 class Pipelines(unittest.IsolatedAsyncioTestCase):
     """Unary calls return "unary" and the version 0.1, and the test answers the pipeline's calls."""
 
@@ -504,7 +508,7 @@ class Pipelines(unittest.IsolatedAsyncioTestCase):
         """Sends a unary write, and waits until the pipeline has been confirmed."""
         # A small write would use the pipeline if the confirmation arrived during GetTime.
         await self.kv.put("a", bytes(16 << 10))
-        await self.kv._transport.connection().wait_for_probe(self.kv._retry())
+        await asyncio.to_thread(harness.wait_for, lambda: has_pipeline(self.kv), "the pipeline")
 
     async def next_message(self):
         return await asyncio.to_thread(self.messages.get, timeout=harness.TIMEOUT_S)
@@ -527,7 +531,7 @@ class Pipelines(unittest.IsolatedAsyncioTestCase):
 
     async def test_threads_use_the_pipeline_only_for_concurrent_calls(self):
         with concurrent.futures.ThreadPoolExecutor() as pool, Client(self.gateway.address) as kv:
-            harness.wait_for(lambda: kv.get("a") and kv._inner._transport.has_touch, "the pipeline")
+            harness.wait_for(lambda: kv.get("a") and has_pipeline(kv._inner), "the pipeline")
             self.assertEqual(kv.get("a").value, b"unary")
             count = kv._inner._transport.runtime.min_pipelined_calls - 1
             for _ in range(count):
@@ -576,9 +580,15 @@ class Pipelines(unittest.IsolatedAsyncioTestCase):
             entry = await self.kv.with_timeout(harness.TIMEOUT_S, 0.5).get("a")
         self.assertEqual(entry.value, b"unary")
 
-    async def test_the_pipeline_is_used_once_the_cluster_has_been_upgraded(self):
-        self.gateway.methods["Pipeline"] = failing(grpc.StatusCode.UNIMPLEMENTED)
-        await self.confirm()
+    async def test_calls_are_unary_until_a_pipeline_is_accepted(self):
+        def reject(context, requests):
+            rejected.set()
+            context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "OVERLOADED: injected")
+
+        rejected = threading.Event()
+        self.gateway.methods["Pipeline"] = reject
+        self.assertEqual((await self.kv.get("a")).value, b"unary")
+        self.assertTrue(await asyncio.to_thread(rejected.wait, harness.TIMEOUT_S))
         self.gateway.methods["Pipeline"] = self.serve_pipeline
         message = asyncio.create_task(self.next_message())
         message.add_done_callback(lambda done: self.echo_keys(done.result()))
@@ -633,9 +643,22 @@ class GatewayFaults(unittest.IsolatedAsyncioTestCase):
             self.assertRaisesRegex(Error, "^INVALID_ARGUMENT", lock.txn, [Put("b", "")])
             self.assertTrue(lock.held)
 
+    def test_a_lost_lock_reports_why_its_renewal_was_rejected(self):
+        unimplemented = failing(grpc.StatusCode.UNIMPLEMENTED)
+        gateway = FakeGateway(self, Heartbeat=send_heartbeats, GetTime=unimplemented,
+                              Put=responding(pb.PutResponse(version={"index": 1})),
+                              Touch=unimplemented)
+        suspended_s, now = 0, _clock.now
+        self.enterContext(mock.patch.object(_clock, "now", lambda: now() + suspended_s))
+        with Client(gateway.address) as kv, \
+                self.assertRaisesRegex(LockLostError, "UNIMPLEMENTED: injected"), \
+                kv.lock("a", ttl=3600, wait=0) as lock:
+            suspended_s = 1800
+            harness.wait_for(lambda: lock._inner._rejection, "a renewal to fail")
+            suspended_s = 3600
+
     def test_an_oversized_key_is_not_sent_on_the_shared_stream(self):
-        gateway = FakeGateway(self, Heartbeat=send_heartbeats,
-                              Pipeline=responding(pb.PipelineResponse()))
+        gateway = FakeGateway(self, Heartbeat=send_heartbeats)
         with Client(gateway.address) as kv:
             self.assertRaisesRegex(Error, "^INVALID_ARGUMENT", kv.watch, bytes(3 << 20))
             self.assertRaisesRegex(Error, "^INVALID_ARGUMENT", kv.lock(bytes(3 << 20)).__enter__)

@@ -10,8 +10,8 @@ module `norikv_client.aio` has the same client for asyncio.
 
 from ._blocking import Client, KeepAlive, Lock, Scan, Watch
 from ._errors import (AwaitingRestoreError, BatchError, ConflictError, Error, LockHeldError,
-                      LockLostError, LockTimeoutError, SnapshotLostError, TLSError,
-                      TxnConflictError, UnavailableError)
+                      LockLostError, SnapshotLostError, TLSError, TxnConflictError,
+                      UnavailableError)
 from ._operations import Check, Delete, Get, Increment, Put, Touch, Write
 from ._tls import TLS
 from ._values import ABSENT, Commit, Consistency, Counter, Data, Entry, Result, Version
@@ -20,7 +20,7 @@ from ._watch import Event, EventType, Update
 __all__ = [
     "ABSENT", "AwaitingRestoreError", "BatchError", "Check", "Client", "Commit", "ConflictError",
     "Consistency", "Counter", "Data", "Delete", "Entry", "Error", "Event", "EventType", "Get",
-    "Increment", "KeepAlive", "Lock", "LockHeldError", "LockLostError", "LockTimeoutError", "Put",
-    "Result", "Scan", "SnapshotLostError", "TLS", "TLSError", "Touch", "TxnConflictError",
-    "UnavailableError", "Update", "Version", "Watch", "Write",
+    "Increment", "KeepAlive", "Lock", "LockHeldError", "LockLostError", "Put", "Result", "Scan",
+    "SnapshotLostError", "TLS", "TLSError", "Touch", "TxnConflictError", "UnavailableError",
+    "Update", "Version", "Watch", "Write",
 ]

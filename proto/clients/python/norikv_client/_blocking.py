@@ -66,7 +66,7 @@ class Scan(Generator[Entry, None, None]):
     @property
     def is_snapshot(self) -> bool:
         """Whether all pages so far were read from one snapshot. This is false before the first
-        page, for a range that spans hash tags, and until the cluster version is 0.11."""
+        page, and for a range that spans hash tags."""
         return self._inner.is_snapshot
 
     def __next__(self) -> Entry:

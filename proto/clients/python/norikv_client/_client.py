@@ -5,11 +5,9 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from types import EllipsisType
 from typing import Any, ClassVar, Self
 
-from grpc import StatusCode
-
 from . import kv_pb2 as pb
 from ._batch import Batch, commit
-from ._errors import BatchError, ConflictError, first_error
+from ._errors import BatchError, first_error
 from ._lock import KeepAlive, Lock
 from ._operations import (Check, Delete, Get, Write, encode_data, encode_delete, encode_get,
                           encode_increment, encode_op, encode_put, encode_range, encode_touch)
@@ -18,8 +16,8 @@ from ._runtime import Runtime
 from ._tasks import TaskRuntime
 from ._tls import TLS
 from ._transport import Transport
-from ._values import (ABSENT, Commit, Consistency, Counter, Data, Entry, Result, Version,
-                      decode_counter, decode_entry, decode_get, decode_version)
+from ._values import (Commit, Consistency, Counter, Data, Entry, Result, Version, decode_counter,
+                      decode_entry, decode_get, decode_version)
 from ._watch import EventType, Watch
 
 _MAX_PAGE_SIZE = 10_000
@@ -36,7 +34,7 @@ class Scan(AsyncGenerator[Entry, None]):
     @property
     def is_snapshot(self) -> bool:
         """Whether all pages so far were read from one snapshot. This is false before the first
-        page, for a range that spans hash tags, and until the cluster version is 0.11."""
+        page, and for a range that spans hash tags."""
         return self._is_snapshot()
 
     async def __anext__(self) -> Entry:
@@ -139,31 +137,12 @@ class Client:
     async def touch(self, key: Data, ttl: float | None, *, if_match: Version | None = None) -> bool:
         """Gives a key a new TTL, or removes its TTL, and returns whether the key existed.
 
-        The key keeps its value and its version, and watches receive no event. Until the cluster
-        version is 0.11, the call rewrites the key instead, but never overwrites a concurrent write.
-        Raises ConflictError if `if_match` is given and the key is missing or has another version.
+        The key keeps its value and its version, and watches receive no event. Raises ConflictError
+        if `if_match` is given and the key is missing or has another version.
         """
-        retry = self._retry()
-        response = await self._transport.touch(encode_touch(key, ttl, if_match), retry,
-                                               repeatable=False)
-        if response is not None:
-            return bool(response.HasField("version"))
-        while True:
-            entry = await self.with_timeout(retry.remaining()).get(key)
-            if if_match and if_match != (found := entry.version if entry else ABSENT):
-                raise ConflictError(StatusCode.FAILED_PRECONDITION,
-                                    f"version mismatch: expected {if_match}, found {found}")
-            if entry is None:
-                return False
-            try:
-                await self.with_timeout(retry.remaining()).put(key, entry.value, ttl=ttl,
-                                                               if_match=entry.version)
-                return True
-            except ConflictError as conflict:
-                retry.record_failure(conflict)
-            await self._transport.runtime.sleep(retry.next_delay())
-            if retry.remaining() <= 0:
-                raise retry.timeout_error()
+        response = await self._transport.write("Touch", encode_touch(key, ttl, if_match),
+                                               pb.TouchResponse, self._retry())
+        return bool(response.HasField("version"))
 
     async def txn(self, ops: Iterable[Write | Check], *,
                   idempotency_key: str | None = None) -> Commit:
@@ -200,9 +179,8 @@ class Client:
         Pages are fetched on demand, and the timeout applies to each page. If the range lies within
         one hash tag, all pages are read from one snapshot, unless `snapshot` is false. The scan
         then raises SnapshotLostError if the snapshot is lost, for example because its node fails or
-        more than 30 seconds pass between two pages. The pages of any other range, and all pages
-        until the cluster version is 0.11, are read at different times. The property `is_snapshot`
-        of the result shows which applies.
+        more than 30 seconds pass between two pages. The pages of any other range are read at
+        different times. The property `is_snapshot` of the result shows which applies.
 
         To scan in parallel, give each of `total_segments` workers a different `segment`.
         """

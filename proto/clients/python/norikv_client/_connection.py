@@ -16,7 +16,7 @@ from grpc import StatusCode
 from . import _clock, _fork
 from . import kv_pb2 as pb
 from ._errors import Error, UnavailableError, is_transient
-from ._multi_watch import Listener, LockWait, MultiWatch
+from ._multi_watch import Listener, MultiWatch
 from ._pipeline import FIELDS, MAX_REQUEST_BYTES, Pipeline
 from ._retry import MAX_BACKOFF, Retry
 from ._runtime import Channel, Flag, Runtime, Signal
@@ -53,9 +53,6 @@ class Connection:
         self.endpoint = endpoint
         # Once this is set, new calls use the next endpoint.
         self.failed = False
-        # Whether the gateway has Pipeline, and with it Touch and lock waits on MultiWatch. This is
-        # None until the gateway has accepted or rejected a pipeline.
-        self.has_pipeline: bool | None = None
         self.runtime = runtime
         self.channel = channel
         self._endpoint_count = endpoint_count
@@ -67,7 +64,6 @@ class Connection:
         self._heartbeats: Stream | None = None
         self._pipeline: Pipeline | None = None
         self._multi_watch: MultiWatch | None = None
-        self._lock_waits: list[LockWait] = []
         self._received_at = -math.inf
         self._silent_for = 0.0
         self._idle_for = 0.0
@@ -112,7 +108,7 @@ class Connection:
             self._calls.discard(retry)
 
     def subscribe(self, listener: Listener, request: pb.WatchRequest | pb.WaitForLockRequest,
-                  retry: Retry) -> tuple[MultiWatch | LockWait, int]:
+                  retry: Retry) -> tuple[MultiWatch, int]:
         """Starts a watch or a lock wait, and returns its stream and its ID on that stream. The
         caller must hold the mutex. Raises Error if the request is too large."""
         # A message that exceeds the gateway's limit would end the other subscriptions too.
@@ -120,9 +116,6 @@ class Connection:
             raise Error(StatusCode.INVALID_ARGUMENT,
                         "the key, the range or the resume token is too long")
         self._prepare(retry)
-        if isinstance(request, pb.WaitForLockRequest) and not self.has_pipeline:
-            self._lock_waits.append(LockWait(self, listener, request))
-            return self._lock_waits[-1], 0
         if self._multi_watch is None or self._multi_watch.error:
             self._multi_watch = MultiWatch(self)
         return self._multi_watch, self._multi_watch.add(listener, request)
@@ -134,19 +127,6 @@ class Connection:
             await event.wait(retry.remaining())
         finally:
             self._waits.discard(retry)
-
-    async def wait_for_probe(self, retry: Retry) -> bool:
-        """Waits until the gateway has accepted or rejected a pipeline. Returns False at the
-        deadline or after a failover, and raises Error after a failure that may be temporary."""
-        with _fork.turnstile:
-            pipeline = self._prepare(retry)
-        if self.has_pipeline:
-            return True
-        await self.wait(pipeline.settled, retry)
-        error = pipeline.error
-        if error and (is_transient(error) or error.code == StatusCode.RESOURCE_EXHAUSTED):
-            raise self.report_stream(pipeline, error, retry)
-        return pipeline.settled.is_set() and not self.failed
 
     def report_stream(self, stream: Stream, error: Error, retry: Retry) -> Error:
         """Like `report`, for a failure that may be shared by all users of a stream."""
@@ -192,8 +172,7 @@ class Connection:
 
     def _open_streams(self) -> list[Stream]:
         with _fork.mutex:
-            self._lock_waits = [stream for stream in self._lock_waits if not stream.error]
-            streams = [self._heartbeats, self._pipeline, self._multi_watch, *self._lock_waits]
+            streams = [self._heartbeats, self._pipeline, self._multi_watch]
         return [stream for stream in streams if stream and not stream.error]
 
     def _close_streams(self) -> None:
@@ -298,5 +277,5 @@ class Connection:
 
 
 def _is_due_for_replacement(pipeline: Pipeline) -> bool:
-    """A gateway that has rejected a pipeline accepts one once the cluster has been upgraded."""
+    """The delay keeps a gateway that rejects pipelines from receiving one for each call."""
     return pipeline.error is not None and _clock.now() - pipeline.opened_at >= MAX_BACKOFF

@@ -62,10 +62,6 @@ class LockHeldError(Error):
     """Another client still held a lock at the end of the wait."""
 
 
-# The name of LockHeldError in release 0.9.0.
-LockTimeoutError = LockHeldError
-
-
 class LockLostError(Error):
     """A lock could not be renewed, or another client deleted or overwrote its key."""
 

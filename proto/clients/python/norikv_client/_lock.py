@@ -9,7 +9,7 @@ import contextlib
 import math
 import os
 import socket
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable, Iterator
 from typing import Self
 
 from grpc import StatusCode
@@ -21,7 +21,7 @@ from ._connection import logger
 from ._errors import (ConflictError, Error, LockHeldError, LockLostError, TxnConflictError,
                       UnavailableError, is_transient)
 from ._lock_queue import wait_for_lock
-from ._operations import (Check, Put, Touch, Write, check_ttl_type, encode_data, encode_delete,
+from ._operations import (Check, Touch, Write, check_ttl_type, encode_data, encode_delete,
                           encode_get, encode_put, encode_touch)
 from ._resource import Resource
 from ._retry import Retry
@@ -54,11 +54,7 @@ class _RenewedKey(abc.ABC):
         self._pid: int | None = None
         self._stopped = transport.runtime.flag()
         self._lost = transport.runtime.flag()
-        # The mutex serializes the writes of the key, because a put changes the version.
-        self._mutex = transport.runtime.mutex()
         self._version = ABSENT
-        # Whether a put with an unknown outcome may have given the key another version.
-        self._version_in_doubt = False
         # The time before the first attempt of the last successful write. Any attempt may have
         # started the TTL.
         self._written_at = -math.inf
@@ -90,11 +86,7 @@ class _RenewedKey(abc.ABC):
         """Writes the key, and returns the new value for `_written_at`."""
         started_at = _clock.now()
         request = encode_put(self._key, self._value, self._ttl, if_match=if_match)
-        try:
-            response = await self._transport.write("Put", request, pb.PutResponse, retry)
-        except Error as error:
-            self._version_in_doubt |= not isinstance(error, ConflictError)
-            raise
+        response = await self._transport.write("Put", request, pb.PutResponse, retry)
         self._version = decode_version(response.version)
         return started_at
 
@@ -102,9 +94,9 @@ class _RenewedKey(abc.ABC):
         """Restarts the TTL, and returns the new value for `_written_at`. Raises ConflictError if
         the key is missing or has another version."""
         started_at = _clock.now()
-        request = encode_touch(self._key, self._ttl, self._version)
-        if await self._transport.touch(request, retry, repeatable=True) is None:
-            await self._put(retry, self._version)
+        # A renewal is harmless to repeat, so it needs no idempotency key.
+        await self._transport.read("Touch", encode_touch(self._key, self._ttl, self._version),
+                                   pb.TouchResponse, retry)
         return started_at
 
     async def _sleep_until_due(self, interval: float) -> bool:
@@ -117,12 +109,10 @@ class _RenewedKey(abc.ABC):
             await self._stopped.wait(min(delay, _MAX_SLEEP))
         return False
 
-    async def _stop_and_delete(self, timeout: float) -> bool:
-        """Ends the renewals and deletes the key. Returns False if another client has written the
-        key. During an outage, gives up after the timeout and lets the key expire."""
-        self._stopped.set()
-        retry = self._urgent_retry(min(timeout, self._timeout))
-        if self._transport.closed or not await self._mutex.acquire(retry.remaining()):
+    async def _delete(self, retry: Retry) -> bool:
+        """Deletes the key. Returns False if another client has written the key. During an outage,
+        gives up at the deadline and lets the key expire."""
+        if self._transport.closed:
             return True
         try:
             await self._transport.write("Delete", encode_delete(self._key, self._version),
@@ -131,8 +121,6 @@ class _RenewedKey(abc.ABC):
             return False
         except Error as error:
             logger.warning("failed to delete the key %r, which will expire: %s", self._key, error)
-        finally:
-            self._mutex.release()
         return True
 
 
@@ -144,6 +132,8 @@ class KeepAlive(_RenewedKey, Resource):
         super().__init__(transport, key, value, ttl, timeout, attempt_timeout)
         if ttl <= 0:
             raise ValueError("the ttl of a keep-alive key must be positive")
+        # Whether a put with an unknown outcome may have created the key with another version.
+        self._version_in_doubt = False
 
     @property
     def held(self) -> bool:
@@ -154,37 +144,47 @@ class KeepAlive(_RenewedKey, Resource):
     async def close(self) -> None:
         """Ends the renewals and deletes the key, unless another client has written it since."""
         if self._is_active():
-            try:
-                await self._transport.runtime.shield(self._stop_and_delete(self._ttl))
-            finally:
-                self._lost.set()
+            self._stopped.set()
+            await self._transport.runtime.shield(self._delete_after_renewals())
+
+    async def _delete_after_renewals(self) -> None:
+        retry = self._urgent_retry(min(self._ttl, self._timeout))
+        # A renewal in progress may create the key with a new version. `_run` sets the flag when the
+        # last renewal has ended.
+        if self._transport.closed or await self._lost.wait(retry.remaining()):
+            await self._delete(retry)
 
     async def _open(self) -> None:
         self._written_at = await self._put(Retry(self._timeout, self._attempt_timeout), None)
         self._pid = os.getpid()
-        self._transport.runtime.spawn(self._renew_until_closed(), "norikv-keep-alive")
+        self._transport.runtime.spawn(self._run(), "norikv-keep-alive")
+
+    async def _run(self) -> None:
+        try:
+            await self._renew_until_closed()
+        finally:
+            self._lost.set()
 
     async def _renew_until_closed(self) -> None:
         failures = Retry(math.inf, math.inf)
         while await self._sleep_until_due(_KEEP_ALIVE_INTERVAL):
-            # Only `close` competes for the mutex.
-            if not await self._mutex.acquire(0):
-                return
             try:
-                if self._is_active():
-                    await self._renew_or_create(self._urgent_retry(min(self._ttl, self._timeout)))
+                await self._renew_or_create(self._urgent_retry(min(self._ttl, self._timeout)))
                 failures.record_progress()
-                continue
             except ConflictError:
                 logger.warning("stopped renewing the key %r, because another client has written it",
                                self._key)
                 self._stopped.set()
-                self._lost.set()
             except Error as error:
                 logger.warning("failed to renew the key %r: %s", self._key, error)
-            finally:
-                self._mutex.release()
-            await self._stopped.wait(failures.next_delay())
+                await self._stopped.wait(failures.next_delay())
+
+    async def _create(self, retry: Retry) -> float:
+        try:
+            return await self._put(retry, ABSENT)
+        except Error as error:
+            self._version_in_doubt |= not isinstance(error, ConflictError)
+            raise
 
     async def _renew_or_create(self, retry: Retry) -> None:
         """Raises ConflictError if another client has written the key."""
@@ -192,7 +192,7 @@ class KeepAlive(_RenewedKey, Resource):
             try:
                 self._written_at = await self._renew(retry)
             except ConflictError:
-                self._written_at = await self._put(retry, ABSENT)
+                self._written_at = await self._create(retry)
         except ConflictError:
             if not self._version_in_doubt:
                 raise
@@ -219,6 +219,8 @@ class Lock(_RenewedKey):
         self._wait = math.inf if wait is None else wait
         self._has_default_value = value is None
         self._fencing_token = ""
+        # The latest permanent error of a renewal since the last successful write.
+        self._rejection: Error | None = None
 
     @property
     def fencing_token(self) -> str:
@@ -240,10 +242,24 @@ class Lock(_RenewedKey):
 
         The keys must have the same hash tag as the lock. Raises LockLostError, without writing
         anything, if the lock has been lost. Other errors are the same as for `Client.txn`, except
-        that transient failures are retried for as long as the lock is held. The transaction
-        continues if the caller is canceled, because the next renewal may need its version.
+        that transient failures are retried for as long as the lock is held.
         """
-        return await self._transport.runtime.shield(self._commit(list(ops)))
+        ops = list(ops)
+        try:
+            with self._renewal() as retry:
+                renewal = Touch(self._key, self._ttl, if_match=self._version)
+                result = await commit(self._transport, [*ops, renewal], retry)
+            return Commit(result.version, result.results[:-1])
+        except TxnConflictError as error:
+            if len(ops) not in error.conflicts:
+                raise
+            self._lost.set()
+            raise self._lost_error() from None
+        except Error as error:
+            if error.code != StatusCode.INVALID_ARGUMENT:
+                raise
+            raise Error(error.code, f"{error.message} (lock.txn adds a write of the lock "
+                                    f"{self._key!r} as ops[{len(ops)}])") from None
 
     async def __aenter__(self) -> Self:
         if self._pid is not None:
@@ -258,10 +274,12 @@ class Lock(_RenewedKey):
     async def __aexit__(self, exception_type: object, *details: object) -> None:
         if not self._is_active():
             return
-        held = self.held and await self._transport.runtime.shield(
-            self._stop_and_delete(self._remaining_lease()))
+        held = self.held
         self._stopped.set()
         self._lost.set()
+        if held:
+            retry = self._urgent_retry(min(self._remaining_lease(), self._timeout))
+            held = await self._transport.runtime.shield(self._delete(retry))
         if not held and exception_type is None:
             raise self._lost_error()
 
@@ -302,53 +320,29 @@ class Lock(_RenewedKey):
         failures = Retry(math.inf, math.inf)
         while await self._sleep_until_due(_LOCK_RENEWAL_INTERVAL):
             try:
-                async with self._renewal() as retry:
+                with self._renewal() as retry:
                     await self._renew(retry)
             except Error as error:
                 if isinstance(error, ConflictError):
                     self._lost.set()
+                elif not is_transient(error) and self.held:
+                    self._rejection = error
                 if not self.held:
                     if self._is_active():
                         logger.warning("lost the lock %r: %s", self._key, error)
                     return
                 await self._stopped.wait(failures.next_delay())
 
-    @contextlib.asynccontextmanager
-    async def _renewal(self) -> AsyncIterator[Retry]:
-        """Extends the lease if the block writes the key in time. Raises LockLostError."""
-        if not self.held or not await self._mutex.acquire(self._remaining_lease()):
+    @contextlib.contextmanager
+    def _renewal(self) -> Iterator[Retry]:
+        """Extends the lease if the block touches the key in time. Raises LockLostError."""
+        if not self.held:
             raise self._lost_error()
-        try:
-            if not self.held:
-                raise self._lost_error()
-            started_at = _clock.now()
-            yield self._urgent_retry(self._remaining_lease())
-            if self.held:
-                self._written_at = started_at
-        finally:
-            self._mutex.release()
-
-    async def _commit(self, ops: list[Write | Check]) -> Commit:
-        """Renews the key in one transaction with `ops`."""
-        try:
-            async with self._renewal() as retry:
-                renewal: Write = Touch(self._key, self._ttl, if_match=self._version)
-                if not self._transport.has_touch:
-                    renewal = Put(self._key, self._value, ttl=self._ttl, if_match=self._version)
-                result = await commit(self._transport, [*ops, renewal], retry)
-                if isinstance(renewal, Put):
-                    self._version = result.version
-            return Commit(result.version, result.results[:-1])
-        except TxnConflictError as error:
-            if len(ops) not in error.conflicts:
-                raise
-            self._lost.set()
-            raise self._lost_error() from None
-        except Error as error:
-            if error.code != StatusCode.INVALID_ARGUMENT:
-                raise
-            raise Error(error.code, f"{error.message} (lock.txn adds a write of the lock "
-                                    f"{self._key!r} as ops[{len(ops)}])") from None
+        started_at = _clock.now()
+        yield self._urgent_retry(self._remaining_lease())
+        if self.held:
+            # Concurrent renewals can finish in any order.
+            self._written_at, self._rejection = max(self._written_at, started_at), None
 
     def _remaining_lease(self) -> float:
         return self._written_at + _LEASE * self._ttl - _clock.now()
@@ -356,4 +350,5 @@ class Lock(_RenewedKey):
     def _lost_error(self) -> LockLostError:
         inherited = self._pid not in (None, os.getpid())
         state = "stays with the parent process after a fork" if inherited else "is no longer held"
-        return LockLostError(StatusCode.ABORTED, f"the lock {self._key!r} {state}")
+        cause = f" (a renewal failed with {self._rejection})" if self._rejection else ""
+        return LockLostError(StatusCode.ABORTED, f"the lock {self._key!r} {state}{cause}")

@@ -96,19 +96,12 @@ class _LockQueue(Subscription):
 
     async def _wait_for_gateway(self, retry: Retry) -> None:
         try:
-            # Otherwise, every lock would get a stream of its own after a failover.
-            if self._stream or await self._wait_for_probe(retry):
-                await self._wait(retry)
+            await self._wait(retry)
         except Error as error:
             self._latest = UnavailableError(error.code, error.message)
             await self._back_off(error, retry)
         if isinstance(self._latest, ConflictError):
             retry.record_progress()
-
-    async def _wait_for_probe(self, retry: Retry) -> bool:
-        with _fork.turnstile:
-            connection = self._transport.connection()
-        return await connection.wait_for_probe(retry)
 
     async def _use_turn(self, attempt: Attempt) -> bool:
         """Returns whether the lock has been acquired."""

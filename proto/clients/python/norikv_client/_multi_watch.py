@@ -1,4 +1,4 @@
-"""The streams that carry watches and lock waits. `_fork.mutex` protects their state."""
+"""The stream that carries watches and lock waits. `_fork.mutex` protects its state."""
 
 import collections
 import itertools
@@ -100,35 +100,3 @@ class MultiWatch(Stream):
             if listener := reference():
                 listener._fail(error)
         self._listeners.clear()
-
-
-class LockWait(Stream):
-    """Carries one lock wait, for a gateway whose MultiWatch does not support lock waits."""
-
-    def __init__(self, connection: "Connection", listener: Listener,
-                 request: pb.WaitForLockRequest) -> None:
-        self._listener: Listener | None = listener
-        request.heartbeat_interval_ms = HEARTBEAT_INTERVAL_MS
-        super().__init__(connection, "WaitForLock", request.SerializeToString())
-
-    @property
-    def silence_limit(self) -> float:
-        return SILENCE_LIMIT
-
-    @property
-    def in_use(self) -> bool:
-        return True
-
-    def remove(self, watch_id: int) -> None:
-        self._listener = None
-        self.close()
-
-    def _handle_response(self, message: bytes) -> None:
-        with _fork.mutex:
-            if self._listener:
-                self._listener._deliver(pb.WaitForLockResponse.FromString(message))
-
-    def _handle_end(self, error: Error) -> None:
-        listener, self._listener = self._listener, None
-        if listener:
-            listener._fail(error)

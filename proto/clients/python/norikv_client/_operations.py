@@ -50,7 +50,7 @@ class Increment:
 
 @dataclass(frozen=True)
 class Touch:
-    """Changes the TTL of a key. See `Client.touch`. It requires the cluster version 0.11."""
+    """Changes the TTL of a key. See `Client.touch`."""
 
     key: Data
     ttl: float | None

@@ -45,8 +45,6 @@ class Pipeline(Stream):
     def __init__(self, connection: "Connection") -> None:
         # Whether the gateway has accepted the stream.
         self.confirmed = False
-        # This flag is set when the stream is confirmed or ends.
-        self.settled = connection.runtime.flag()
         self.opened_at = _clock.now()
         self._ids = itertools.count(1)
         # The attempts whose callers are waiting, and the subset that has not been sent.
@@ -111,18 +109,12 @@ class Pipeline(Stream):
         return message.SerializeToString() if calls else None
 
     def _handle_response(self, message: bytes) -> None:
-        self._overdue = False
-        if not self.confirmed:
-            self.confirmed = self.connection.has_pipeline = True
-            self.settled.set()
+        self.confirmed, self._overdue = True, False
         for result in pb.PipelineResponse.FromString(message).results:
             if attempt := self._attempts.get(result.id):
                 attempt.result = result
                 attempt.done.notify()
 
     def _handle_end(self, error: Error) -> None:
-        if error.code == StatusCode.UNIMPLEMENTED:
-            self.connection.has_pipeline = False
-        self.settled.set()
         for attempt in list(self._attempts.values()):
             attempt.done.notify()

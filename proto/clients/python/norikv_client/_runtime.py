@@ -63,15 +63,6 @@ class Signal(Protocol):
         """Waits for a notification or the timeout, which may be infinite."""
 
 
-class Mutex(Protocol):
-    """A mutex that can be held across an `await`."""
-
-    async def acquire(self, timeout: float) -> bool:
-        """Returns whether the mutex was acquired within the timeout."""
-
-    def release(self) -> None: ...
-
-
 class Runtime(Protocol):
     """Creates the primitives for one client, and owns its background work."""
 
@@ -84,8 +75,6 @@ class Runtime(Protocol):
     def flag(self) -> Flag: ...
 
     def signal(self) -> Signal: ...
-
-    def mutex(self) -> Mutex: ...
 
     async def sleep(self, seconds: float) -> None: ...
 

@@ -9,7 +9,7 @@ from grpc import StatusCode
 from . import _fork
 from . import kv_pb2 as pb
 from ._errors import Error, UnavailableError, canceled_error
-from ._multi_watch import LockWait, MultiWatch
+from ._multi_watch import MultiWatch
 from ._retry import Retry
 from ._transport import Transport
 
@@ -23,7 +23,7 @@ class Subscription(abc.ABC):
         self._closed = transport.runtime.flag()
         self._changed = transport.runtime.signal()
         # The stream and the ID on it. After a failure, they remain until `_wait` reports it.
-        self._stream: MultiWatch | LockWait | None = None
+        self._stream: MultiWatch | None = None
         self._id = 0
         self._failure: Error | None = None
 

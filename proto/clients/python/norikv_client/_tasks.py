@@ -98,7 +98,11 @@ class Flag:
         return self._event.is_set()
 
     async def wait(self, timeout: float) -> bool:
-        return self.is_set() or await _within(timeout, self._event.wait())
+        if not self.is_set():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    await self._event.wait()
+        return self.is_set()
 
 
 class Signal:
@@ -153,17 +157,6 @@ class _Timer:
             signal.notify()
 
 
-class Mutex:
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-
-    async def acquire(self, timeout: float) -> bool:
-        return await _within(timeout, self._lock.acquire())
-
-    def release(self) -> None:
-        self._lock.release()
-
-
 class TaskRuntime:
     min_pipelined_calls = 1
 
@@ -181,9 +174,6 @@ class TaskRuntime:
 
     def signal(self) -> Signal:
         return Signal(self._timers)
-
-    def mutex(self) -> Mutex:
-        return Mutex()
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -224,10 +214,3 @@ async def _write_requests(call: grpc.aio.StreamStreamCall, requests: Requests) -
     with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
         while (request := await requests()) is not None:
             await call.write(request)
-
-
-async def _within(timeout: float, work: Awaitable[bool]) -> bool:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout):
-            return await work
-    return False

@@ -125,17 +125,6 @@ class Signal:
         self._lock.acquire(timeout=max(timeout, 0) if timeout < threading.TIMEOUT_MAX else -1)
 
 
-class Mutex:
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-
-    async def acquire(self, timeout: float) -> bool:
-        return self._lock.acquire(timeout=max(timeout, 0))
-
-    def release(self) -> None:
-        self._lock.release()
-
-
 class ThreadRuntime:
     # A unary call runs on the caller's thread, whereas a message passes through three others.
     min_pipelined_calls = 2
@@ -150,9 +139,6 @@ class ThreadRuntime:
 
     def signal(self) -> Signal:
         return Signal()
-
-    def mutex(self) -> Mutex:
-        return Mutex()
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)

@@ -67,12 +67,6 @@ class Transport:
             await connection.close()
         await self.runtime.close()
 
-    @property
-    def has_touch(self) -> bool | None:
-        """Whether the cluster supports Touch, or None if that is not known yet."""
-        current = self._current
-        return current.has_pipeline if current else None
-
     def connection(self) -> Connection:
         """Returns the current connection, or opens a new one. Raises Error."""
         current = self._current
@@ -119,21 +113,6 @@ class Transport:
                 self.record_write_errors(window, [error])
                 if not await self.back_off(retry, error):
                     raise retry.timeout_error() from None
-
-    async def touch(self, request: pb.TouchRequest, retry: Retry, *,
-                    repeatable: bool) -> pb.TouchResponse | None:
-        """Returns None if the cluster does not support Touch. A request that is harmless to repeat
-        has no idempotency key."""
-        if self.has_touch is False:
-            return None
-        try:
-            if repeatable:
-                return await self.read("Touch", request, pb.TouchResponse, retry)
-            return await self.write("Touch", request, pb.TouchResponse, retry)
-        except Error as error:
-            if error.code != StatusCode.UNIMPLEMENTED or is_transient(error):
-                raise
-        return None
 
     async def open_window(self, window: RetryWindow, retry: Retry) -> int:
         """Returns `retry_until_ms` for the next attempt, or raises UnavailableError."""
