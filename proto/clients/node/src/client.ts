@@ -4,7 +4,6 @@ import {KeepAlive} from "./keep-alive";
 import {Lock, type LockQueues} from "./lock";
 import {checkOptions} from "./options";
 import * as protocol from "./protocol";
-import {touch} from "./touch";
 import {Transport} from "./transport";
 import type {
   BatchOp, CallOptions, ClientOptions, Commit, Condition, Counter, Data, Entry, KeepAliveOptions,
@@ -71,13 +70,14 @@ export class Client {
 
   /**
    * Gives an existing key a new TTL, or removes its TTL if `ttlMs` is null. Resolves to whether the
-   * key existed. The key keeps its value and its version, and watches receive no event, except
-   * before cluster version 0.11. See `put` for `ifMatch`.
+   * key existed. The key keeps its value and its version, and watches receive no event. See `put`
+   * for `ifMatch`.
    */
   async touch(key: Data, ttlMs: number | null,
               options: Condition & CallOptions = {}): Promise<boolean> {
     checkOptions("touch", options);
-    return touch(this.#transport, key, ttlMs, options);
+    const request = protocol.encodeTouch(key, ttlMs, options);
+    return (await this.#transport.write("Touch", request, options)).version !== null;
   }
 
   /**
@@ -119,8 +119,8 @@ export class Client {
    * applies to each page.
    *
    * A range within one hash tag is read from one snapshot, and the scan throws SnapshotLostError if
-   * that snapshot is lost. The pages of any other range, and all pages until the cluster version is
-   * 0.11, are read at different times. The property `isSnapshot` of the result shows which applies.
+   * that snapshot is lost. The pages of any other range are read at different times. The property
+   * `isSnapshot` of the result shows which applies.
    */
   scan(range: KeyRange = {}, options: ScanOptions = {}): Scan {
     const entries = this.#readEntries(range, options, value => scan.isSnapshot = value);

@@ -2,7 +2,7 @@ import * as grpc from "@grpc/grpc-js";
 
 import {connectionError, openChannel} from "./channel";
 import {
-  ConnectionError, isTransient, isTransientCode, statusError, UnavailableError, type NoriKVError,
+  ConnectionError, isTransient, isTransientCode, statusError, type NoriKVError,
 } from "./errors";
 import {MultiWatch} from "./multi-watch";
 import {Pipeline, type Caller} from "./pipeline";
@@ -60,18 +60,10 @@ export class Connection {
 
   // The pipeline is open only while the ticker runs, because a stream keeps the process alive.
   #pipeline: Pipeline | undefined;
-  // A gateway that accepts a Pipeline stream also has Touch and multiplexed lock waits.
-  #features: "unknown" | "present" | "absent" = "unknown";
   // The value of performance.now() before which a rejected pipeline is not opened again.
   #pipelineDueAt = 0;
   #pipelineOpenedAt = 0;
-  // Why the latest pipeline was not confirmed, if the cause may be temporary.
-  #probeFailure: NoriKVError | undefined;
   #multiWatch: MultiWatch | undefined;
-  // The lock waits that start when the pipeline has been confirmed or has ended, and their keys.
-  readonly #deferredWaits = new Map<LockSubscription, Buffer>();
-  // The lock waits that have their own streams, and the times of their latest messages.
-  readonly #separateWaits = new Map<LockSubscription, number>();
 
   constructor(private readonly endpoint: string, tls: TlsOptions | undefined,
               private readonly metadata: grpc.Metadata, private readonly onClose: () => void) {
@@ -83,18 +75,10 @@ export class Connection {
     return this.#state === "current";
   }
 
-  /** Whether the gateway is known to have the Touch operation. */
-  get hasTouch(): boolean {
-    return this.#features === "present";
-  }
-
   /** Sends a request once, on the pipeline if possible. */
   call<M extends Method>(method: M, request: Request<M>, timeoutMs: number,
                          attempt: Attempt): Promise<Response<M>> {
     this.#prepareStreams();
-    if (method === "Touch" && this.#features === "absent") {
-      return Promise.reject(statusError("UNIMPLEMENTED", "Touch requires cluster version 0.11"));
-    }
     const startedAt = this.#now;
     const messageCount = this.#messageCount;
     return new Promise((resolve, reject) => {
@@ -150,13 +134,7 @@ export class Connection {
     const wait: LockSubscription =
       new Subscription(this.endpoint, attempt, () => this.#unregister(wait));
     this.#register(wait);
-    if (this.#features === "unknown" && this.#pipeline) {
-      // After a failover, separate streams for many locks would use all streams of the connection.
-      this.#deferredWaits.set(wait, key);
-      wait.detach = () => this.#deferredWaits.delete(wait);
-    } else {
-      this.#startLockWait(wait, key);
-    }
+    this.#sharedStream().addLockWait(wait, key);
     return wait;
   }
 
@@ -219,14 +197,6 @@ export class Connection {
     return () => call.cancel();
   }
 
-  #openStream<M extends Method>(method: M, request: Request<M>) {
-    const {path, requestSerialize, responseDeserialize} = methods[method];
-    return this.#channel
-      .makeServerStreamRequest(path, requestSerialize, responseDeserialize, request, this.metadata)
-      // The event "status" also reports every error.
-      .on("error", () => {});
-  }
-
   #openDuplexStream<M extends Method>(method: M): DuplexStream<M> {
     const {path, requestSerialize, responseDeserialize} = methods[method];
     return this.#channel
@@ -240,24 +210,12 @@ export class Connection {
     return new Pipeline(this.#openDuplexStream("Pipeline"), SILENCE_LIMIT_MS, {
       onMessage: () => {
         this.#recordMessage();
-        if (!confirmed) {
-          confirmed = true;
-          this.#features = "present";
-          this.#startDeferredWaits();
-        }
+        confirmed = true;
       },
-      // The next call opens another pipeline, so a client also notices an upgrade of the cluster.
-      onEnd: status => {
+      // A later call opens another pipeline.
+      onEnd: () => {
         this.#pipeline = undefined;
         this.#pipelineDueAt = confirmed ? 0 : performance.now() + MAX_BACKOFF_MS;
-        if (status.code === grpc.status.UNIMPLEMENTED) {
-          this.#features = "absent";
-        }
-        const error = this.#toError(status);
-        this.#probeFailure = error.code === "RESOURCE_EXHAUSTED"
-          ? new UnavailableError(error.code, error.message)
-          : isTransient(error) ? error : undefined;
-        this.#startDeferredWaits();
       },
     });
   }
@@ -272,48 +230,6 @@ export class Connection {
       });
     }
     return this.#multiWatch;
-  }
-
-  #startDeferredWaits(): void {
-    for (const [wait, key] of this.#deferredWaits) {
-      this.#deferredWaits.delete(wait);
-      this.#startLockWait(wait, key);
-    }
-  }
-
-  #startLockWait(wait: LockSubscription, key: Buffer): void {
-    if (this.#features === "present") {
-      this.#sharedStream().addLockWait(wait, key);
-      return;
-    }
-    const failure = this.#probeFailure;
-    if (this.#features === "unknown" && failure) {
-      // The owner backs off, and its next wait repeats the probe.
-      wait.fail(failure);
-      if (!(failure instanceof ConnectionError && failure.reason === "silent")) {
-        this.report(failure);
-      }
-      return;
-    }
-    const request = {key, heartbeatIntervalMs: HEARTBEAT_INTERVAL_MS};
-    const stream = this.#openStream("WaitForLock", request);
-    this.#separateWaits.set(wait, this.#now);
-    wait.detach = () => {
-      this.#separateWaits.delete(wait);
-      stream.cancel();
-    };
-    stream.on("data", response => {
-      if (this.#separateWaits.has(wait)) {
-        this.#separateWaits.set(wait, this.#now);
-        this.#recordMessage();
-        wait.push(response);
-      }
-    });
-    stream.on("status", status => {
-      if (this.#separateWaits.has(wait)) {
-        wait.fail(this.#recordStatus(status));
-      }
-    });
   }
 
   #recordMessage(): void {
@@ -364,8 +280,12 @@ export class Connection {
   }
 
   #openHeartbeat(): void {
-    const heartbeat = this.#openStream("Heartbeat", {intervalMs: HEARTBEAT_INTERVAL_MS});
-    this.#heartbeat = heartbeat;
+    const {path, requestSerialize, responseDeserialize} = methods.Heartbeat;
+    const heartbeat = this.#heartbeat = this.#channel.makeServerStreamRequest(
+      path, requestSerialize, responseDeserialize, {intervalMs: HEARTBEAT_INTERVAL_MS},
+      this.metadata);
+    // The event "status" also reports every error.
+    heartbeat.on("error", () => {});
     heartbeat.on("data", () => this.#recordMessage());
     heartbeat.on("status", status => {
       if (this.#heartbeat === heartbeat) {
@@ -394,19 +314,17 @@ export class Connection {
       this.#openHeartbeat();
     }
     this.#checkSilence();
-    this.#checkStreamSilence();
-    this.#checkProbeSilence();
+    this.#checkMultiWatchSilence();
+    this.#checkPipelineSilence();
   }
 
   /** Cancels a pipeline that is not confirmed. A proxy may have sent it to a frozen gateway. */
-  #checkProbeSilence(): void {
-    // If the whole connection is quiet, another probe on it would only delay the failover.
+  #checkPipelineSilence(): void {
+    // If the whole connection is quiet, a new pipeline on it would only delay the failover.
     if (this.#pipeline?.opening && this.#now - this.#lastMessageAt < SILENCE_LIMIT_MS / 2
         && this.#now - this.#pipelineOpenedAt > SILENCE_LIMIT_MS + this.#graceMs) {
       this.#pipeline.close();
       this.#pipeline = undefined;
-      this.#probeFailure = new ConnectionError(this.endpoint, "silent", "the pipeline is silent");
-      this.#startDeferredWaits();
     }
   }
 
@@ -426,15 +344,9 @@ export class Connection {
     }
   }
 
-  #checkStreamSilence(): void {
-    const error = () => new ConnectionError(this.endpoint, "silent", "the stream is silent");
+  #checkMultiWatchSilence(): void {
     if (this.#multiWatch?.closed === false && this.#multiWatch.isSilent(streamSilenceLimitMs)) {
-      this.#multiWatch.close(error());
-    }
-    for (const [wait, lastMessageAt] of this.#separateWaits) {
-      if (this.#now - lastMessageAt > streamSilenceLimitMs(wait.attempt)) {
-        wait.fail(error());
-      }
+      this.#multiWatch.close(new ConnectionError(this.endpoint, "silent", "the stream is silent"));
     }
   }
 }

@@ -48,11 +48,6 @@ export class Endpoints {
     return this.#tls !== undefined;
   }
 
-  /** Whether a gateway has confirmed that the cluster has the Touch operation. */
-  get hasTouch(): boolean {
-    return this.#current?.hasTouch ?? false;
-  }
-
   /** Returns the current connection, or connects to the next endpoint if it has failed. */
   connection(): Connection {
     this.closed.throwIfAborted();

@@ -1,9 +1,8 @@
 import {ConflictError, UnavailableError} from "./errors";
 import {
-  checkDuration, decodeGet, decodeVersion, encodeCondition, encodeData, encodePut,
+  checkDuration, decodeGet, decodeVersion, encodeCondition, encodeData, encodePut, encodeTouch,
 } from "./protocol";
 import {at, sleep} from "./timing";
-import {tryRenew} from "./touch";
 import type {Options, Transport} from "./transport";
 import type {Data, KeepAliveOptions} from "./types";
 import {ABSENT, type Version} from "./version";
@@ -91,11 +90,9 @@ export class KeepAlive {
       this.#version = entry?.value.equals(this.#value) ? entry.version : this.#version;
     }
     try {
-      if (await tryRenew(this.#transport, this.#key, this.#ttlMs, this.#version, options)) {
-        this.#mayBeNewer = false;
-      } else {
-        await this.#write(this.#version, options);
-      }
+      const request = encodeTouch(this.#key, this.#ttlMs, {ifMatch: this.#version});
+      await this.#transport.send("Touch", request, options);
+      this.#mayBeNewer = false;
     } catch (error) {
       if (!(error instanceof ConflictError)) {
         throw error;
@@ -134,7 +131,7 @@ export class KeepAlive {
     const cancelTimer = at(deadline, () => this.#abandoned.abort(
       new UnavailableError("DEADLINE_EXCEEDED", "the deletion of the key timed out")));
     try {
-      // A write that is in progress changes the version.
+      // A renewal in progress may create the key with a new version.
       await this.#loop;
       if (!this.signal.aborted) {
         const request = encodeCondition(this.#key, {ifMatch: this.#version});

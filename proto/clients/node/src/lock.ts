@@ -4,16 +4,16 @@
 import {hostname} from "node:os";
 
 import {
-  ConflictError, LockHeldError, LockLostError, NoriKVError, TxnConflictError, UnavailableError,
+  ConflictError, isTransient, LockHeldError, LockLostError, NoriKVError, TxnConflictError,
+  UnavailableError,
 } from "./errors";
 import {Lease} from "./lease";
 import {LockQueue} from "./lock-queue";
 import {
   checkDuration, decodeTxn, decodeVersion, encodeCondition, encodeData, encodeOp, encodePut,
-  encodeTxn,
+  encodeTouch, encodeTxn,
 } from "./protocol";
-import {at, onAbort} from "./timing";
-import {tryRenew} from "./touch";
+import {onAbort} from "./timing";
 import type {Options, Transport} from "./transport";
 import type {Commit, Data, LockOptions, Results, TxnOp} from "./types";
 import {ABSENT, toFencingToken, type Version} from "./version";
@@ -23,16 +23,10 @@ const MAX_CHECK_INTERVAL_MS = 1000;
 
 const KEY_CHANGED = "its key has expired or another client has changed it";
 
-/** A successful write or renewal of a lock's key. */
-interface Grant {
+interface Acquisition {
+  /** The version of the write that created the key. Renewals do not change it. */
   version: Version;
   lease: Lease;
-}
-
-interface Acquisition {
-  /** The version of the write that created the key. */
-  created: Version;
-  grant: Grant;
 }
 
 /** The queues of a client's locks that have waiters, by their keys in Latin-1. */
@@ -43,49 +37,51 @@ class LockKey {
   constructor(readonly transport: Transport, readonly key: Buffer, readonly value: Buffer,
               readonly ttlMs: number) {}
 
-  /** Creates the key if `ifMatch` is ABSENT, and otherwise renews it. */
-  async write(ifMatch: Version, options: Options): Promise<Grant> {
+  /** Throws ConflictError if the key exists. */
+  async create(options: Options): Promise<Acquisition> {
     const {transport, key, value, ttlMs} = this;
     const lease = new Lease(ttlMs);
-    if (ifMatch !== ABSENT && await tryRenew(transport, key, ttlMs, ifMatch, options)) {
-      return {version: ifMatch, lease};
-    }
-    const response = await transport.write("Put", encodePut(key, value, {ttlMs, ifMatch}), options);
+    const request = encodePut(key, value, {ttlMs, ifMatch: ABSENT});
+    const response = await transport.write("Put", request, options);
     return {version: decodeVersion(response.version), lease};
+  }
+
+  /** Restarts the TTL. A renewal is harmless to repeat, so it needs no idempotency key. */
+  async renew(ifMatch: Version, options: Options): Promise<Lease> {
+    const lease = new Lease(this.ttlMs);
+    await this.transport.send("Touch", encodeTouch(this.key, this.ttlMs, {ifMatch}), options);
+    return lease;
   }
 
   /** Renews the key in one transaction with `ops`. */
   async commit(ifMatch: Version, ops: readonly TxnOp[], options: Options) {
-    const {transport, key, value, ttlMs} = this;
-    const touches = transport.endpoints.hasTouch;
-    const renewal: TxnOp = touches ? {type: "touch", key, ttlMs, ifMatch}
-                                   : {type: "put", key, value, ttlMs, ifMatch};
+    const {transport, key, ttlMs} = this;
+    const renewal: TxnOp = {type: "touch", key, ttlMs, ifMatch};
     const encoded = [...ops, renewal].map(encodeOp);
     const lease = new Lease(ttlMs);
     const response = await transport.write("Txn", encodeTxn(encoded), options);
     const results = decodeTxn(encoded, response).slice(0, -1);
-    const version = decodeVersion(response.version);
-    return {grant: {version: touches ? ifMatch : version, lease}, version, results};
+    return {lease, version: decodeVersion(response.version), results};
   }
 
   /** Creates the key. Returns undefined if it exists. */
   async tryAcquire(deadline: number, signal?: AbortSignal): Promise<Acquisition | undefined> {
     const options = {deadline, signal, completesAttempt: true};
     while (true) {
-      const created = await this.write(ABSENT, options).catch(ignoreConflict);
+      const created = await this.create(options).catch(ignoreConflict);
       if (!created || created.lease.remainingMs >= this.ttlMs / 2) {
-        return created && {created: created.version, grant: created};
+        return created;
       }
       // Retries have used up much of the lease, and the key may even have expired.
-      const renewed = await this.write(created.version, {
+      const lease = await this.renew(created.version, {
         ...options,
         deadline: Math.max(deadline, performance.now() + this.transport.attemptTimeoutMs),
       }).catch(ignoreConflict);
-      if (renewed) {
-        if (renewed.lease.remainingMs <= 0) {
+      if (lease) {
+        if (lease.remainingMs <= 0) {
           throw new UnavailableError("DEADLINE_EXCEEDED", "a write took longer than the lease");
         }
-        return {created: created.version, grant: renewed};
+        return {version: created.version, lease};
       }
     }
   }
@@ -100,7 +96,7 @@ class LockKey {
     if (waitMs > 0) {
       const result = await this.#queue(queues).wait(now + waitMs, signal, () =>
         this.tryAcquire(Math.min(writeDeadline, transport.deadline({})), signal));
-      if ("grant" in result) {
+      if ("lease" in result) {
         return result;
       }
       held = result.held;
@@ -136,13 +132,14 @@ export class Lock {
   readonly fencingToken: string;
 
   readonly #key: LockKey;
+  readonly #version: Version;
   readonly #lost = new AbortController();
-  // Aborted when the release times out.
-  readonly #abandoned = new AbortController();
+  // Aborted when the lock is lost or released, which cancels a renewal in progress.
+  readonly #ended = new AbortController();
   readonly #unsubscribe: () => void;
-  #grant: Grant;
-  // The renewals are serialized, because without Touch each one changes the version.
-  #lastWrite: Promise<unknown> = Promise.resolve();
+  #lease: Lease;
+  // The latest permanent error of a renewal since the last successful write.
+  #rejection: Error | undefined;
   #renewing = false;
   #timer: NodeJS.Timeout | undefined;
   #release: Promise<void> | undefined;
@@ -160,10 +157,11 @@ export class Lock {
   }
 
   /** @internal */
-  private constructor(key: LockKey, {created, grant}: Acquisition) {
-    this.fencingToken = toFencingToken(created);
+  private constructor(key: LockKey, {version, lease}: Acquisition) {
+    this.fencingToken = toFencingToken(version);
     this.#key = key;
-    this.#grant = grant;
+    this.#version = version;
+    this.#lease = lease;
     this.#unsubscribe =
       onAbort(key.transport.endpoints.closed, () => this.#lose("the client is closed"));
     this.#maintain();
@@ -171,10 +169,11 @@ export class Lock {
 
   /** Whether the lock is still held, as far as this process knows. Sends no request. */
   get held(): boolean {
-    if (!this.#release && this.#grant.lease.remainingMs <= 0) {
-      this.#lose("its lease ended before it could be renewed");
+    if (this.#lease.remainingMs <= 0) {
+      const cause = this.#rejection ? ` (${this.#rejection.message})` : "";
+      this.#lose(`its lease ended before it could be renewed${cause}`);
     }
-    return !this.#release && !this.#lost.signal.aborted;
+    return !this.#ended.signal.aborted;
   }
 
   /** Aborted with a LockLostError when the lock is lost. A release does not abort it. */
@@ -190,10 +189,27 @@ export class Lock {
    * Rejects with LockLostError, without writing anything, if the lock has been lost. Other errors
    * are those of `Client.txn`. Transient failures are retried until the lease ends.
    */
-  txn<const Ops extends readonly TxnOp[]>(ops: Ops): Promise<Commit<Ops>> {
-    const commit = this.#lastWrite.then(() => this.#write(ops));
-    this.#lastWrite = commit.catch(() => {});
-    return commit;
+  async txn<const Ops extends readonly TxnOp[]>(ops: Ops): Promise<Commit<Ops>> {
+    if (!this.held) {
+      throw this.#ended.signal.reason;
+    }
+    try {
+      const {lease, version, results} =
+        await this.#key.commit(this.#version, ops, this.#writeOptions());
+      this.#extend(lease);
+      return {version, results: results as Results<Ops>};
+    } catch (error) {
+      // The renewal of the lock's key follows the caller's operations.
+      if (error instanceof TxnConflictError && error.conflicts.has(ops.length)) {
+        this.#lose(KEY_CHANGED);
+        throw this.#ended.signal.reason;
+      }
+      if (error instanceof NoriKVError && error.code === "INVALID_ARGUMENT") {
+        const hint = `ops[${ops.length}] renews the lock "${this.#key.key}"`;
+        throw new NoriKVError(error.code, `${error.message} (${hint})`, {cause: error});
+      }
+      throw error;
+    }
   }
 
   /**
@@ -214,53 +230,48 @@ export class Lock {
     if (!this.held) {
       return;
     }
-    const {remainingMs, untilRenewalMs} = this.#grant.lease;
+    const {remainingMs, untilRenewalMs} = this.#lease;
     if (untilRenewalMs <= 0 && !this.#renewing) {
-      this.#renewing = true;
-      // After an error that is not retried, such as a rejected token, the next check tries again.
-      this.txn([]).finally(() => this.#renewing = false).then(() => this.#maintain(), () => {});
+      void this.#renew();
     }
     const delayMs = untilRenewalMs > 0 ? untilRenewalMs : remainingMs;
     this.#timer = setTimeout(() => this.#maintain(), Math.min(delayMs, MAX_CHECK_INTERVAL_MS));
   }
 
-  async #write<Ops extends readonly TxnOp[]>(ops: Ops): Promise<Commit<Ops>> {
-    if (!this.held) {
-      throw this.#lost.signal.reason ?? this.#lostError("it has been released");
-    }
+  async #renew(): Promise<void> {
+    this.#renewing = true;
     try {
-      const [ifMatch, options] = [this.#grant.version, this.#writeOptions()];
-      const commit = ops.length ? await this.#key.commit(ifMatch, ops, options) : undefined;
-      const grant = commit?.grant ?? await this.#key.write(ifMatch, options);
-      // A lock whose lease has ended during the write stays lost.
-      void this.held;
-      this.#grant = grant;
-      return {version: (commit ?? grant).version, results: (commit?.results ?? []) as Results<Ops>};
+      const options = {...this.#writeOptions(), signal: this.#ended.signal};
+      this.#extend(await this.#key.renew(this.#version, options));
     } catch (error) {
-      // The write of the lock's key follows the caller's operations.
-      if (error instanceof TxnConflictError ? error.conflicts.has(ops.length)
-                                            : error instanceof ConflictError) {
+      if (error instanceof ConflictError) {
         this.#lose(KEY_CHANGED);
-        throw this.#lost.signal.reason;
+      } else if (!isTransient(error)) {
+        this.#rejection = error as Error;
       }
-      if (error instanceof NoriKVError && error.code === "INVALID_ARGUMENT") {
-        const hint = `ops[${ops.length}] renews the lock "${this.#key.key}"`;
-        throw new NoriKVError(error.code, `${error.message} (${hint})`, {cause: error});
-      }
-      throw error;
+      // After an error that is not retried, such as a rejected token, the next check tries again.
+      return;
+    } finally {
+      this.#renewing = false;
+    }
+    this.#maintain();
+  }
+
+  #extend(lease: Lease): void {
+    // A lock whose lease has ended during the write stays lost. Writes can finish in any order.
+    if (this.held && lease.remainingMs > this.#lease.remainingMs) {
+      this.#lease = lease;
+      this.#rejection = undefined;
     }
   }
 
   async #deleteKey(): Promise<void> {
     this.signal.throwIfAborted();
-    this.#stopMaintaining();
+    this.#end("it has been released");
     const {transport, key} = this.#key;
-    const cancelTimer = at(transport.deadline({}), () => this.#abandoned.abort(
-      new UnavailableError("DEADLINE_EXCEEDED", "the release of the lock timed out")));
     try {
-      await this.#lastWrite;
-      const request = encodeCondition(key, {ifMatch: this.#grant.version});
-      await transport.write("Delete", request, this.#writeOptions());
+      await transport.write("Delete", encodeCondition(key, {ifMatch: this.#version}),
+                            this.#writeOptions(transport.timeoutMs));
     } catch (error) {
       if (error instanceof ConflictError) {
         throw this.#lostError(KEY_CHANGED);
@@ -268,28 +279,27 @@ export class Lock {
       if (!(error instanceof UnavailableError)) {
         throw error;
       }
-    } finally {
-      cancelTimer();
     }
   }
 
-  #writeOptions(): Options {
+  /** Returns the options of a write that is retried until the lease or the timeout ends. */
+  #writeOptions(timeoutMs = Infinity): Options {
     return {
       ...this.#key.transport.renewalOptions(this.#key.ttlMs),
-      deadline: performance.now() + this.#grant.lease.remainingMs,
-      signal: this.#abandoned.signal,
+      deadline: performance.now() + Math.min(this.#lease.remainingMs, timeoutMs),
     };
   }
 
-  #stopMaintaining(): void {
+  #end(reason: string): void {
     clearTimeout(this.#timer);
     this.#unsubscribe();
+    this.#ended.abort(this.#lostError(reason));
   }
 
   #lose(reason: string): void {
-    if (!this.#lost.signal.aborted) {
-      this.#stopMaintaining();
-      this.#lost.abort(this.#lostError(reason));
+    if (!this.#ended.signal.aborted) {
+      this.#end(reason);
+      this.#lost.abort(this.#ended.signal.reason);
     }
   }
 

@@ -45,7 +45,7 @@ export interface PipelineListener {
   /** Called for each message. The first one confirms that the gateway has accepted the stream. */
   onMessage(): void;
   /** Called at most once, when the pipeline stops accepting calls for a reason other than close. */
-  onEnd(status: Status): void;
+  onEnd(): void;
 }
 
 /** The fields of a request whose size is not bounded. */
@@ -83,7 +83,7 @@ export class Pipeline {
               private readonly listener: PipelineListener) {
     stream.on("data", response => this.#receive(response));
     stream.on("status", (status: Status) => {
-      this.#stopAccepting(status);
+      this.#stopAccepting();
       for (const call of this.#calls.values()) {
         this.#remove(call);
         call.caller.interrupt(status);
@@ -186,7 +186,7 @@ export class Pipeline {
   #expire(call: PendingCall): void {
     // A proxy can route this stream to a silent gateway, and the heartbeats to a healthy one.
     if (performance.now() - this.#awaitedSince > this.silenceLimitMs) {
-      this.#stopAccepting(TIMED_OUT);
+      this.#stopAccepting();
     }
     call.caller.complete(TIMED_OUT);
     this.#abandon(call);
@@ -201,10 +201,10 @@ export class Pipeline {
     this.#remove(call);
   }
 
-  #stopAccepting(reason: Status): void {
+  #stopAccepting(): void {
     if (this.#state !== "draining") {
       this.#state = "draining";
-      this.listener.onEnd(reason);
+      this.listener.onEnd();
     }
   }
 

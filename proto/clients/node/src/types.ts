@@ -94,8 +94,8 @@ export interface ScanOptions extends ReadOptions {
 /** The keys of a range. Create it with `Client.scan`. */
 export interface Scan extends AsyncGenerator<Entry, void> {
   /**
-   * Whether all pages so far were read from one snapshot. It is false before the first page, for a
-   * range that spans hash tags, and until the cluster version is 0.11.
+   * Whether all pages so far were read from one snapshot. It is false before the first page, and
+   * for a range that spans hash tags.
    */
   readonly isSnapshot: boolean;
 }
@@ -153,7 +153,7 @@ export interface IncrementOp extends Lifetime {
   delta?: bigint | number;
 }
 
-/** Changes the TTL of an existing key. It requires cluster version 0.11. */
+/** Changes the TTL of an existing key. */
 export interface TouchOp extends Condition {
   type: "touch";
   key: Data;

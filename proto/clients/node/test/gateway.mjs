@@ -13,8 +13,8 @@ export const {status} = grpc;
  * Starts a gateway that stops when the test ends. A unary handler returns a response or throws a
  * status, and a stream handler receives the call. `requests` lists the requests of each method.
  *
- * The members of a MultiWatch stream go to the handlers Watch and WaitForLock. Like version 0.10.0,
- * the gateway has no Pipeline method unless it has a handler, such as `servePipeline`.
+ * The members of a MultiWatch stream go to the handlers Watch and WaitForLock. The client's calls
+ * are unary unless the method Pipeline has a handler, such as `servePipeline`.
  */
 export async function startGateway(t, overrides = {}) {
   const requests = Object.fromEntries(Object.keys(methods).map(name => [name, []]));

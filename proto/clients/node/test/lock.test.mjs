@@ -4,7 +4,7 @@ import os from "node:os";
 import {test} from "node:test";
 
 import {LockHeldError, LockLostError, TxnConflictError} from "../dist/index.js";
-import {connect, servePipeline, startGateway, status, until} from "./gateway.mjs";
+import {connect, never, startGateway, status, until} from "./gateway.mjs";
 
 const HOUR_MS = 3_600_000;
 
@@ -39,38 +39,50 @@ test("the signal reports a suspend without a check", async t => {
   await lost;
 });
 
-test("a short suspend causes a renewal, which the release waits for", async t => {
-  let respond;
-  const {lock, gateway, suspend} = await acquireWithClock(t, {
-    async Put(request, number) {
-      if (number === 2) {
-        await new Promise(resolve => respond = resolve);
-      }
-      return succeed(request, number);
-    },
-  });
+test("a short suspend causes a renewal, which does not delay the release", async t => {
+  const {lock, gateway, suspend} = await acquireWithClock(t, {Touch: never});
   suspend(HOUR_MS / 2);
-  await until(() => respond);
-  const released = lock.release();
-  respond();
-  await released;
-  assert.equal(gateway.requests.Delete[0].ifMatch.index, "2");
+  await until(() => gateway.requests.Touch.length);
+  await lock.release();
+  const {Put, Touch: [touch], Delete: [release]} = gateway.requests;
+  assert.deepEqual([Put.length, touch.idempotencyKey, touch.ttlMs], [1, "", `${HOUR_MS}`]);
+  assert.deepEqual([touch.ifMatch.index, release.ifMatch.index], ["1", "1"]);
   assert.equal(lock.fencingToken, "00000000000000000001.00000000000000000001");
   assert.deepEqual([lock.held, lock.signal.aborted], [false, false]);
 });
 
+test("a lost lock reports why its renewal was rejected", async t => {
+  const {lock, gateway, suspend} = await acquireWithClock(t, {
+    Touch: () => Promise.reject({code: status.UNIMPLEMENTED, details: "injected"}),
+  });
+  suspend(HOUR_MS / 2);
+  await until(() => gateway.requests.Touch.length > 1);
+  suspend(HOUR_MS / 2);
+  assert.match(lock.signal.reason.message, /injected/);
+});
+
 test("a renewal that succeeds after the lease has ended does not restore the lock", async t => {
   const {lock, suspend} = await acquireWithClock(t, {
-    Put(request, number) {
-      if (number === 2) {
-        suspend(HOUR_MS / 2);
-      }
-      return succeed(request, number);
+    Touch: never,
+    Txn() {
+      suspend(HOUR_MS / 2);
+      return {succeeded: true, version: {term: 1, index: 9}, results: [{touch: {}}]};
     },
   });
   suspend(HOUR_MS / 2);
   await lock.txn([]);
   assert.equal(lock.held, false);
+});
+
+test("a guarded transaction that the release overtakes does not abort the signal", async t => {
+  let respond;
+  const {lock} = await acquireWithClock(t, {Txn: () => new Promise(resolve => respond = resolve)});
+  const commit = lock.txn([]);
+  await until(() => respond);
+  await lock.release();
+  respond({results: [mismatch]});
+  await assert.rejects(commit, {name: "LockLostError", message: /released/});
+  assert.equal(lock.signal.aborted, false);
 });
 
 test("a guarded transaction distinguishes its own conflicts from the loss of the lock", async t => {
@@ -92,80 +104,59 @@ test("a guarded transaction that exceeds a limit does not lose the lock", async 
   assert.equal(lock.held, true);
 });
 
-test("renewals and guarded transactions touch the key, so its version is constant", async t => {
-  const {lock, gateway} = await acquireWithClock(t, {
-    Pipeline: servePipeline,
-    Touch: ({ifMatch}) => ({version: ifMatch}),
+test("a guarded transaction renews the lock, and keeps the version of its key", async t => {
+  const {lock, gateway, suspend} = await acquireWithClock(t, {
+    Touch: never,
     Txn: () => ({succeeded: true, version: {term: 1, index: 9}, results: [{put: {}}, {touch: {}}]}),
   });
-  await lock.txn([]);
+  suspend(HOUR_MS / 2);
   assert.equal((await lock.txn([{type: "put", key: "b", value: ""}])).version, "1.9");
+  suspend(HOUR_MS / 2);
   await lock.release();
-  const {Put, Touch: [touch], Txn: [txn], Delete: [release]} = gateway.requests;
-  assert.deepEqual([Put.length, touch.idempotencyKey, touch.ttlMs], [1, "", `${HOUR_MS}`]);
-  assert.deepEqual([touch, txn.ops[1].touch, release].map(({ifMatch}) => ifMatch.index),
-                   ["1", "1", "1"]);
+  const {Txn: [txn], Delete: [release]} = gateway.requests;
+  assert.deepEqual([txn.ops[1].touch.ifMatch.index, release.ifMatch.index], ["1", "1"]);
 });
 
-for (const [name, handlers] of [["shared", {Pipeline: servePipeline}], ["separate", {}]]) {
-  test(`local waiters take turns in order with one wait on a ${name} stream`, async t => {
-    const waits = [];
-    const gateway = await startGateway(t, {
-      ...handlers,
-      Put: (request, number) => number === 1
-        ? Promise.reject({...mismatch, details: mismatch.message}) : succeed(request, number),
-      WaitForLock(call) {
-        const timer = setInterval(() => call.write({state: "QUEUED"}), 100).unref();
-        waits.push(call.on("cancelled", () => clearInterval(timer)));
-      },
-    });
-    const client = connect(t, gateway);
-    const controller = new AbortController();
-    const canceled = client.lock("a", {signal: controller.signal});
-    const locks = ["first", "second"].map(value => client.lock("a", {value}));
-    await until(() => waits.length);
-    controller.abort();
-    await assert.rejects(canceled, {name: "AbortError"});
-
-    // Neither the departure of the oldest waiter nor a conflict gives up the place in the queue.
-    waits[0].write({state: "TURN"});
-    // The write proves that the client has received the state of the lock.
-    await until(() => gateway.requests.Put.length);
-    await assert.rejects(client.lock("a", {waitMs: 300}), LockHeldError);
-    waits[0].write({state: "TURN"});
-    await locks[0];
-    await until(() => waits.length === 2);
-    waits[1].write({state: "TURN"});
-    await Promise.all([locks[1], once(waits[1], "cancelled")]);
-    assert.deepEqual(gateway.requests.Put.map(({value}) => `${value}`),
-                     ["first", "first", "second"]);
-    assert.deepEqual(waits.map(wait => "stream" in wait), Array(2).fill(name === "shared"));
-  });
-}
-
-test("the waits for many locks share a stream, even on a new connection", async t => {
+test("local waiters take turns in order with one wait", async t => {
+  const waits = [];
   const gateway = await startGateway(t, {
-    Pipeline: servePipeline, Put: succeed, WaitForLock: call => call.write({state: "TURN"}),
+    Put: (request, number) => number === 1
+      ? Promise.reject({...mismatch, details: mismatch.message}) : succeed(request, number),
+    WaitForLock(call) {
+      const timer = setInterval(() => call.write({state: "QUEUED"}), 100).unref();
+      waits.push(call.on("cancelled", () => clearInterval(timer)));
+    },
+  });
+  const client = connect(t, gateway);
+  const controller = new AbortController();
+  const canceled = client.lock("a", {signal: controller.signal});
+  const locks = ["first", "second"].map(value => client.lock("a", {value}));
+  await until(() => waits.length);
+  controller.abort();
+  await assert.rejects(canceled, {name: "AbortError"});
+
+  // Neither the departure of the oldest waiter nor a conflict gives up the place in the queue.
+  waits[0].write({state: "TURN"});
+  // The write proves that the client has received the state of the lock.
+  await until(() => gateway.requests.Put.length);
+  await assert.rejects(client.lock("a", {waitMs: 300}), LockHeldError);
+  waits[0].write({state: "TURN"});
+  await locks[0];
+  await until(() => waits.length === 2);
+  waits[1].write({state: "TURN"});
+  await Promise.all([locks[1], once(waits[1], "cancelled")]);
+  assert.deepEqual(gateway.requests.Put.map(({value}) => `${value}`),
+                   ["first", "first", "second"]);
+});
+
+test("the waits for many locks share a stream", async t => {
+  const gateway = await startGateway(t, {
+    Put: succeed, WaitForLock: call => call.write({state: "TURN"}),
   });
   const client = connect(t, gateway);
   await Promise.all(Array.from({length: 50}, (_, i) => client.lock(`${i}`)));
   assert.equal(gateway.requests.MultiWatch.length, 1);
 });
-
-for (const end of [{code: status.RESOURCE_EXHAUSTED, details: "OVERLOADED"},
-                   {code: status.UNAVAILABLE, details: "502 Bad Gateway"},
-                   {code: status.INTERNAL, details: "reset by a proxy"}, undefined]) {
-  test(`a lock wait repeats an inconclusive probe: ${end?.details ?? "no response"}`, async t => {
-    const gateway = await startGateway(t, {
-      Pipeline: (call, number, dispatch) =>
-        number > 1 ? servePipeline(call, number, dispatch) : end && call.emit("error", end),
-      Put: succeed,
-      WaitForLock: call => call.write({state: "TURN"}),
-    });
-    await connect(t, gateway).lock("a");
-    assert.equal(gateway.requests.MultiWatch.length, 1);
-  });
-}
 
 test("the next waiter inherits a turn whose write is rejected", async t => {
   const client = connect(t, await startGateway(t, {

@@ -127,11 +127,13 @@ test("a pipeline is silent if flow control blocks it after its latest message", 
   assert.equal(ended, true);
 });
 
-test("a client starts to use the pipeline after an upgrade", async t => {
-  const gateway = await startGateway(t, {
-    Pipeline: (call, number, dispatch) => number > 1 ? servePipeline(call, number, dispatch)
-      : call.emit("error", {code: status.UNIMPLEMENTED, details: "the version is held"}),
+for (const end of [{code: status.RESOURCE_EXHAUSTED, details: "OVERLOADED"}, undefined]) {
+  test(`calls are unary until a pipeline is confirmed: ${end?.details ?? "silence"}`, async t => {
+    const gateway = await startGateway(t, {
+      Pipeline: (call, number, dispatch) =>
+        number > 1 ? servePipeline(call, number, dispatch) : end && call.emit("error", end),
+    });
+    await untilPipelined(connect(t, gateway), gateway);
+    assert.equal(gateway.requests.Pipeline.length, 2);
   });
-  await untilPipelined(connect(t, gateway), gateway);
-  assert.equal(gateway.requests.Pipeline.length, 2);
-});
+}

@@ -6,7 +6,7 @@ import {ConflictError} from "../dist/index.js";
 import {connect, servePipeline, startGateway, status, until} from "./gateway.mjs";
 
 /** Starts a gateway with one key. `afterPut` can throw a status, which replaces the response. */
-async function startStore(t, hasTouch) {
+async function startStore(t) {
   let lastIndex = 0;
   const store = {
     entry: undefined,
@@ -34,58 +34,51 @@ async function startStore(t, hasTouch) {
       store.entry = undefined;
       return {};
     },
-    ...hasTouch && {
-      Pipeline: servePipeline,
-      Touch(request) {
-        check(request);
-        return {version: store.entry?.version};
-      },
+    Touch(request) {
+      check(request);
+      return {version: store.entry?.version};
     },
+    Pipeline: servePipeline,
   });
   return {store, requests: gateway.requests, client: connect(t, gateway)};
 }
 
-for (const hasTouch of [true, false]) {
-  const cluster = hasTouch ? "with Touch" : "without Touch";
+test("touch reports a missing key and a conflict", async t => {
+  const {store, requests, client} = await startStore(t);
+  assert.equal(await client.touch("a", 1000), false);
+  await assert.rejects(client.touch("a", 1000, {ifMatch: "1.1"}), ConflictError);
+  store.write(Buffer.from("v"));
+  assert.equal(await client.touch("a", 1000, {ifMatch: "1.1"}), true);
+  assert.equal(await client.touch("a", null), true);
+  await assert.rejects(client.touch("a", 1000, {ifMatch: "1.9"}), ConflictError);
+  assert.deepEqual(requests.Put, []);
+});
 
-  test(`touch reports a missing key and a conflict ${cluster}`, async t => {
-    const {store, requests, client} = await startStore(t, hasTouch);
-    assert.equal(await client.touch("a", 1000), false);
-    await assert.rejects(client.touch("a", 1000, {ifMatch: "1.1"}), ConflictError);
-    store.write(Buffer.from("v"));
-    assert.equal(await client.touch("a", 1000, {ifMatch: "1.1"}), true);
-    assert.equal(await client.touch("a", null), true);
-    await assert.rejects(client.touch("a", 1000, {ifMatch: "1.9"}), ConflictError);
-    assert.deepEqual(requests.Put.map(({value, ttlMs}) => `${value} ${ttlMs}`),
-                     hasTouch ? [] : ["v 1000", "v 0"]);
-  });
+test("a keep-alive re-creates its key, but yields to a successor", async t => {
+  const {store, requests, client} = await startStore(t);
+  const errors = [];
+  const helper = await client.keepAlive("a", "old", {ttlMs: 1500, onError: e => errors.push(e)});
+  await until(() => requests.Touch.length);
+  assert.equal(store.entry.version.index, 1);
+  store.entry = undefined;
+  await until(() => store.entry);
 
-  test(`a keep-alive re-creates its key, but yields to a successor ${cluster}`, async t => {
-    const {store, requests, client} = await startStore(t, hasTouch);
-    const errors = [];
-    const helper = await client.keepAlive("a", "old", {ttlMs: 1500, onError: e => errors.push(e)});
-    await until(() => requests.Touch.length + requests.Put.length > 1);
-    assert.equal(store.entry.version.index === 1, hasTouch);
-    store.entry = undefined;
-    await until(() => store.entry);
+  store.write(Buffer.from("new"));
+  await once(helper.signal, "abort");
+  await helper.close();
+  assert.ok(helper.signal.reason instanceof ConflictError);
+  assert.deepEqual([errors, `${store.entry.value}`], [[helper.signal.reason], "new"]);
+});
 
-    store.write(Buffer.from("new"));
-    await once(helper.signal, "abort");
-    await helper.close();
-    assert.ok(helper.signal.reason instanceof ConflictError);
-    assert.deepEqual([errors, `${store.entry.value}`], [[helper.signal.reason], "new"]);
-  });
-
-  test(`a keep-alive recognizes its own write after an error ${cluster}`, async t => {
-    const {store, requests, client} = await startStore(t, hasTouch);
-    const helper = await client.keepAlive("a", "v", {ttlMs: 1500});
-    store.entry = undefined;
-    store.afterPut = () => {
-      store.afterPut = () => {};
-      throw {code: status.UNAUTHENTICATED, details: "expired"};
-    };
-    await until(() => requests.Get.length || helper.signal.aborted);
-    await helper.close();
-    assert.deepEqual([helper.signal.aborted, store.entry], [false, undefined]);
-  });
-}
+test("a keep-alive recognizes its own write after an error", async t => {
+  const {store, requests, client} = await startStore(t);
+  const helper = await client.keepAlive("a", "v", {ttlMs: 1500});
+  store.entry = undefined;
+  store.afterPut = () => {
+    store.afterPut = () => {};
+    throw {code: status.UNAUTHENTICATED, details: "expired"};
+  };
+  await until(() => requests.Get.length || helper.signal.aborted);
+  await helper.close();
+  assert.deepEqual([helper.signal.aborted, store.entry], [false, undefined]);
+});
