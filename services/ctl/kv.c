@@ -19,7 +19,6 @@ const struct client_method ctl_kv_touch_method = {
     .path = "/norikv.v1.Kv/Touch",
     .response = &norikv__v1__touch_response__descriptor,
     .writes = true,
-    .has_fallback = true,
 };
 
 bool ctl_kv_parse(struct ctl_kv *command, const char *name, const char *help,

@@ -43,7 +43,6 @@ struct ctl_kv {
     "                    read consistency: lease (default), linearizable, bounded_staleness or\n"  \
     "                    stale_ok\n"
 
-/* Kv.Touch, which returns CLIENT_UNSUPPORTED before cluster version 0.11.0. */
 extern const struct client_method ctl_kv_touch_method;
 
 /* Parses the command line. Returns false if the command should exit with *out_exit. The caller must

@@ -70,8 +70,6 @@ enum client_result {
     CLIENT_UNAVAILABLE,
     /* No response was received, so a write may or may not have been applied. */
     CLIENT_UNKNOWN,
-    /* The node or the cluster version is too old for a method with `has_fallback`. */
-    CLIENT_UNSUPPORTED,
 };
 
 /* Returns whether a call that had this result may succeed if it is repeated. */
@@ -98,9 +96,6 @@ struct client_method {
 
     /* Set for a streaming method. The call is canceled after the first message. */
     bool streams;
-
-    /* Set if the caller handles CLIENT_UNSUPPORTED, which is otherwise reported as a rejection. */
-    bool has_fallback;
 };
 
 /* Calls the method. On CLIENT_OK, sets *out_response to the response. Otherwise, `reason` holds a

@@ -92,8 +92,6 @@ static struct reason_name describe_reason(const Norikv__V1__ComparedReplica *rep
     switch (replica->reason) {
     case REASON(UNREACHABLE):
         return (struct reason_name){"unreachable", "the node is down or unreachable"};
-    case REASON(OLD_VERSION):
-        return (struct reason_name){"old_version", "the node still runs version 0.10.0"};
     case REASON(DISK_FULL):
         return (struct reason_name){"disk_full", "the node's disk is full"};
     case REASON(CATCHING_UP):

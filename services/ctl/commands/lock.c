@@ -118,8 +118,8 @@ static struct guard_deadlines deadlines_of(const struct lock *lock)
                                     .kill_us = scheduled_us(lock, KILL_PERCENT)};
 }
 
-/* Implements write_lock with a put, which changes the version. */
-static enum client_result put_lock(struct lock *lock, uint64_t timeout_ms)
+/* Creates the key. Returns CLIENT_CONDITION if the key exists. */
+static enum client_result create_lock(struct lock *lock, uint64_t timeout_ms)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Kv/Put",
@@ -158,14 +158,14 @@ static enum client_result put_lock(struct lock *lock, uint64_t timeout_ms)
         nk_text_add(&lock->reason, "the response has no version");
         result = CLIENT_REJECTED;
     } else if (result == CLIENT_CONDITION) {
-        norikv__v1__version__init(&lock->version);
         lock->pending_us = 0;
     }
     return result;
 }
 
-/* Implements write_lock with a touch. It needs no idempotency key, because it preserves the
- * version, and a repeated or delayed touch can only extend this holder's lock. */
+/* Restarts the TTL. Returns CLIENT_CONDITION, and resets the version, if the key has another
+ * version. The request needs no idempotency key, because a repeated or delayed touch can only
+ * extend this holder's lock. */
 static enum client_result touch_lock(struct lock *lock, uint64_t timeout_ms)
 {
     struct ctl_kv *command = &lock->command;
@@ -188,20 +188,6 @@ static enum client_result touch_lock(struct lock *lock, uint64_t timeout_ms)
     return result;
 }
 
-/* Creates the key, or renews it if the lock is held. Returns CLIENT_CONDITION, and resets the
- * version, if the key has another version. Retries until `limit_us`. */
-static enum client_result write_lock(struct lock *lock, uint64_t limit_us)
-{
-    /* The version is uncertain while a put is pending. */
-    if (lock->version.index != 0 && lock->pending_us == 0) {
-        enum client_result result = touch_lock(lock, ctl_remaining_ms(limit_us));
-        if (result != CLIENT_UNSUPPORTED) {
-            return result;
-        }
-    }
-    return put_lock(lock, ctl_remaining_ms(limit_us));
-}
-
 /* Deletes the key, and retries until the timeout or the lease ends. Returns CLIENT_CONDITION if
  * the key no longer belongs to this holder. */
 static enum client_result release_lock(struct lock *lock)
@@ -211,13 +197,6 @@ static enum client_result release_lock(struct lock *lock)
         .response = &norikv__v1__delete_response__descriptor,
         .writes = true,
     };
-
-    /* A put with an unknown outcome may have changed the version. */
-    enum client_result result =
-        lock->pending_us != 0 ? write_lock(lock, scheduled_us(lock, KILL_PERCENT)) : CLIENT_OK;
-    if (result != CLIENT_OK) {
-        return result;
-    }
     struct ctl_kv *command = &lock->command;
     ctl_new_idempotency_key(command->idempotency_key);
     Norikv__V1__DeleteRequest request = NORIKV__V1__DELETE_REQUEST__INIT;
@@ -241,7 +220,9 @@ static enum client_result release_lock(struct lock *lock)
 static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us, uint64_t limit_us)
 {
     for (uint64_t attempt = 0;; attempt++) {
-        enum client_result result = write_lock(lock, limit_us);
+        uint64_t timeout_ms = ctl_remaining_ms(limit_us);
+        enum client_result result =
+            lock->version.index == 0 ? create_lock(lock, timeout_ms) : touch_lock(lock, timeout_ms);
         bool is_fresh = result == CLIENT_OK && ctl_now_us() < scheduled_us(lock, START_PERCENT);
         if (is_fresh || result == CLIENT_CONDITION || result == CLIENT_REJECTED) {
             return result;
@@ -353,7 +334,7 @@ static uint64_t renew_lock(struct lock *lock, struct guard *guard)
     if (ctl_now_us() >= deadlines.terminate_us) {
         return UINT64_MAX;
     }
-    enum client_result result = write_lock(lock, deadlines.terminate_us);
+    enum client_result result = touch_lock(lock, ctl_remaining_ms(deadlines.terminate_us));
     if (result == CLIENT_OK) {
         deadlines = deadlines_of(lock);
         guard_set_deadlines(guard, &deadlines);

@@ -10,10 +10,8 @@
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
-#include "common/service/version.h"
 
 #include "services/ctl/admin_call.h"
-#include "services/ctl/json/json.h"
 #include "services/ctl/view.h"
 
 #define TEXT_BYTES_MAX       1024
@@ -84,8 +82,8 @@ struct maintenance {
     void (*process_one)(struct ctl_admin *command, uint32_t shard);
 
     /* Removes the next round of --all from `pending`, runs it and returns it. */
-    struct round (*process_round)(struct ctl_admin *command, uint32_t cluster_version,
-                                  const Norikv__V1__ShardInfo **pending, size_t *pending_count);
+    struct round (*process_round)(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
+                                  size_t *pending_count);
 };
 
 /* The progress of --all. */
@@ -120,20 +118,15 @@ static void flush_shard(struct ctl_admin *command, uint32_t shard)
 }
 
 /* An operation costs far more than the flush of a small memtable, so each round is as large as
- * possible. A node of version 0.10.0 would compact the shards of a round instead. */
-static struct round flush_round(struct ctl_admin *command, uint32_t cluster_version,
-                                const Norikv__V1__ShardInfo **pending, size_t *pending_count)
+ * possible. */
+static struct round flush_round(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
+                                size_t *pending_count)
 {
     struct round round = {0};
-    size_t limit = cluster_version < NK_VERSION_0_11 ? 1 : NK_COMPACT_SHARDS_MAX;
     do {
         round.shards[round.count++] = pending[--*pending_count];
-    } while (*pending_count > 0 && round.count < limit);
-    if (cluster_version < NK_VERSION_0_11) {
-        flush_shard(command, round.shards[0]->id);
-    } else {
-        run_round(command, &round, true);
-    }
+    } while (*pending_count > 0 && round.count < NK_COMPACT_SHARDS_MAX);
+    run_round(command, &round, true);
     return round;
 }
 
@@ -195,10 +188,9 @@ static void compact_shard(struct ctl_admin *command, uint32_t shard)
     run_round(command, &(struct round){.shards = {&info}, .count = 1}, false);
 }
 
-static struct round compact_round(struct ctl_admin *command, uint32_t cluster_version,
-                                  const Norikv__V1__ShardInfo **pending, size_t *pending_count)
+static struct round compact_round(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
+                                  size_t *pending_count)
 {
-    (void)cluster_version;
     struct round round = take_round(pending, pending_count);
     run_round(command, &round, false);
     return round;
@@ -279,10 +271,8 @@ static bool process_available_shards(struct ctl_admin *command,
         }
     }
     bool has_failed = false;
-    uint32_t cluster_version = nk_version_parse(status->health->cluster_version);
     for (size_t count = total_shards - first; count > 0 && command->exit == CTL_OK;) {
-        struct round round =
-            maintenance->process_round(command, cluster_version, pending + first, &count);
+        struct round round = maintenance->process_round(command, pending + first, &count);
         for (size_t i = 0; i < round.count; i++) {
             sweep->finished[round.shards[i]->id] = command->exit == CTL_OK;
         }

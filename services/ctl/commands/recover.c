@@ -383,17 +383,6 @@ static void print_stores(const recover_response *plan)
     }
 }
 
-static bool restarts_system_shard(const recover_response *plan)
-{
-    for (size_t i = 0; i < plan->n_unavailable; i++) {
-        if (plan->unavailable[i]->shard == plan->total_shards) {
-            return plan->unavailable[i]->action == ACTION(PROMOTE) ||
-                   plan->unavailable[i]->action == ACTION(RECREATE);
-        }
-    }
-    return false;
-}
-
 /* The warnings that have been printed about the settings that a recovery changes because the
  * survivors may have missed a change to them. */
 struct precautions {
@@ -423,10 +412,7 @@ static void print_precautions(const recover_response *plan, struct precautions *
             "then run \"norikvctl backup resume-deletion\".\n",
             stream);
     }
-
-    /* Version 0.10.0 sends no plan ID, and does not report whether the cluster has a secret. */
-    bool may_deny = plan->plan_id[0] == '\0' && restarts_system_shard(plan);
-    if ((plan->denies_anonymous || may_deny) && !printed->denies_anonymous) {
+    if (plan->denies_anonymous && !printed->denies_anonymous) {
         printed->denies_anonymous = true;
         (void)fputs(
             "Warning: Restarting the system shard of a cluster with a secret denies all\n"
@@ -584,25 +570,18 @@ static const recover_response *run_recovery(struct ctl_admin *command,
 static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *request, bool confirm)
 {
     const recover_response *response = call_recover(command, request);
-    if (response != NULL && !response->banned && response->n_lost_stores == 0 &&
-        (request->plan_id[0] != '\0' || request->after_term != 0)) {
-        (void)ctl_fail(command->name, "the active admin process runs version 0.10.0, which would "
-                                      "ignore --plan and --after-version; upgrade that process");
-        command->exit = CTL_BAD;
+    if (response == NULL) {
         return;
     }
-    bool was_complete = response != NULL && is_complete(response);
-    if (response != NULL && !command->common.json) {
+    bool was_complete = is_complete(response);
+    if (!command->common.json) {
         print_plan(response, confirm && request->plan_id[0] != '\0');
     }
     struct precautions precautions = {0};
-    if (response != NULL) {
-        print_precautions(response, &precautions, command->common.json ? stderr : stdout);
-    }
-    if (response != NULL && confirm && !was_complete) {
+    print_precautions(response, &precautions, command->common.json ? stderr : stdout);
+    if (confirm && !was_complete) {
         response = run_recovery(command, request, &precautions);
     }
-
     if (response == NULL) {
         return;
     }

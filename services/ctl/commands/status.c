@@ -107,9 +107,6 @@ static struct status collect_status(const struct ctl_common *common, const struc
         status.problems = (const Norikv__V1__GetProblemsResponse *)response;
         status.backup = status.problems->backup;
         status.placement = status.problems->placement;
-    } else if (result == CLIENT_REJECTED) {
-        nk_text_add(&reason, "; a gateway older than 0.11.0 cannot list problems, so use --addr to "
-                             "select an upgraded node");
     }
     return status;
 }

@@ -265,12 +265,6 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
     if (user == NULL) {
         return;
     }
-    if (request.keyspace != NULL && user->keyspace == NULL) {
-        command->exit = ctl_fail(
-            command->name, "keyspaces require cluster version 0.11.0, so the user has no "
-                           "permissions; finish the upgrade, remove the user, and add it again");
-        return;
-    }
     if (command->common.json) {
         struct nk_json json;
         struct nk_buf memory;

@@ -30,7 +30,7 @@ static struct node {
     bool receiving;
 } nodes[NODE_COUNT];
 
-static bool is_old_gateway;
+static bool rejects_get_problems;
 
 /* Additional members of the /health object, each followed by a comma. */
 static const char *health_members = "";
@@ -133,8 +133,8 @@ enum client_result client_call(const struct client *client, const struct client_
         *out_response = build_view();
         return CLIENT_OK;
     }
-    if (is_old_gateway) {
-        nk_text_add(reason, "unknown method");
+    if (rejects_get_problems) {
+        nk_text_add(reason, "permission denied");
         return CLIENT_REJECTED;
     }
     for (size_t i = 0; i < NODE_COUNT; i++) {
@@ -267,10 +267,10 @@ Test(ctl_status, uses_the_singular_for_one_shard_at_risk)
     expect_output("if a node fails now, 1 shard may become unavailable; 1 has only one replica\n");
 }
 
-Test(ctl_status, explains_why_an_old_gateway_gives_no_advice)
+Test(ctl_status, explains_why_the_advice_is_unavailable)
 {
-    is_old_gateway = true;
+    rejects_get_problems = true;
     run_status(7);
     expect_output("health  degraded\n");
-    expect_output("advice  unavailable: unknown method; a gateway older than 0.11.0 cannot");
+    expect_output("advice  unavailable: permission denied\n");
 }

@@ -99,11 +99,6 @@ static enum client_result call_with_retries(const struct client *client,
             attempt_close(&attempt);
             break;
         }
-        if (method->has_fallback && attempt.status == GRPC_STATUS_UNIMPLEMENTED) {
-            result = CLIENT_UNSUPPORTED;
-            attempt_close(&attempt);
-            break;
-        }
         enum failure failure = attempt_classify(&attempt);
         uint64_t pause_ms = retries_record(&retries, client, &attempt);
         attempt_describe(client, node, &attempt, &errors[index].text);
