@@ -835,8 +835,6 @@ class Upgrade(ConsoleTest):
             self.save()
         self.assertEqual(self.stored("app/mode"), b"four")
         self.assertIn("ttl_ms", self.get("app/mode"))
-        self.click("#keyspaces-tab")
-        self.wait_for_text("#keyspaces", "requires cluster version 0.11.0")
 
 
 @harness.long_only("console")

@@ -3,10 +3,6 @@
 /* This is longer than the gateway's own timeout, whose errors are more specific. */
 const REQUEST_TIMEOUT_MS = 30000;
 
-/* During a rolling upgrade, a load balancer may choose a gateway that lacks a route. Such a request
- * has had no effect, and the next attempt usually reaches another gateway. */
-const UNKNOWN_ROUTE_ATTEMPTS = 8;
-
 /* The token that replaces the browser's credentials, or "". It is never written to the URL or to
  * the browser's storage. */
 let token = "";
@@ -37,17 +33,13 @@ async function openRequest(path, signal, {body, alsoAccept} = {}) {
   if (token) {
     Object.assign(options, {headers: {Authorization: `Bearer ${token}`}, credentials: "omit"});
   }
-  for (let attempt = 1; ; attempt++) {
-    const response = await fetch(path, options).catch(throwNoResponse);
-    const {status} = response;
-    if (status === 200 || status === alsoAccept) return response;
+  const response = await fetch(path, options).catch(throwNoResponse);
+  const {status} = response;
+  if (status === 200 || status === alsoAccept) return response;
 
-    // An error of a proxy is not JSON, and etcd's streams nest the message.
-    const {error = `HTTP status ${status}`} = await response.json().catch(() => ({}));
-    if (status !== 404 || attempt === UNKNOWN_ROUTE_ATTEMPTS) {
-      throw new RequestError(error.message ?? error, status);
-    }
-  }
+  // An error of a proxy is not JSON, and etcd's streams nest the message.
+  const {error = `HTTP status ${status}`} = await response.json().catch(() => ({}));
+  throw new RequestError(error.message ?? error, status);
 }
 
 /* Works like openRequest, but has a timeout and returns the body. `signal` is optional. */
