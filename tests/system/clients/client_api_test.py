@@ -518,6 +518,15 @@ class Requests(conformance.Checks):
         s.delete(s.key)
         kv.start("touch", **touch, if_match=outdated).fails("conflict")
 
+    def check_a_missing_method_is_reported_without_a_retry(self, s):
+        gateway, _, kv = self.connect(s, default_timeout_ms=FOREVER_MS)
+        s.put(s.key, "a")
+        for method, start in (("Touch", lambda: kv.start("touch", key=s.key, ttl_ms=HOUR_MS)),
+                              ("WaitForLock", lambda: kv.lock(s.key).creation)):
+            gateway.fail(method, "UNIMPLEMENTED", "injected")
+            self.assertIn("injected", start().fails("other", "invalid"))
+            self.assertEqual(len(gateway.calls(method, "Put")), 1)
+
     def check_a_write_whose_response_is_lost_is_applied_once(self, s):
         counter = op("increment", s.key, delta="1")
         for method, name, fields, expected in (
