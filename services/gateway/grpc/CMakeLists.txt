@@ -11,8 +11,8 @@ add_custom_command(
   DEPENDS ${sources} VERBATIM)
 
 nk_library(gateway_grpc LAYER 9
-  SOURCES batch.c call.c cluster_watch.c descriptors.c etcd_stream.c health.c key_watch.c log.c
-    pipeline.c reflection.c server.c stream.c unary.c watch_call.c worker.c
+  SOURCES batch.c call.c cluster_watch.c descriptors.c etcd_stream.c health.c log.c
+    pipeline.c reflection.c server.c stream.c unary.c watches.c worker.c
     transport/connections.c transport/field_counter.c transport/frames.c
   DEPS gateway nk_accounts nk_bridge nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
   SYSTEM grpc gpr pthread)

@@ -44,7 +44,6 @@ void frontend_batch_receive_close(struct frontend_batch *batch, int *out_cancele
 void frontend_batch_start(const struct frontend_batch *batch, grpc_call *call,
                           struct frontend_tag *tag)
 {
-    frontend_tsan_release(tag);
     grpc_call_error error = grpc_call_start_batch(call, batch->ops, batch->count, tag, NULL);
     NK_ASSERT(error == GRPC_CALL_OK);
 }

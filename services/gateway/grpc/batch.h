@@ -1,8 +1,7 @@
 #pragma once
 
-/* Builds and starts batches of gRPC operations. A zeroed batch is empty. The functions may be
- * called on any thread. Unless stated otherwise, a pointer argument must remain valid until the
- * batch's completion event. */
+/* Builds and starts batches of gRPC operations. A zeroed batch is empty. Unless stated otherwise, a
+ * pointer argument must remain valid until the batch's completion event. */
 
 #include "services/gateway/grpc/internal.h"
 
@@ -25,8 +24,7 @@ void frontend_batch_send_status(struct frontend_batch *batch, enum nk_err err, g
  * if the call was canceled. */
 void frontend_batch_receive_close(struct frontend_batch *batch, int *out_canceled);
 
-/* Starts the batch and asserts that gRPC accepts it. The completion handler may already have freed
- * the call when this function returns. */
+/* Starts the batch and asserts that gRPC accepts it. */
 void frontend_batch_start(const struct frontend_batch *batch, grpc_call *call,
                           struct frontend_tag *tag);
 

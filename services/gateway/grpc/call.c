@@ -24,12 +24,12 @@ static void call_arrived(struct frontend_tag *tag, bool ok);
 
 void frontend_queue_ref(struct frontend_worker *worker)
 {
-    atomic_fetch_add(&worker->ref_count, 1);
+    worker->ref_count++;
 }
 
 void frontend_queue_unref(struct frontend_worker *worker)
 {
-    if (atomic_fetch_sub(&worker->ref_count, 1) == 1) {
+    if (--worker->ref_count == 0) {
         grpc_completion_queue_shutdown(worker->queue);
         nk_poller_wake(&worker->poller);
     }
@@ -65,7 +65,6 @@ void frontend_request_call(struct frontend_endpoint *endpoint)
     grpc_call_details_init(&call->details);
     grpc_metadata_array_init(&call->metadata);
     frontend_queue_ref(worker);
-    frontend_tsan_release(&call->tag);
     grpc_call_error error =
         endpoint->method.needs_authority
             ? grpc_server_request_call(worker->server, &call->grpc, &call->details, &call->metadata,
@@ -128,7 +127,7 @@ static enum nk_err admit_call(struct frontend_call *call)
         connection->caller = call->caller;
     }
     enum nk_err err =
-        frames_call_open(&call->stream, &connection->frames, stream_id, call->caller.account,
+        frames_call_open(&call->frames, &connection->frames, stream_id, call->caller.account,
                          handler->charge_bytes, &worker->reclaimed);
     if (err == NK_OK) {
         nk_list_append(&worker->calls, &call->link);
@@ -176,8 +175,8 @@ static bool reject_unauthenticated_call(struct frontend_call *call)
 
 static void start_call(struct frontend_call *call)
 {
-    atomic_store_explicit(&call->is_waiting, false, memory_order_relaxed);
-    call->stream.is_established = true;
+    call->is_waiting = false;
+    call->frames.is_established = true;
     call->method->handler->start(call);
 }
 
@@ -195,7 +194,7 @@ static void request_received(struct frontend_tag *tag, bool ok)
     }
 
     /* The last part of the message may not have fitted, although the call is not canceled yet. */
-    if (call->state == FRONTEND_CALL_CANCELED || !nk_charge_grow(&call->stream.charge, 0)) {
+    if (call->state == FRONTEND_CALL_CANCELED || !nk_charge_grow(&call->frames.charge, 0)) {
         grpc_byte_buffer_destroy(payload);
         frontend_call_reply(call, NULL, NK_BUSY, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
         return;
@@ -231,7 +230,7 @@ static void call_arrived(struct frontend_tag *tag, bool ok)
     } else if (!reject_unauthenticated_call(call)) {
         /* The call has not arrived completely. */
         call->worker->arrived_count--;
-        atomic_store_explicit(&call->is_waiting, true, memory_order_relaxed);
+        call->is_waiting = true;
         call->tag.event = request_received;
         frontend_receive_message(call->grpc, &call->payload, &call->tag);
     }
@@ -258,7 +257,7 @@ void frontend_call_read(struct frontend_call *call, grpc_byte_buffer *payload)
     call->message = frontend_bytes_of(&call->message_copy);
     grpc_byte_buffer_reader_destroy(&reader);
     grpc_byte_buffer_destroy(payload);
-    frames_call_consume(&call->stream, call->message.size);
+    frames_call_consume(&call->frames, call->message.size);
 }
 
 grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes)
@@ -321,7 +320,7 @@ void frontend_call_reply(struct frontend_call *call, grpc_byte_buffer *message, 
                          const char *text)
 {
     frontend_call_drop_message(call);
-    atomic_store_explicit(&call->is_waiting, true, memory_order_relaxed);
+    call->is_waiting = true;
     call->tag.event = reply_sent;
     call->payload = message;
     frontend_call_translate(call, &err, &text);
@@ -373,7 +372,7 @@ void frontend_call_finish(struct frontend_call *call)
 {
     set_canceled_bytes(call, 0);
     nk_list_remove(&call->link);
-    frames_call_close(&call->stream);
+    frames_call_close(&call->frames);
 }
 
 void frontend_call_free(struct frontend_call *call)
@@ -409,7 +408,7 @@ static void cancel_call(struct frontend_call *call, enum nk_err err, const char 
 void frontend_cancel_reclaimed_calls(struct frontend_worker *worker)
 {
     for (struct nk_charge *charge; (charge = nk_reclaim_queue_take(&worker->reclaimed)) != NULL;) {
-        cancel_call(NK_CONTAINER_OF(charge, struct frontend_call, stream.charge), NK_BUSY,
+        cancel_call(NK_CONTAINER_OF(charge, struct frontend_call, frames.charge), NK_BUSY,
                     "OVERLOADED: " GATEWAY_RECLAIMED_TEXT);
     }
 }
@@ -419,16 +418,15 @@ void frontend_cancel_reclaimed_calls(struct frontend_worker *worker)
 static uint64_t progress_of(const struct frontend_call *call)
 {
     const struct http2_connection *connection =
-        call->stream.is_established ? NULL : connection_of(call);
-    return connection != NULL ? connection->frames.data_bytes : call->stream.progress;
+        call->frames.is_established ? NULL : connection_of(call);
+    return connection != NULL ? connection->frames.data_bytes : call->frames.progress;
 }
 
 /* Returns whether a call is waiting for its client alone. While the whole connection is blocked, a
  * call may only be waiting behind the others, and the stall timer of the connection applies. */
 static bool is_stalled(const struct frontend_call *call)
 {
-    if (!atomic_load_explicit(&call->is_waiting, memory_order_relaxed) ||
-        progress_of(call) != call->checked_progress || call->since_us == 0) {
+    if (!call->is_waiting || progress_of(call) != call->checked_progress || call->since_us == 0) {
         return false;
     }
     const struct http2_connection *connection = connection_of(call);
@@ -444,7 +442,7 @@ static void check_call(struct frontend_call *call, uint64_t now_us)
         call->checked_progress = progress_of(call);
         call->since_us = now_us;
     }
-    nk_charge_set_stall(&call->stream.charge, now_us - call->since_us);
+    nk_charge_set_stall(&call->frames.charge, now_us - call->since_us);
 }
 
 static void reauthorize_connection(struct gateway *gateway, struct http2_connection *connection)
@@ -463,7 +461,7 @@ static void reauthorize_call(struct gateway *gateway, struct frontend_call *call
 {
     if (call->method->handler->is_public || call->state != FRONTEND_CALL_LIVE ||
         (call->method->op != GATEWAY_OP_NONE && gateway_op_is_admin(call->method->op) &&
-         !atomic_load_explicit(&call->is_waiting, memory_order_relaxed))) {
+         !call->is_waiting)) {
         return;
     }
     char memory[GATEWAY_TEXT_BYTES_MAX];
@@ -491,12 +489,11 @@ void frontend_check_calls(struct frontend_worker *worker, uint64_t now_us)
     NK_LIST_FOR_EACH (struct frontend_call, call, &worker->calls, link) {
         check_call(call, now_us);
     }
+}
+
+void frontend_reauthorize_calls(struct frontend_worker *worker)
+{
     struct gateway *gateway = worker->frontend->gateway;
-    uint64_t generation = gateway_permissions_generation(gateway);
-    if (generation == worker->permissions_generation) {
-        return;
-    }
-    worker->permissions_generation = generation;
 
     /* The connections come first, so that a call that is still valid restores its connection. */
     size_t position = 0;

@@ -13,6 +13,8 @@
 /* Bounds the memory that a malicious request can use. A valid request holds only a short name. */
 #define ARENA_BYTES_MAX ((size_t)(8 * NK_KIB))
 
+#define INVALID_TEXT    "the request is not a valid grpc.health.v1.HealthCheckRequest"
+
 typedef Grpc__Health__V1__HealthCheckRequest health_request;
 typedef Grpc__Health__V1__HealthCheckResponse health_response;
 typedef Grpc__Health__V1__HealthCheckResponse__ServingStatus serving_status;
@@ -24,7 +26,7 @@ typedef Grpc__Health__V1__HealthCheckResponse__ServingStatus serving_status;
 struct health_watch {
     struct frontend_stream stream;
 
-    /* The link in frontend_worker.health_watches. Only the worker's thread accesses it. */
+    /* The link in frontend_worker.health_watches. */
     struct nk_list list;
 
     /* Whether this server provides the requested service. */
@@ -35,6 +37,12 @@ static enum nk_err read_service(struct nk_bytes message, bool *out_known);
 static bool is_serving(const struct frontend_worker *worker);
 static grpc_byte_buffer *pack_health_response(serving_status status);
 
+static void send_serving_status(struct health_watch *watch, serving_status status)
+{
+    frontend_stream_send(&watch->stream, frontend_message_new(pack_health_response(status),
+                                                              FRONTEND_MESSAGE_REPLACE, 0));
+}
+
 void frontend_health_poll(struct frontend_worker *worker)
 {
     bool serving = is_serving(worker);
@@ -44,23 +52,16 @@ void frontend_health_poll(struct frontend_worker *worker)
     worker->reported_serving = serving;
     NK_LIST_FOR_EACH (struct health_watch, watch, &worker->health_watches, list) {
         if (watch->known) {
-            frontend_stream_send_latest(&watch->stream,
-                                        pack_health_response(serving ? SERVING : NOT_SERVING));
+            send_serving_status(watch, serving ? SERVING : NOT_SERVING);
         }
     }
-}
-
-static void reject_invalid_request(struct frontend_call *call)
-{
-    frontend_call_reply(call, NULL, NK_INVALID,
-                        "the request is not a valid grpc.health.v1.HealthCheckRequest");
 }
 
 static void start_health_check(struct frontend_call *call)
 {
     bool known = false;
     if (read_service(call->message, &known) != NK_OK) {
-        reject_invalid_request(call);
+        frontend_call_reply(call, NULL, NK_INVALID, INVALID_TEXT);
     } else if (!known) {
         frontend_call_reply(call, NULL, NK_NOT_FOUND, "unknown service");
     } else {
@@ -70,30 +71,31 @@ static void start_health_check(struct frontend_call *call)
     }
 }
 
-static void health_watch_closed(struct frontend_stream *stream)
+static void open_health_watch(struct frontend_stream *stream, struct nk_bytes request)
 {
-    nk_list_remove(&NK_CONTAINER_OF(stream, struct health_watch, stream)->list);
-    frontend_stream_finish(stream, NK_CANCELLED, "the client canceled the call");
-}
-
-static void start_health_watch(struct frontend_call *call)
-{
-    struct health_watch *watch = NK_CONTAINER_OF(call, struct health_watch, stream.base);
-    struct frontend_worker *worker = call->worker;
-    if (read_service(call->message, &watch->known) != NK_OK) {
-        reject_invalid_request(call);
-        return;
-    }
+    struct health_watch *watch = NK_CONTAINER_OF(stream, struct health_watch, stream);
+    struct frontend_worker *worker = stream->call.worker;
 
     /* Update the existing watches first, which also refreshes `reported_serving`. */
     frontend_health_poll(worker);
-    watch->stream.closed = health_watch_closed;
-    frontend_stream_start(&watch->stream);
     nk_list_append(&worker->health_watches, &watch->list);
+    if (read_service(request, &watch->known) != NK_OK) {
+        frontend_stream_fail(stream, NK_INVALID, INVALID_TEXT);
+        return;
+    }
     serving_status status = worker->reported_serving ? SERVING : NOT_SERVING;
-    frontend_stream_send_latest(&watch->stream,
-                                pack_health_response(watch->known ? status : UNKNOWN));
+    send_serving_status(watch, watch->known ? status : UNKNOWN);
 }
+
+static void close_health_watch(struct frontend_stream *stream)
+{
+    nk_list_remove(&NK_CONTAINER_OF(stream, struct health_watch, stream)->list);
+}
+
+static const struct frontend_stream_ops health_watch_ops = {
+    .open = open_health_watch,
+    .close = close_health_watch,
+};
 
 const struct frontend_handler frontend_health_check_handler = {
     .call_bytes = sizeof(struct frontend_call),
@@ -106,7 +108,8 @@ const struct frontend_handler frontend_health_watch_handler = {
     .call_bytes = sizeof(struct health_watch),
     .has_payload = true,
     .is_public = true,
-    .start = start_health_watch,
+    .start = frontend_stream_start,
+    .stream_ops = &health_watch_ops,
 };
 
 /* Parses a request and sets *out_known if it names norikv.v1.Kv or the whole server (an empty

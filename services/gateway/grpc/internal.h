@@ -18,6 +18,7 @@ struct frontend_tag {
 };
 
 struct frontend_call;
+struct frontend_stream_ops;
 
 /* Serves one kind of call. */
 struct frontend_handler {
@@ -35,6 +36,9 @@ struct frontend_handler {
 
     /* Takes ownership of an admitted call, whose remaining state is zeroed. */
     void (*start)(struct frontend_call *call);
+
+    /* The callbacks of a streaming method (stream.h). */
+    const struct frontend_stream_ops *stream_ops;
 };
 
 struct frontend_method {
@@ -63,6 +67,9 @@ struct frontend_method {
 /* The maximum number of concurrent calls per connection. Clients queue additional calls. */
 #define FRONTEND_CONNECTION_CALLS_MAX 1024
 
+/* The number of requests in progress at which a stream stops receiving. */
+#define FRONTEND_STREAM_REQUESTS_MAX  1024
+
 /* A method of one worker's server. */
 struct frontend_endpoint {
     struct frontend_method method;
@@ -84,16 +91,23 @@ struct frontend_unary {
     size_t open_count;
 };
 
+/* The state of stream.c for one worker. */
+struct frontend_streams {
+    /* The posted messages and the completed tasks. Any thread may add an event. */
+    struct nk_mpsc events;
+
+    /* The streams that may have to start a gRPC operation. */
+    struct nk_list changed;
+
+    /* The number of streams that have a status, but have not closed yet. */
+    size_t ending_count;
+};
+
 /* The state of pipeline.c for one worker. */
 struct frontend_pipelines {
-    /* The pipelined calls that have completed, and those that the budget has reclaimed. Any thread
-     * may add a call. */
-    struct nk_mpsc completed;
+    /* The pipelined calls that the budget has reclaimed. Any thread may add a call. */
     struct nk_reclaim_queue reclaimed;
-
-    /* All streams, and those that may have to start a gRPC operation. */
     struct nk_list streams;
-    struct nk_list changed;
 };
 
 /* A worker passes through these states in order. worker.c describes the transitions. */
@@ -123,12 +137,6 @@ struct frontend_worker {
     /* The calls that the budget has reclaimed. */
     struct nk_reclaim_queue reclaimed;
 
-    /* The number of references to `queue`. See worker.c. */
-    _Atomic size_t ref_count;
-
-    /* The number of watch calls whose watches have ended, but whose status has not been sent. */
-    _Atomic size_t draining_watch_call_count;
-
     /* When the worker last ran its periodic tasks. */
     _Atomic uint64_t heartbeat_us;
 
@@ -136,6 +144,9 @@ struct frontend_worker {
     enum frontend_worker_state state;
     uint64_t state_deadline_us;
     struct frontend_tag stopped_tag;
+
+    /* The number of references to `queue`. See worker.c. */
+    size_t ref_count;
     bool is_queue_shut_down;
 
     /* Whether the last iteration left completion events in the queue. */
@@ -162,6 +173,7 @@ struct frontend_worker {
     /* Whether the event loop has to be woken at the end of the iteration. */
     bool has_requests;
     struct frontend_unary unary;
+    struct frontend_streams streams;
     struct frontend_pipelines pipelines;
     struct nk_list health_watches;
 
@@ -196,26 +208,8 @@ struct gateway_grpc {
 
 /* ---- Workers ---- */
 
-/* Writes made before frontend_tsan_release are visible to the worker after frontend_tsan_acquire.
- * gRPC's locks provide this ordering. The macros only annotate it for ThreadSanitizer, because the
- * library is not instrumented. */
-#if defined(__has_feature)
-#if __has_feature(thread_sanitizer)
-#define FRONTEND_TSAN 1
-#endif
-#endif
-#if defined(FRONTEND_TSAN) || defined(__SANITIZE_THREAD__)
-void __tsan_acquire(void *address);
-void __tsan_release(void *address);
-#define frontend_tsan_release(tag) __tsan_release(tag)
-#define frontend_tsan_acquire(tag) __tsan_acquire(tag)
-#else
-#define frontend_tsan_release(tag) ((void)(tag))
-#define frontend_tsan_acquire(tag) ((void)(tag))
-#endif
-
 /* Acquires and releases a reference to the completion queue. Each call holds one from the time it
- * is requested until it is released. May be called on any thread. */
+ * is requested until it is freed. */
 void frontend_queue_ref(struct frontend_worker *worker);
 void frontend_queue_unref(struct frontend_worker *worker);
 
@@ -253,16 +247,16 @@ struct frontend_call {
 
     /* `caller.account` is valid until frontend_call_finish. */
     struct gateway_caller caller;
-    struct frames_call stream;
+    struct frames_call frames;
 
     /* A copy of the latest message, which `message` refers to. */
     grpc_slice message_copy;
     struct nk_bytes message;
 
-    /* Set while a send is in progress or the request has not arrived. Any thread may write it. */
-    _Atomic bool is_waiting;
+    /* Set while a send is in progress or the request has not arrived. */
+    bool is_waiting;
 
-    /* The size of the responses of a unary call or a pipeline that have not been sent. */
+    /* The size of the responses that have not been sent. */
     size_t unsent_bytes;
 
     /* Set if a call of the etcd API has the metadata "hasleader". */
@@ -304,8 +298,7 @@ void frontend_call_read(struct frontend_call *call, grpc_byte_buffer *payload);
 /* Frees call->message. */
 void frontend_call_drop_message(struct frontend_call *call);
 
-/* Replaces an error and its text with those that the call's API specifies. May be called on any
- * thread. */
+/* Replaces an error and its text with those that the call's API specifies. */
 void frontend_call_translate(const struct frontend_call *call, enum nk_err *err, const char **text);
 
 /* Sends `message`, if not NULL, and the status for `err` with a copy of `text`, and then finishes
@@ -324,15 +317,18 @@ void frontend_call_count_rejection(const struct frontend_call *call);
 /* Closes the charge of a call that has ended. It may be called again. */
 void frontend_call_finish(struct frontend_call *call);
 
-/* Frees a finished call together with the state of its handler. May be called on any thread. */
+/* Frees a finished call together with the state of its handler. */
 void frontend_call_free(struct frontend_call *call);
 
 /* Cancels the calls that the budget has reclaimed. Call it in each iteration. */
 void frontend_cancel_reclaimed_calls(struct frontend_worker *worker);
 
-/* Reports stalled calls to the budget, and ends the calls whose credentials have been revoked. Call
- * it every NK_BRIDGE_CHECK_US. */
+/* Reports stalled calls to the budget, and cancels the revoked calls that have not ended by
+ * themselves. Call it every NK_BRIDGE_CHECK_US. */
 void frontend_check_calls(struct frontend_worker *worker, uint64_t now_us);
+
+/* Revokes the connections and calls whose credentials are no longer valid. */
+void frontend_reauthorize_calls(struct frontend_worker *worker);
 
 static inline struct nk_bytes frontend_bytes_of(const grpc_slice *slice)
 {
@@ -356,8 +352,7 @@ extern const struct frontend_handler frontend_pipeline_handler;
 extern const struct frontend_handler frontend_watch_handler;
 extern const struct frontend_handler frontend_multi_watch_handler;
 extern const struct frontend_handler frontend_cluster_watch_handler;
-extern const struct frontend_handler frontend_etcd_watch_handler;
-extern const struct frontend_handler frontend_etcd_keep_alive_handler;
+extern const struct frontend_handler frontend_etcd_stream_handler;
 extern const struct frontend_handler frontend_health_check_handler;
 extern const struct frontend_handler frontend_health_watch_handler;
 extern const struct frontend_handler frontend_reflection_handler;
@@ -365,17 +360,20 @@ extern const struct frontend_handler frontend_reflection_handler;
 /* Passes up to `count_max` queued responses to gRPC. Returns true if more responses remain. */
 bool frontend_unary_send_responses(struct frontend_worker *worker, size_t count_max);
 
-void frontend_pipelines_init(struct frontend_worker *worker);
+/* Queues the posted messages of all streams, and finishes their completed tasks. */
+void frontend_streams_handle_events(struct frontend_worker *worker);
 
-/* Passes the results of the completed calls to gRPC, and cancels the reclaimed calls. Call it in
- * each iteration. */
-void frontend_pipelines_send_results(struct frontend_worker *worker);
+/* Starts the gRPC operations of the streams that have changed, and frees those that have ended. */
+void frontend_streams_update(struct frontend_worker *worker);
+
+/* Cancels the pipelined calls that the budget has reclaimed. Call it in each iteration. */
+void frontend_pipelines_cancel_reclaimed(struct frontend_worker *worker);
 
 /* Stops counting the calls in progress toward the backpressure of their streams. Call it every
  * NK_BRIDGE_CHECK_US. */
 void frontend_pipelines_check(struct frontend_worker *worker);
 
-/* Makes every stream end after the results of its calls. The caller must wake the worker. */
+/* Makes every pipeline end after the results of its calls. */
 void frontend_pipelines_stop(struct frontend_worker *worker);
 
 /* Notifies the health watches if the serving status has changed. */

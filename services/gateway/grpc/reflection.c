@@ -1,14 +1,13 @@
 /* Implements grpc.reflection.v1 and v1alpha, which differ only in name. Each request on the
  * bidirectional stream gets one response, until the client half-closes the stream. */
 
-#include "services/gateway/grpc/internal.h"
+#include "services/gateway/grpc/stream.h"
 
 #include <grpc/byte_buffer.h>
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "common/base/utf8.h"
-#include "services/gateway/grpc/batch.h"
 #include "proto/grpc/reflection/v1/reflection.pb-c.h"
 #include "proto/frame.h"
 #include "services/gateway/grpc/descriptors.h"
@@ -28,25 +27,6 @@ typedef Grpc__Reflection__V1__ServerReflectionResponse reflection_response;
 #define RESPONSE_CASE(message)                                                                     \
     GRPC__REFLECTION__V1__SERVER_REFLECTION_RESPONSE__MESSAGE_RESPONSE_##message
 
-/* A reflection stream. At any time it is receiving a request, sending a response or sending the
- * final status. */
-struct reflection_stream {
-    struct frontend_call base;
-    struct frontend_tag closed_tag;
-    struct frontend_tag received_tag;
-    struct frontend_tag sent_tag;
-    struct frontend_tag status_tag;
-
-    /* The number of outstanding events among `closed_tag` and `status_tag`. */
-    unsigned pending;
-    int canceled;
-
-    /* Whether the initial metadata has been sent. */
-    bool metadata_sent;
-    grpc_byte_buffer *payload;
-    grpc_byte_buffer *reply;
-};
-
 /* A response and the storage that it points to. */
 struct reply {
     reflection_response response;
@@ -60,13 +40,6 @@ struct reply {
     Grpc__Reflection__V1__ErrorResponse error;
 };
 
-static void receive_request(struct reflection_stream *stream);
-static void request_received(struct frontend_tag *tag, bool ok);
-static void response_sent(struct frontend_tag *tag, bool ok);
-static void finish_reflection(struct reflection_stream *stream, enum nk_err err, const char *text);
-static void status_sent(struct frontend_tag *tag, bool ok);
-static void reflection_closed(struct frontend_tag *tag, bool ok);
-static void release_if_done(struct reflection_stream *stream);
 static grpc_byte_buffer *handle_request(struct nk_bytes message);
 static bool build_response(const reflection_request *request, struct reply *reply);
 static void reply_with_file(struct reply *reply, const char *name);
@@ -77,112 +50,37 @@ static void reply_not_found(struct reply *reply, const char *message);
 static void add_file_and_imports(struct reply *reply, struct descriptor_file file);
 static bool find_declaring_file(const char *symbol, struct descriptor_file *out_file);
 
-/* ---- Stream handling ---- */
+/* ---- The stream ---- */
 
-static void start_reflection(struct frontend_call *call)
+static void send_response(struct frontend_stream *stream, struct nk_bytes request)
 {
-    struct reflection_stream *stream = NK_CONTAINER_OF(call, struct reflection_stream, base);
-    stream->pending = 2;
-    stream->closed_tag.event = reflection_closed;
-    stream->received_tag.event = request_received;
-    stream->sent_tag.event = response_sent;
-    stream->status_tag.event = status_sent;
-    frontend_receive_close(stream->base.grpc, &stream->canceled, &stream->closed_tag);
-    receive_request(stream);
+    grpc_byte_buffer *buffer = handle_request(request);
+    if (buffer == NULL) {
+        frontend_stream_fail(stream, NK_INVALID,
+                             "the request is not a valid ServerReflectionRequest");
+        return;
+    }
+    frontend_stream_send(stream, frontend_message_new(buffer, FRONTEND_MESSAGE_APPEND,
+                                                      grpc_byte_buffer_length(buffer)));
 }
 
-const struct frontend_handler frontend_reflection_handler = {
-    .call_bytes = sizeof(struct reflection_stream),
-    .is_public = true,
-    .start = start_reflection,
+/* A small request has a large response, so the next request waits until it has been sent. */
+static bool has_sent_response(const struct frontend_stream *stream)
+{
+    return stream->current == NULL;
+}
+
+static const struct frontend_stream_ops reflection_ops = {
+    .receive = send_response,
+    .can_receive = has_sent_response,
 };
 
-static void receive_request(struct reflection_stream *stream)
-{
-    nk_charge_set_output(&stream->base.stream.charge, 0);
-    frontend_receive_message(stream->base.grpc, &stream->payload, &stream->received_tag);
-}
-
-/* Returns a batch that contains the initial metadata unless it has already been sent. */
-static struct frontend_batch new_send_batch(struct reflection_stream *stream)
-{
-    struct frontend_batch batch = {0};
-    if (!stream->metadata_sent) {
-        frontend_batch_send_metadata(&batch, NULL);
-        stream->metadata_sent = true;
-    }
-    return batch;
-}
-
-static void request_received(struct frontend_tag *tag, bool ok)
-{
-    struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, received_tag);
-    if (!ok || stream->payload == NULL) {
-        finish_reflection(stream, NK_OK, "");
-        return;
-    }
-    frontend_call_read(&stream->base, stream->payload);
-    stream->reply = handle_request(stream->base.message);
-    frontend_call_drop_message(&stream->base);
-    stream->payload = NULL;
-    if (stream->reply == NULL) {
-        finish_reflection(stream, NK_INVALID, "the request is not a valid ServerReflectionRequest");
-        return;
-    }
-    struct frontend_batch batch = new_send_batch(stream);
-    frontend_batch_send_message(&batch, stream->reply);
-    nk_charge_set_output(&stream->base.stream.charge, grpc_byte_buffer_length(stream->reply));
-    atomic_store(&stream->base.is_waiting, true);
-    frontend_batch_start(&batch, stream->base.grpc, &stream->sent_tag);
-}
-
-static void response_sent(struct frontend_tag *tag, bool ok)
-{
-    struct reflection_stream *stream = NK_CONTAINER_OF(tag, struct reflection_stream, sent_tag);
-    grpc_byte_buffer_destroy(stream->reply);
-    stream->reply = NULL;
-    atomic_store(&stream->base.is_waiting, false);
-    if (ok) {
-        receive_request(stream);
-    } else {
-        finish_reflection(stream, NK_CANCELLED, "the client canceled the call");
-    }
-}
-
-static void finish_reflection(struct reflection_stream *stream, enum nk_err err, const char *text)
-{
-    grpc_slice details = grpc_slice_from_static_string(text);
-    struct frontend_batch batch = new_send_batch(stream);
-    frontend_batch_send_status(&batch, err, &details, NULL);
-    frontend_batch_start(&batch, stream->base.grpc, &stream->status_tag);
-}
-
-static void status_sent(struct frontend_tag *tag, bool ok)
-{
-    /* A failure only means that the client has disconnected. */
-    (void)ok;
-    release_if_done(NK_CONTAINER_OF(tag, struct reflection_stream, status_tag));
-}
-
-static void reflection_closed(struct frontend_tag *tag, bool ok)
-{
-    /* The close operation always succeeds. The stream is finished when its pending receive or send
-     * fails. */
-    (void)ok;
-    release_if_done(NK_CONTAINER_OF(tag, struct reflection_stream, closed_tag));
-}
-
-static void release_if_done(struct reflection_stream *stream)
-{
-    NK_ASSERT(stream->pending > 0);
-    if (--stream->pending > 0) {
-        return;
-    }
-    NK_ASSERT(stream->payload == NULL);
-    NK_ASSERT(stream->reply == NULL);
-    frontend_call_finish(&stream->base);
-    frontend_call_free(&stream->base);
-}
+const struct frontend_handler frontend_reflection_handler = {
+    .call_bytes = sizeof(struct frontend_stream),
+    .is_public = true,
+    .start = frontend_stream_start,
+    .stream_ops = &reflection_ops,
+};
 
 /* ---- Responses ---- */
 

@@ -1,145 +1,425 @@
-/* Two threads can try to send concurrently: the owner, when it queues a message or finishes the
- * stream, and the worker, when the previous send completes. Only the thread that sets `sending`
- * proceeds. It checks the queue again after clearing the flag, so that no message is missed. */
+/* Methods, events and gRPC's completions only change the state of a stream. update_stream then
+ * starts the operations that this state calls for, and is the only function that frees a stream. */
 
 #include "services/gateway/grpc/stream.h"
 
 #include <grpc/byte_buffer.h>
 
+#include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/units.h"
 #include "services/gateway/grpc/batch.h"
 
-/* The owner, the close event and the status event each hold a reference. */
-#define INITIAL_REFERENCES 3
+#define CANCELED_TEXT "the client canceled the call"
 
-static void flush_stream(struct frontend_stream *stream);
-static void send_message(struct frontend_stream *stream, grpc_byte_buffer *message);
-static void send_status(struct frontend_stream *stream, const char *text);
-static void stream_closed(struct frontend_tag *tag, bool ok);
-static void stream_sent(struct frontend_tag *tag, bool ok);
-static void status_sent(struct frontend_tag *tag, bool ok);
-static void stream_unref(struct frontend_stream *stream);
-
-void frontend_stream_start(struct frontend_stream *stream)
+void frontend_stream_mark_changed(struct frontend_stream *stream)
 {
-    frontend_call_drop_message(&stream->base);
-    stream->closed_tag.event = stream_closed;
-    stream->sent_tag.event = stream_sent;
-    stream->status_tag.event = status_sent;
-    atomic_init(&stream->next, NULL);
-    atomic_init(&stream->status_text, NULL);
-    atomic_init(&stream->sending, false);
-    atomic_init(&stream->ref_count, INITIAL_REFERENCES);
-    stream->metadata_sent = false;
-    stream->current = NULL;
-    frontend_receive_close(stream->base.grpc, &stream->canceled, &stream->closed_tag);
-}
-
-void frontend_stream_send_latest(struct frontend_stream *stream, grpc_byte_buffer *message)
-{
-    grpc_byte_buffer *replaced = atomic_exchange(&stream->next, message);
-    if (replaced != NULL) {
-        grpc_byte_buffer_destroy(replaced);
+    if (!nk_list_linked(&stream->changed_link)) {
+        nk_list_append(&stream->call.worker->streams.changed, &stream->changed_link);
     }
-    flush_stream(stream);
-    nk_poller_wake(&stream->base.worker->poller);
 }
 
-void frontend_stream_finish(struct frontend_stream *stream, enum nk_err err, const char *text)
+/* The worker may free the event and its stream as soon as the event has been pushed. */
+static void post_event(struct frontend_event *event)
 {
+    struct frontend_worker *worker = event->stream->call.worker;
+    if (nk_mpsc_push(&worker->streams.events, &event->node)) {
+        nk_poller_wake(&worker->poller);
+    }
+}
+
+/* ---- Messages ---- */
+
+struct frontend_message *frontend_message_new(grpc_byte_buffer *buffer,
+                                              enum frontend_message_rule rule, size_t output_bytes)
+{
+    struct frontend_message *message = nk_alloc(sizeof *message);
+    *message =
+        (struct frontend_message){.buffer = buffer, .output_bytes = output_bytes, .rule = rule};
+    return message;
+}
+
+void frontend_message_resize(struct frontend_message *message, size_t output_bytes)
+{
+    struct frontend_stream *stream = message->event.stream;
+    if (output_bytes != message->output_bytes) {
+        atomic_fetch_add(&stream->output_bytes, output_bytes - message->output_bytes);
+        stream->has_output_changed = true;
+        message->output_bytes = output_bytes;
+    }
+}
+
+static void free_message(struct frontend_stream *stream, struct frontend_message *message)
+{
+    if (stream->ops->release != NULL) {
+        stream->ops->release(stream, message);
+    }
+    frontend_message_resize(message, 0);
+    grpc_byte_buffer_destroy(message->buffer);
+    nk_free(message);
+}
+
+void frontend_message_queue_init(struct frontend_message_queue *queue)
+{
+    nk_list_init(&queue->messages);
+    nk_list_init(&queue->link);
+}
+
+/* Removes the first message of a queue, or returns NULL. */
+static struct frontend_message *take_message(struct frontend_message_queue *queue)
+{
+    struct frontend_message *message =
+        NK_LIST_FIRST(struct frontend_message, &queue->messages, link);
+    if (message != NULL) {
+        nk_list_remove(&message->link);
+    }
+    if (nk_list_empty(&queue->messages)) {
+        nk_list_remove(&queue->link);
+    }
+    return message;
+}
+
+static void discard_messages(struct frontend_stream *stream, struct frontend_message_queue *queue)
+{
+    for (struct frontend_message *message; (message = take_message(queue)) != NULL;) {
+        free_message(stream, message);
+    }
+}
+
+static void append_message(struct frontend_stream *stream, struct frontend_message *message)
+{
+    struct frontend_message_queue *queue = message->queue;
+    if (queue == NULL) {
+        queue = &stream->main_queue;
+        nk_list_remove(&queue->link);
+        nk_list_prepend(&stream->ready, &queue->link);
+    } else if (!nk_list_linked(&queue->link)) {
+        nk_list_append(&stream->ready, &queue->link);
+    }
+    nk_list_append(&queue->messages, &message->link);
+}
+
+static void deliver_message(struct frontend_event *event)
+{
+    struct frontend_stream *stream = event->stream;
+    struct frontend_message *message = NK_CONTAINER_OF(event, struct frontend_message, event);
+    struct frontend_message_queue *queue =
+        message->queue != NULL ? message->queue : &stream->main_queue;
+    stream->has_output_changed |= message->output_bytes > 0;
+    if (message->rule == FRONTEND_MESSAGE_REPLACE) {
+        discard_messages(stream, queue);
+    }
+    if (stream->state >= FRONTEND_STREAM_FAILED ||
+        (message->rule == FRONTEND_MESSAGE_IF_EMPTY && !nk_list_empty(&queue->messages))) {
+        free_message(stream, message);
+    } else {
+        append_message(stream, message);
+    }
+    frontend_stream_mark_changed(stream);
+}
+
+void frontend_stream_send(struct frontend_stream *stream, struct frontend_message *message)
+{
+    message->event.stream = stream;
+    atomic_fetch_add(&stream->output_bytes, message->output_bytes);
+    deliver_message(&message->event);
+}
+
+void frontend_stream_post(struct frontend_stream *stream, struct frontend_message *message)
+{
+    message->event = (struct frontend_event){.stream = stream, .deliver = deliver_message};
+
+    /* The message is charged at once, because the event loop consults the budget before it produces
+     * the next one. If the worker sets the charge at the same time, either total may prevail until
+     * the worker has handled this message. */
+    if (message->output_bytes > 0) {
+        size_t previous_bytes = atomic_fetch_add(&stream->output_bytes, message->output_bytes);
+        nk_charge_set_output(&stream->call.frames.charge, previous_bytes + message->output_bytes);
+    }
+    post_event(&message->event);
+}
+
+void frontend_stream_remove_queue(struct frontend_stream *stream,
+                                  struct frontend_message_queue *queue, bool keeps_messages)
+{
+    if (!keeps_messages) {
+        discard_messages(stream, queue);
+    }
+    for (struct frontend_message *message; (message = take_message(queue)) != NULL;) {
+        message->queue = NULL;
+        append_message(stream, message);
+    }
+    if (stream->current != NULL && stream->current->queue == queue) {
+        stream->current->queue = NULL;
+    }
+}
+
+/* ---- Tasks ---- */
+
+static void finish_task(struct frontend_event *event)
+{
+    struct frontend_task *task = NK_CONTAINER_OF(event, struct frontend_task, event);
+    frontend_stream_mark_changed(event->stream);
+    nk_list_remove(&task->link);
+    task->finish(task);
+}
+
+static void add_task(struct frontend_stream *stream, struct frontend_task *task,
+                     void (*finish)(struct frontend_task *task))
+{
+    NK_ASSERT(stream->state < FRONTEND_STREAM_FAILED);
+    task->event = (struct frontend_event){.stream = stream, .deliver = finish_task};
+    task->finish = finish;
+    nk_list_append(&stream->tasks, &task->link);
+}
+
+void frontend_stream_submit(struct frontend_stream *stream, struct frontend_task *task,
+                            struct gateway_request *request,
+                            void (*finish)(struct frontend_task *task))
+{
+    task->request = request;
+    add_task(stream, task, finish);
+    stream->call.worker->has_requests |= gateway_enqueue(frontend_stream_gateway(stream), request);
+}
+
+static void complete_watch(struct gateway_watch *base, enum nk_err err)
+{
+    struct frontend_watch *watch = NK_CONTAINER_OF(base, struct frontend_watch, base);
+    watch->err = err;
+    frontend_task_complete(&watch->task);
+}
+
+void frontend_stream_open_watch(struct frontend_stream *stream, struct frontend_watch *watch,
+                                void (*finish)(struct frontend_task *task))
+{
+    watch->base.caller = stream->call.caller;
+    watch->base.closed = complete_watch;
+    watch->task.watch = &watch->base;
+    add_task(stream, &watch->task, finish);
+    gateway_watch_open(frontend_stream_gateway(stream), &watch->base);
+}
+
+void frontend_watch_fail_stream(struct frontend_task *task)
+{
+    const struct frontend_watch *watch = NK_CONTAINER_OF(task, struct frontend_watch, task);
+    frontend_stream_fail(task->event.stream, watch->err, watch->base.text);
+}
+
+void frontend_task_complete(struct frontend_task *task)
+{
+    post_event(&task->event);
+}
+
+void frontend_task_cancel(struct frontend_task *task)
+{
+    struct gateway *gateway = frontend_stream_gateway(task->event.stream);
+    if (!task->is_canceled && task->request != NULL) {
+        gateway_cancel(gateway, task->request);
+    } else if (!task->is_canceled) {
+        gateway_watch_close(gateway, task->watch);
+    }
+    task->is_canceled = true;
+}
+
+/* ---- The status ---- */
+
+static void set_status(struct frontend_stream *stream, enum frontend_stream_state state,
+                       enum nk_err err, const char *text)
+{
+    stream->call.worker->streams.ending_count += stream->state == FRONTEND_STREAM_OPEN;
+    stream->state = state;
+    frontend_call_translate(&stream->call, &err, &text);
     stream->status_err = err;
-    atomic_store(&stream->status_text, text);
-    flush_stream(stream);
-    nk_poller_wake(&stream->base.worker->poller);
-    stream_unref(stream);
+    grpc_slice_unref(stream->status_text);
+    stream->status_text = grpc_slice_from_copied_string(text);
+    frontend_stream_mark_changed(stream);
 }
 
-static void flush_stream(struct frontend_stream *stream)
+void frontend_stream_drain(struct frontend_stream *stream, enum nk_err err, const char *text)
 {
-    while (atomic_load(&stream->next) != NULL || atomic_load(&stream->status_text) != NULL) {
-        if (atomic_exchange(&stream->sending, true)) {
-            return;
-        }
-        const char *status_text = atomic_load(&stream->status_text);
-        if (status_text != NULL) {
-            /* `sending` stays set, because nothing may be sent after the status. */
-            send_status(stream, status_text);
-            return;
-        }
-        grpc_byte_buffer *message = atomic_exchange(&stream->next, NULL);
-        if (message != NULL) {
-            send_message(stream, message);
-            return;
-        }
-        atomic_store(&stream->sending, false);
+    if (stream->state < FRONTEND_STREAM_FAILED && stream->status_err == NK_OK) {
+        set_status(stream, FRONTEND_STREAM_DRAINING, err, text);
     }
 }
 
-static void send_message(struct frontend_stream *stream, grpc_byte_buffer *message)
+void frontend_stream_fail(struct frontend_stream *stream, enum nk_err err, const char *text)
 {
-    struct frontend_batch batch = {0};
-    if (!stream->metadata_sent) {
-        frontend_batch_send_metadata(&batch, stream->metadata);
-        stream->metadata_sent = true;
+    if (stream->state >= FRONTEND_STREAM_FAILED) {
+        return;
     }
-    frontend_batch_send_message(&batch, message);
-    stream->current = message;
-    atomic_store(&stream->base.is_waiting, true);
-    frontend_batch_start(&batch, stream->base.grpc, &stream->sent_tag);
+    set_status(stream, FRONTEND_STREAM_FAILED, err, text);
+    NK_LIST_FOR_EACH_SAFE (struct frontend_message_queue, queue, &stream->ready, link) {
+        discard_messages(stream, queue);
+    }
+    NK_LIST_FOR_EACH (struct frontend_task, task, &stream->tasks, link) {
+        frontend_task_cancel(task);
+    }
 }
 
-static void send_status(struct frontend_stream *stream, const char *text)
+static void drain_revoked_stream(struct frontend_call *call, enum nk_err err, const char *text)
+{
+    frontend_stream_drain(NK_CONTAINER_OF(call, struct frontend_stream, call), err, text);
+}
+
+/* ---- gRPC operations ---- */
+
+/* Starts sending the next message, the status or the initial metadata, if any of them is due. */
+static void send_next(struct frontend_stream *stream)
 {
     struct frontend_batch batch = {0};
-    if (!stream->metadata_sent) {
+    if (!stream->has_sent_metadata) {
         frontend_batch_send_metadata(&batch, stream->metadata);
     }
-    grpc_slice details = grpc_slice_from_static_string(text);
-    frontend_batch_send_status(&batch, stream->status_err, &details, NULL);
-    frontend_batch_start(&batch, stream->base.grpc, &stream->status_tag);
+    if (!nk_list_empty(&stream->ready)) {
+        struct frontend_message *message =
+            take_message(NK_LIST_FIRST(struct frontend_message_queue, &stream->ready, link));
+        if (message->buffer == NULL) {
+            message->buffer = stream->ops->pack(stream, message);
+        }
+        stream->current = message;
+        frontend_batch_send_message(&batch, message->buffer);
+    } else if (stream->state == FRONTEND_STREAM_FAILED ||
+               (stream->state == FRONTEND_STREAM_DRAINING && nk_list_empty(&stream->tasks))) {
+        stream->state = FRONTEND_STREAM_FINISHED;
+        frontend_batch_send_status(&batch, stream->status_err, &stream->status_text, NULL);
+    } else if (stream->has_sent_metadata || !stream->sends_metadata_first) {
+        return;
+    }
+    stream->has_sent_metadata = true;
+    stream->is_sending = true;
+    stream->call.is_waiting = true;
+    frontend_batch_start(&batch, stream->call.grpc, &stream->sent_tag);
+    nk_poller_wake(&stream->call.worker->poller);
 }
 
-static void stream_closed(struct frontend_tag *tag, bool ok)
+static void free_stream(struct frontend_stream *stream)
+{
+    NK_ASSERT(nk_list_empty(&stream->ready) && atomic_load(&stream->output_bytes) == 0);
+    if (stream->ops->close != NULL) {
+        stream->ops->close(stream);
+    }
+    grpc_slice_unref(stream->status_text);
+    frontend_call_free(&stream->call);
+}
+
+/* Starts the operations that are due, or frees the stream if nothing refers to it any longer. */
+static void update_stream(struct frontend_stream *stream)
+{
+    const struct frontend_stream_ops *ops = stream->ops;
+    nk_list_remove(&stream->changed_link);
+    if (stream->state < FRONTEND_STREAM_FINISHED && !stream->is_sending) {
+        send_next(stream);
+    }
+    if (stream->has_output_changed) {
+        stream->has_output_changed = false;
+        stream->call.unsent_bytes = atomic_load(&stream->output_bytes);
+        nk_charge_set_output(&stream->call.frames.charge, stream->call.unsent_bytes);
+    }
+    if (stream->state == FRONTEND_STREAM_OPEN && ops->receive != NULL && !stream->is_receiving &&
+        (ops->can_receive == NULL || ops->can_receive(stream))) {
+        stream->is_receiving = true;
+        frontend_receive_message(stream->call.grpc, &stream->received, &stream->received_tag);
+    }
+    if (stream->state == FRONTEND_STREAM_CLOSED && !stream->is_receiving && !stream->is_sending &&
+        nk_list_empty(&stream->tasks)) {
+        free_stream(stream);
+    }
+}
+
+static void handle_received(struct frontend_tag *tag, bool ok)
+{
+    /* There is no message if the client has half-closed the stream or the call has failed. */
+    (void)ok;
+    struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, received_tag);
+    stream->is_receiving = false;
+    if (stream->received == NULL) {
+        frontend_stream_drain(stream, NK_OK, "");
+    } else {
+        frontend_call_read(&stream->call, stream->received);
+        stream->received = NULL;
+        if (stream->state < FRONTEND_STREAM_FAILED) {
+            stream->ops->receive(stream, stream->call.message);
+        }
+        frontend_call_drop_message(&stream->call);
+    }
+    update_stream(stream);
+}
+
+static void handle_sent(struct frontend_tag *tag, bool ok)
+{
+    struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, sent_tag);
+    stream->is_sending = false;
+    stream->call.is_waiting = false;
+    if (stream->current != NULL) {
+        /* The queue moves behind all queues that have become ready during the send. */
+        struct frontend_message_queue *queue = stream->current->queue;
+        if (queue != NULL && nk_list_linked(&queue->link)) {
+            nk_list_remove(&queue->link);
+            nk_list_append(&stream->ready, &queue->link);
+        }
+        free_message(stream, stream->current);
+        stream->current = NULL;
+    }
+    if (!ok) {
+        frontend_stream_fail(stream, NK_CANCELLED, CANCELED_TEXT);
+    }
+    update_stream(stream);
+}
+
+static void handle_closed(struct frontend_tag *tag, bool ok)
 {
     /* This operation always succeeds. */
     (void)ok;
     struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, closed_tag);
-    frontend_call_finish(&stream->base);
-    stream->closed(stream);
-    stream_unref(stream);
+    frontend_stream_fail(stream, NK_CANCELLED, CANCELED_TEXT);
+    stream->state = FRONTEND_STREAM_CLOSED;
+    stream->call.worker->streams.ending_count--;
+    frontend_call_finish(&stream->call);
+    update_stream(stream);
 }
 
-static void stream_sent(struct frontend_tag *tag, bool ok)
+void frontend_stream_start(struct frontend_call *call)
 {
-    /* If the send failed, the client has disconnected and the close event will follow. */
-    (void)ok;
-    struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, sent_tag);
-    grpc_byte_buffer_destroy(stream->current);
-    stream->current = NULL;
-    if (atomic_load(&stream->next) == NULL) {
-        nk_charge_set_output(&stream->base.stream.charge, 0);
-    }
-    atomic_store(&stream->base.is_waiting, false);
-    atomic_store(&stream->sending, false);
-    flush_stream(stream);
-}
-
-static void status_sent(struct frontend_tag *tag, bool ok)
-{
-    (void)ok;
-    stream_unref(NK_CONTAINER_OF(tag, struct frontend_stream, status_tag));
-}
-
-static void stream_unref(struct frontend_stream *stream)
-{
-    if (atomic_fetch_sub(&stream->ref_count, 1) > 1) {
+    /* The gateway authorizes a single request, but a bidirectional stream may never send one. */
+    const struct frontend_handler *handler = call->method->handler;
+    if (!handler->has_payload && !handler->is_public && !frontend_call_authorize(call)) {
         return;
     }
-    NK_ASSERT(stream->current == NULL);
-    grpc_byte_buffer *unsent = atomic_load(&stream->next);
-    if (unsent != NULL) {
-        grpc_byte_buffer_destroy(unsent);
+    struct frontend_stream *stream = NK_CONTAINER_OF(call, struct frontend_stream, call);
+    stream->ops = handler->stream_ops;
+    stream->status_text = grpc_empty_slice();
+    stream->received_tag.event = handle_received;
+    stream->sent_tag.event = handle_sent;
+    stream->closed_tag.event = handle_closed;
+    frontend_message_queue_init(&stream->main_queue);
+    nk_list_init(&stream->ready);
+    nk_list_init(&stream->tasks);
+    nk_list_init(&stream->changed_link);
+    call->revoked = drain_revoked_stream;
+    gateway_caller_forget_proof(&call->caller);
+    frontend_receive_close(call->grpc, &stream->canceled, &stream->closed_tag);
+    if (stream->ops->open != NULL) {
+        stream->ops->open(stream, call->message);
     }
-    frontend_call_free(&stream->base);
+    frontend_call_drop_message(call);
+    update_stream(stream);
+}
+
+/* ---- The worker's interface ---- */
+
+void frontend_streams_handle_events(struct frontend_worker *worker)
+{
+    struct nk_mpsc_node *node = nk_mpsc_take_all(&worker->streams.events);
+    while (node != NULL) {
+        struct frontend_event *event = NK_CONTAINER_OF(node, struct frontend_event, node);
+        node = node->next;
+        event->deliver(event);
+    }
+}
+
+void frontend_streams_update(struct frontend_worker *worker)
+{
+    while (!nk_list_empty(&worker->streams.changed)) {
+        update_stream(
+            NK_LIST_FIRST(struct frontend_stream, &worker->streams.changed, changed_link));
+    }
 }

@@ -122,7 +122,7 @@ static void send_response(struct unary_call *call)
         trailer = grpc_header_nonbin_value_is_legal(call->hint.value) ? &call->hint : NULL;
     }
     frontend_batch_send_status(&batch, err, err != NK_OK ? &text : NULL, trailer);
-    atomic_store_explicit(&call->base.is_waiting, true, memory_order_relaxed);
+    call->base.is_waiting = true;
     frontend_batch_start(&batch, call->base.grpc, &call->sent_tag);
     grpc_slice_unref(text);
 }
@@ -153,7 +153,7 @@ static void start_unary_call(struct frontend_call *base)
     request->message = base->message;
     request->deadline_us = frontend_deadline_us(base);
     request->done = call_done;
-    request->charge = &base->stream.charge;
+    request->charge = &base->frames.charge;
 
     /* Reading the message has just released at least this much. */
     nk_charge_add(request->charge, GATEWAY_REQUEST_COPIES * base->message.size);

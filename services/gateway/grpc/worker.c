@@ -6,10 +6,9 @@
  *   4. Wake the event loop once for all new requests.
  *
  * The worker sleeps in its own poller and not in the completion queue, so it is not woken when
- * another thread completes an operation. Our threads therefore wake the worker after they have
- * started an operation. gRPC also completes operations on its own threads, and any thread that
- * polls may read any socket. Such events follow shortly after the worker's own I/O, so the worker
- * polls again with an exponential backoff.
+ * another thread completes an operation. gRPC completes some operations on its own threads, and any
+ * thread that polls may read any socket. Such events follow shortly after the worker's own I/O, so
+ * the worker polls again with an exponential backoff.
  *
  * The completion queue must not be used after it has been shut down, so it is reference counted
  * (see frontend_queue_ref). Each call holds a reference from its request until its release, and the
@@ -98,9 +97,13 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
     worker->recheck_us = RECHECK_US;
 
     /* The server holds the first reference. */
-    atomic_init(&worker->ref_count, 1);
+    worker->ref_count = 1;
     nk_mpsc_init(&worker->unary.responses);
-    frontend_pipelines_init(worker);
+    nk_mpsc_init(&worker->streams.events);
+    nk_list_init(&worker->streams.changed);
+    nk_reclaim_queue_init(&worker->pipelines.reclaimed, options.budget,
+                          nk_poller_waker(&worker->poller));
+    nk_list_init(&worker->pipelines.streams);
     nk_list_init(&worker->health_watches);
     nk_list_init(&worker->calls);
     nk_poller_wake(&worker->poller);
@@ -130,6 +133,18 @@ static bool are_workers_running(const struct gateway_grpc *frontend, uint64_t no
     return are_running;
 }
 
+static void reauthorize_if_due(struct frontend_worker *worker)
+{
+    uint64_t generation = gateway_permissions_generation(worker->frontend->gateway);
+    if (generation != worker->permissions_generation) {
+        worker->permissions_generation = generation;
+
+        /* The gateway has closed the affected watches, and their errors must precede the status. */
+        frontend_streams_handle_events(worker);
+        frontend_reauthorize_calls(worker);
+    }
+}
+
 /* Runs the periodic tasks if they are due, and returns the time of their next run. */
 static uint64_t run_periodic_tasks(struct frontend_worker *worker, uint64_t now_us)
 {
@@ -138,6 +153,7 @@ static uint64_t run_periodic_tasks(struct frontend_worker *worker, uint64_t now_
         atomic_store(&worker->heartbeat_us, now_us);
         nk_bridge_check_stalls(worker->bridge, now_us);
         frontend_check_calls(worker, now_us);
+        reauthorize_if_due(worker);
         frontend_pipelines_check(worker);
         if (owns_listener(worker) && nk_listener_check(&frontend->listener) &&
             are_workers_running(frontend, now_us)) {
@@ -186,7 +202,6 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
         break;
     case FRONTEND_WORKER_AWAITING_PARTIAL_CALLS:
         if (has_timed_out || worker->arrived_count >= worker->connections.progress.stream_count) {
-            frontend_tsan_release(&worker->stopped_tag);
             grpc_server_shutdown_and_notify(worker->server, worker->queue, &worker->stopped_tag);
             enter_state(worker, FRONTEND_WORKER_DRAINING, UINT64_MAX);
         }
@@ -198,9 +213,7 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
         }
         break;
     case FRONTEND_WORKER_SENDING_LAST_RESPONSES:
-        if (has_timed_out ||
-            (worker->unary.open_count == 0 && nk_list_empty(&worker->pipelines.streams) &&
-             atomic_load(&worker->draining_watch_call_count) == 0)) {
+        if (has_timed_out || (worker->unary.open_count == 0 && worker->streams.ending_count == 0)) {
             grpc_server_cancel_all_calls(worker->server);
             enter_state(worker, FRONTEND_WORKER_FLUSHING, now_us + FLUSH_TIMEOUT_US);
         }
@@ -234,7 +247,6 @@ static size_t handle_completions(struct frontend_worker *worker)
             grpc_completion_queue_next(worker->queue, gpr_inf_past(GPR_CLOCK_MONOTONIC), NULL);
         if (event.type == GRPC_OP_COMPLETE) {
             struct frontend_tag *tag = event.tag;
-            frontend_tsan_acquire(tag);
             tag->event(tag, event.success != 0);
             event_count++;
             fruitless_count = 0;
@@ -255,7 +267,9 @@ static size_t handle_completions(struct frontend_worker *worker)
  * sockets. */
 static size_t transfer_data(struct frontend_worker *worker)
 {
-    frontend_pipelines_send_results(worker);
+    frontend_pipelines_cancel_reclaimed(worker);
+    frontend_streams_handle_events(worker);
+    frontend_streams_update(worker);
     while (frontend_unary_send_responses(worker, RESPONSES_PER_BRIDGE)) {
         (void)nk_poller_dispatch(&worker->poller);
     }
@@ -324,7 +338,8 @@ void frontend_worker_iterate(struct frontend_worker *worker)
 
 bool frontend_worker_has_work(struct frontend_worker *worker)
 {
-    return worker->has_backlog || nk_poller_is_woken(&worker->poller);
+    return worker->has_backlog || !nk_list_empty(&worker->streams.changed) ||
+           nk_poller_is_woken(&worker->poller);
 }
 
 void frontend_worker_run(struct frontend_worker *worker)

@@ -2,7 +2,7 @@
 instrumented, so ThreadSanitizer cannot see their synchronization and reports false data races.
 
 NoriKV code is still checked. It is annotated wherever a library passes memory from one NoriKV
-thread to another (see services/gateway/grpc/internal.h and common/env_zmq)."""
+thread to another (see common/env_zmq)."""
 
 import os
 import re
