@@ -98,10 +98,8 @@ struct gateway {
     /* The time of the gRPC port's last heartbeat, or 0 if there has been no heartbeat. */
     _Atomic uint64_t port_heartbeat_us;
 
-    /* Copies of the event loop's state. The first is `authorized_generation` at the end of the last
-     * tick. */
+    /* A copy of `authorized_generation` at the end of the last tick. */
     _Atomic uint64_t permissions_generation;
-    _Atomic uint32_t cluster_version;
 
     /* The remaining fields belong to the event loop thread unless noted otherwise. */
     uint64_t released_count;
@@ -243,11 +241,6 @@ const char *gateway_http_address(const struct gateway *gateway)
 bool gateway_has_users(const struct gateway *gateway)
 {
     return gateway->context.secret != NULL;
-}
-
-uint32_t gateway_cluster_version(const struct gateway *gateway)
-{
-    return atomic_load(&gateway->cluster_version);
 }
 
 bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller)
@@ -874,9 +867,6 @@ static void apply_cluster_state(struct gateway *gateway)
     gateway_dispatcher_update_cluster(gateway->dispatcher, cluster, now_us(gateway));
     cluster_watches_publish(gateway->cluster_watches, cluster);
     publish_processes(gateway, cluster);
-    if (nk_cluster_version(cluster) != 0) {
-        atomic_store(&gateway->cluster_version, nk_cluster_version(cluster));
-    }
     health_monitor_update_bootstrap(gateway->monitor, cluster);
     nk_gauge_set(&gateway->metrics.epoch, (int64_t)nk_cluster_epoch(cluster));
 

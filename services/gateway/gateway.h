@@ -28,9 +28,6 @@ const char *gateway_http_address(const struct gateway *gateway);
 /* Returns whether the cluster can have users, which requires a cluster secret. Thread-safe. */
 bool gateway_has_users(const struct gateway *gateway);
 
-/* Returns the last known cluster version, or 0 if it has never been known. Thread-safe. */
-uint32_t gateway_cluster_version(const struct gateway *gateway);
-
 /* Verifies the caller's credentials and sets caller->user. Later checks of the same caller do not
  * repeat the verification. The user is unknown while the user list is loading, and if the
  * credentials are invalid, which is not audited. Then assigns caller->account, unless it is NULL,
