@@ -146,10 +146,11 @@ struct gateway {
     struct etcd_calls etcd_calls;
     struct etcd_watches *etcd_watches;
 
-    /* The heartbeats of all kinds of watches, and the watches of the kind
-     * GATEWAY_WATCH_HEARTBEAT. */
+    /* The heartbeats of all kinds of watches. */
     struct nk_heap heartbeats;
-    struct nk_list heartbeat_streams;
+
+    /* The open watches that no module authorizes. See watch_kind.authorize. */
+    struct nk_list plain_watches;
 
     /* The metrics registry points into this struct, so the registry must not be rendered after
      * deinit. */
@@ -185,8 +186,6 @@ static void open_member(struct gateway *gateway);
 static void open_key_watches(struct gateway *gateway);
 static void open_lock_waits(struct gateway *gateway);
 static void open_etcd_api(struct gateway *gateway);
-static enum nk_err reject_stopping_watch(struct gateway_watch *watch);
-static enum nk_err set_overloaded(struct gateway_watch *watch, const char *message);
 static uint64_t send_heartbeats(struct gateway *gateway, uint64_t now);
 static void publish_processes(struct gateway *gateway, const struct nk_cluster *cluster);
 static void announce_expirations(struct gateway *gateway);
@@ -204,7 +203,6 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
 static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
 static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
 static void terminate_all_watches(struct gateway *gateway);
-static enum nk_err authorize_cluster_watch(struct gateway *gateway, struct gateway_watch *watch);
 static void reauthorize_watches(struct gateway *gateway);
 static bool is_grpc_port_healthy(struct gateway *gateway, uint64_t now);
 static uint64_t poll_interval_min_us(const struct gateway *gateway);
@@ -215,6 +213,178 @@ static void probe_done(struct gateway_request *request);
 static bool transition_from_live(_Atomic int *progress, enum gateway_progress to);
 static bool register_submission(struct gateway *gateway);
 static void wake_loop_if_first(struct gateway *gateway, bool first);
+
+/* ---- Kinds of watches ---- */
+
+/* Describes how the gateway serves one kind of watch. The functions before `add` may be NULL. */
+struct watch_kind {
+    /* The status of a watch that a shutdown rejects. */
+    enum nk_err stopping_err;
+    const char *stopping_text;
+
+    /* Whether a new watch counts toward the rate limit. */
+    bool is_rate_limited;
+
+    /* Whether a new watch is added even while the user list is loading. */
+    bool ignores_user_list;
+
+    /* Checks the permission of a watch, and sets its `text` on failure. The gateway calls it for a
+     * new watch and whenever the permissions change, and also ends such a watch at shutdown. If it
+     * is NULL, the module of the kind does all of that. */
+    enum nk_err (*authorize)(struct gateway *gateway, struct gateway_watch *watch);
+
+    /* Ends an added watch that the budget has reclaimed. By default, the watch ends at once. */
+    void (*reclaim)(struct gateway *gateway, struct gateway_watch *watch);
+
+    /* Returns the packed heartbeat, which is empty by default. */
+    struct nk_bytes (*heartbeat)(const struct gateway_watch *watch);
+
+    /* Implements gateway_watch_consumed on any thread. Returns true to wake the event loop. */
+    bool (*consumed)(struct gateway *gateway, struct gateway_watch *watch, size_t size);
+
+    /* `add` sets the watch's `entry`, or its `text` on failure. `remove` is called only for a watch
+     * that has an entry, and clears it. */
+    enum nk_err (*add)(struct gateway *gateway, struct gateway_watch *watch);
+    void (*remove)(struct gateway *gateway, struct gateway_watch *watch);
+};
+
+static enum nk_err authorize_cluster_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    struct nk_text text;
+    nk_text_init(&text, watch->text, sizeof watch->text);
+    return gateway_authorize(gateway, &watch->caller, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0},
+                             &text);
+}
+
+static enum nk_err add_cluster_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    cluster_watches_add(gateway->cluster_watches, watch);
+    return NK_OK;
+}
+
+static void remove_cluster_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    cluster_watches_remove(gateway->cluster_watches, watch);
+}
+
+static void reclaim_key_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    key_watches_fail(gateway->key_watches, watch, NK_BUSY, GATEWAY_RECLAIMED_TEXT);
+}
+
+static bool consume_key_watch(struct gateway *gateway, struct gateway_watch *watch, size_t size)
+{
+    return key_watches_consumed(gateway->key_watches, watch, size);
+}
+
+static enum nk_err add_key_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    return key_watches_add(gateway->key_watches, watch, now_us(gateway));
+}
+
+static void remove_key_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    key_watches_remove(gateway->key_watches, watch);
+}
+
+static enum nk_err add_lock_wait(struct gateway *gateway, struct gateway_watch *watch)
+{
+    return lock_waits_add(gateway->lock_waits, watch);
+}
+
+static void remove_lock_wait(struct gateway *gateway, struct gateway_watch *watch)
+{
+    lock_waits_remove(gateway->lock_waits, watch);
+}
+
+/* Validates and authorizes a Heartbeat stream. A missing or stale user list is no evidence against
+ * the credentials, and the stream is checked again when the list arrives. */
+static enum nk_err authorize_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
+{
+    char message[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, message, sizeof message);
+    enum nk_err err = heartbeat_request_validate(watch->message, &text);
+    if (err == NK_OK) {
+        err = gateway_authorize(gateway, &watch->caller, GATEWAY_PERMISSION_VIEW,
+                                (struct nk_bytes){0}, &text);
+    }
+    if (err == NK_OK || err == NK_UNAVAILABLE) {
+        return NK_OK;
+    }
+    nk_text_init(&text, watch->text, sizeof watch->text);
+    gateway_status_text(gateway_status_of(err), message, &text);
+    return err;
+}
+
+static enum nk_err add_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
+{
+    watch->entry = gateway;
+    nk_gauge_add(&gateway->metrics.heartbeat_streams, 1);
+    return NK_OK;
+}
+
+static void remove_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
+{
+    watch->entry = NULL;
+    nk_gauge_add(&gateway->metrics.heartbeat_streams, -1);
+}
+
+static bool consume_etcd_stream(struct gateway *gateway, struct gateway_watch *watch, size_t size)
+{
+    return etcd_watches_consumed(gateway->etcd_watches, watch, size);
+}
+
+static enum nk_err add_etcd_stream(struct gateway *gateway, struct gateway_watch *watch)
+{
+    return etcd_watches_add(gateway->etcd_watches, watch);
+}
+
+static void remove_etcd_stream(struct gateway *gateway, struct gateway_watch *watch)
+{
+    (void)gateway;
+    etcd_watches_remove(watch);
+}
+
+static const struct watch_kind watch_kinds[] = {
+    [GATEWAY_WATCH_CLUSTER] = {NK_UNAVAILABLE, "NOT_LEADER: the gateway is shutting down",
+                               .authorize = authorize_cluster_watch, .add = add_cluster_watch,
+                               .remove = remove_cluster_watch},
+    [GATEWAY_WATCH_KEYS] = {NK_INTERRUPTED, KEY_WATCHES_STOPPING_TEXT, .is_rate_limited = true,
+                            .reclaim = reclaim_key_watch, .consumed = consume_key_watch,
+                            .add = add_key_watch, .remove = remove_key_watch},
+    [GATEWAY_WATCH_LOCK] = {NK_INTERRUPTED, GATEWAY_STOPPING_TEXT,
+                            .heartbeat = lock_waits_heartbeat, .add = add_lock_wait,
+                            .remove = remove_lock_wait},
+    [GATEWAY_WATCH_HEARTBEAT] = {NK_INTERRUPTED, GATEWAY_STOPPING_TEXT, .ignores_user_list = true,
+                                 .authorize = authorize_heartbeat_stream,
+                                 .add = add_heartbeat_stream, .remove = remove_heartbeat_stream},
+    [GATEWAY_WATCH_ETCD] = {NK_INTERRUPTED, GATEWAY_STOPPING_TEXT, .consumed = consume_etcd_stream,
+                            .add = add_etcd_stream, .remove = remove_etcd_stream},
+};
+static_assert(NK_COUNT_OF(watch_kinds) == GATEWAY_WATCH_KIND_COUNT, "every kind needs a row");
+
+static const struct watch_kind *kind_of(const struct gateway_watch *watch)
+{
+    return &watch_kinds[watch->kind];
+}
+
+/* Sets the message of a watch that ends because of a shutdown, and returns its error.
+ * Thread-safe. */
+static enum nk_err reject_stopping_watch(struct gateway_watch *watch)
+{
+    (void)snprintf(watch->text, sizeof watch->text, "%s", kind_of(watch)->stopping_text);
+    return kind_of(watch)->stopping_err;
+}
+
+/* Sets the message of a watch that ends because of an overload, and returns its error. */
+static enum nk_err set_overloaded(struct gateway_watch *watch, const char *message)
+{
+    struct nk_text text;
+    nk_text_init(&text, watch->text, sizeof watch->text);
+    gateway_status_text(gateway_status_of(NK_BUSY), message, &text);
+    return NK_BUSY;
+}
 
 /* ---- Frontend interface ---- */
 
@@ -323,6 +493,7 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch)
 {
     enum nk_err err = NK_OK;
+    nk_list_init(&watch->link);
     if (!register_submission(gateway)) {
         err = reject_stopping_watch(watch);
     } else if (watch->caller.account != NULL &&
@@ -349,9 +520,8 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
 
 void gateway_watch_consumed(struct gateway *gateway, struct gateway_watch *watch, size_t size)
 {
-    wake_loop_if_first(gateway, watch->kind == GATEWAY_WATCH_ETCD
-                                    ? etcd_watches_consumed(gateway->etcd_watches, watch, size)
-                                    : key_watches_consumed(gateway->key_watches, watch, size));
+    const struct watch_kind *kind = kind_of(watch);
+    wake_loop_if_first(gateway, kind->consumed != NULL && kind->consumed(gateway, watch, size));
 }
 
 enum nk_err gateway_caller_json(struct gateway *gateway, const struct gateway_caller *caller,
@@ -457,7 +627,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     open_lock_waits(gateway);
     open_etcd_api(gateway);
     nk_heap_init(&gateway->heartbeats);
-    nk_list_init(&gateway->heartbeat_streams);
+    nk_list_init(&gateway->plain_watches);
     nk_heap_init(&gateway->waiting_requests);
     nk_heap_init(&gateway->waiting_watches);
     nk_shared_bytes_init(&gateway->processes);
@@ -1053,76 +1223,14 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
     }
 }
 
-/* Sets the message of a watch that ends because of a shutdown, and returns its error.
- * Thread-safe. */
-static enum nk_err reject_stopping_watch(struct gateway_watch *watch)
-{
-    if (watch->kind == GATEWAY_WATCH_CLUSTER) {
-        return NK_UNAVAILABLE;
-    }
-    if (watch->kind == GATEWAY_WATCH_KEYS) {
-        return key_watches_reject_stopping(watch);
-    }
-    (void)snprintf(watch->text, sizeof watch->text, GATEWAY_STOPPING_TEXT);
-    return NK_INTERRUPTED;
-}
-
-/* Sets the message of a watch that ends because of an overload, and returns its error. */
-static enum nk_err set_overloaded(struct gateway_watch *watch, const char *message)
-{
-    struct nk_text text;
-    nk_text_init(&text, watch->text, sizeof watch->text);
-    gateway_status_text(gateway_status_of(NK_BUSY), message, &text);
-    return NK_BUSY;
-}
-
-/* Validates and authorizes a Heartbeat stream. A missing or stale user list is no evidence against
- * the credentials, and the stream is checked again when the list arrives. */
-static enum nk_err check_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
-{
-    char message[GATEWAY_TEXT_BYTES_MAX];
-    struct nk_text text;
-    nk_text_init(&text, message, sizeof message);
-    enum nk_err err = heartbeat_request_validate(watch->message, &text);
-    if (err == NK_OK) {
-        err = gateway_authorize(gateway, &watch->caller, GATEWAY_PERMISSION_VIEW,
-                                (struct nk_bytes){0}, &text);
-    }
-    if (err == NK_OK || err == NK_UNAVAILABLE) {
-        return NK_OK;
-    }
-    nk_text_init(&text, watch->text, sizeof watch->text);
-    gateway_status_text(gateway_status_of(err), message, &text);
-    return err;
-}
-
-static enum nk_err add_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
-{
-    enum nk_err err = check_heartbeat_stream(gateway, watch);
-    if (err == NK_OK) {
-        watch->entry = gateway;
-        nk_list_append(&gateway->heartbeat_streams, &watch->link);
-        nk_gauge_add(&gateway->metrics.heartbeat_streams, 1);
-    }
-    return err;
-}
-
-static void remove_heartbeat_stream(struct gateway *gateway, struct gateway_watch *watch)
-{
-    if (watch->entry != NULL) {
-        watch->entry = NULL;
-        nk_list_remove(&watch->link);
-        nk_gauge_add(&gateway->metrics.heartbeat_streams, -1);
-    }
-}
-
 /* Sends the heartbeats that are due, and returns the time of the next one. */
 static uint64_t send_heartbeats(struct gateway *gateway, uint64_t now)
 {
     struct gateway_watch *watch;
     while ((watch = heartbeats_take_due(&gateway->heartbeats, now)) != NULL) {
-        watch->heartbeat(watch, watch->kind == GATEWAY_WATCH_LOCK ? lock_waits_heartbeat(watch)
-                                                                  : (struct nk_bytes){0});
+        const struct watch_kind *kind = kind_of(watch);
+        watch->heartbeat(watch,
+                         kind->heartbeat != NULL ? kind->heartbeat(watch) : (struct nk_bytes){0});
     }
     return heartbeats_next_us(&gateway->heartbeats);
 }
@@ -1139,47 +1247,27 @@ static enum nk_err add_watch(struct gateway *gateway, struct gateway_watch *watc
     if (atomic_load(&gateway->stopping)) {
         return reject_stopping_watch(watch);
     }
-    switch (watch->kind) {
-    case GATEWAY_WATCH_KEYS:
-        if (is_rate_limited(gateway, &watch->caller) && !charge_rate(gateway, &watch->caller, 1)) {
-            return set_overloaded(watch, RATE_LIMIT_TEXT);
+    const struct watch_kind *kind = kind_of(watch);
+    if (kind->is_rate_limited && is_rate_limited(gateway, &watch->caller) &&
+        !charge_rate(gateway, &watch->caller, 1)) {
+        return set_overloaded(watch, RATE_LIMIT_TEXT);
+    }
+    if (kind->authorize != NULL) {
+        enum nk_err err = kind->authorize(gateway, watch);
+        if (err != NK_OK) {
+            return err;
         }
-        return key_watches_add(gateway->key_watches, watch, now_us(gateway));
-    case GATEWAY_WATCH_LOCK:
-        return lock_waits_add(gateway->lock_waits, watch);
-    case GATEWAY_WATCH_HEARTBEAT:
-        return add_heartbeat_stream(gateway, watch);
-    case GATEWAY_WATCH_ETCD:
-        return etcd_watches_add(gateway->etcd_watches, watch);
-    case GATEWAY_WATCH_CLUSTER:
-        break;
+        nk_list_append(&gateway->plain_watches, &watch->link);
     }
-    enum nk_err err = authorize_cluster_watch(gateway, watch);
-    if (err == NK_OK) {
-        cluster_watches_add(gateway->cluster_watches, watch);
-    }
-    return err;
+    return kind->add(gateway, watch);
 }
 
 static void remove_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
     heartbeats_stop(&gateway->heartbeats, watch);
-    switch (watch->kind) {
-    case GATEWAY_WATCH_KEYS:
-        key_watches_remove(gateway->key_watches, watch);
-        break;
-    case GATEWAY_WATCH_LOCK:
-        lock_waits_remove(gateway->lock_waits, watch);
-        break;
-    case GATEWAY_WATCH_HEARTBEAT:
-        remove_heartbeat_stream(gateway, watch);
-        break;
-    case GATEWAY_WATCH_ETCD:
-        etcd_watches_remove(watch);
-        break;
-    case GATEWAY_WATCH_CLUSTER:
-        cluster_watches_remove(gateway->cluster_watches, watch);
-        break;
+    nk_list_remove(&watch->link);
+    if (watch->entry != NULL) {
+        kind_of(watch)->remove(gateway, watch);
     }
 }
 
@@ -1200,8 +1288,8 @@ static void end_reclaimed_watches(struct gateway *gateway)
     while ((charge = nk_reclaim_queue_take(&gateway->reclaimed_watches)) != NULL) {
         struct gateway_watch *watch = NK_CONTAINER_OF(charge, struct gateway_watch, charge);
         watch->is_reclaimed = true;
-        if (watch->is_accepted && watch->kind == GATEWAY_WATCH_KEYS) {
-            key_watches_fail(gateway->key_watches, watch, NK_BUSY, GATEWAY_RECLAIMED_TEXT);
+        if (watch->is_accepted && kind_of(watch)->reclaim != NULL) {
+            kind_of(watch)->reclaim(gateway, watch);
         } else if (watch->is_accepted || nk_heap_contains(&watch->waiter)) {
             terminate_watch(gateway, watch, set_overloaded(watch, GATEWAY_RECLAIMED_TEXT));
         }
@@ -1299,7 +1387,7 @@ static void drain_watch_queues(struct gateway *gateway)
         struct gateway_watch *watch = NK_CONTAINER_OF(node, struct gateway_watch, node);
         node = node->next;
         heartbeats_start(&gateway->heartbeats, watch, now_us(gateway));
-        if (watch->kind != GATEWAY_WATCH_HEARTBEAT && gateway_must_wait(gateway, &watch->caller)) {
+        if (!kind_of(watch)->ignores_user_list && gateway_must_wait(gateway, &watch->caller)) {
             delay_watch(gateway, watch);
         } else {
             accept_watch(gateway, watch);
@@ -1384,21 +1472,9 @@ static void terminate_all_watches(struct gateway *gateway)
     lock_waits_stop(gateway->lock_waits, GATEWAY_STOPPING_TEXT);
     key_watches_stop(gateway->key_watches);
     etcd_watches_fail_all(gateway->etcd_watches, NK_INTERRUPTED, GATEWAY_STOPPING_TEXT);
-    NK_LIST_FOR_EACH_SAFE (struct gateway_watch, stream, &gateway->heartbeat_streams, link) {
-        terminate_watch(gateway, stream, reject_stopping_watch(stream));
+    NK_LIST_FOR_EACH_SAFE (struct gateway_watch, watch, &gateway->plain_watches, link) {
+        terminate_watch(gateway, watch, reject_stopping_watch(watch));
     }
-    struct gateway_watch *watch = NULL;
-    while ((watch = cluster_watches_next(gateway->cluster_watches, NULL)) != NULL) {
-        terminate_watch(gateway, watch, NK_UNAVAILABLE);
-    }
-}
-
-static enum nk_err authorize_cluster_watch(struct gateway *gateway, struct gateway_watch *watch)
-{
-    struct nk_text text;
-    nk_text_init(&text, watch->text, sizeof watch->text);
-    return gateway_authorize(gateway, &watch->caller, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0},
-                             &text);
 }
 
 static void reauthorize_watches(struct gateway *gateway)
@@ -1406,17 +1482,8 @@ static void reauthorize_watches(struct gateway *gateway)
     key_watches_reauthorize(gateway->key_watches);
     lock_waits_reauthorize(gateway->lock_waits);
     etcd_watches_reauthorize(gateway->etcd_watches);
-    NK_LIST_FOR_EACH_SAFE (struct gateway_watch, stream, &gateway->heartbeat_streams, link) {
-        enum nk_err err = check_heartbeat_stream(gateway, stream);
-        if (err != NK_OK) {
-            terminate_watch(gateway, stream, err);
-        }
-    }
-    struct gateway_watch *next = cluster_watches_next(gateway->cluster_watches, NULL);
-    while (next != NULL) {
-        struct gateway_watch *watch = next;
-        next = cluster_watches_next(gateway->cluster_watches, watch);
-        enum nk_err err = authorize_cluster_watch(gateway, watch);
+    NK_LIST_FOR_EACH_SAFE (struct gateway_watch, watch, &gateway->plain_watches, link) {
+        enum nk_err err = kind_of(watch)->authorize(gateway, watch);
         if (err != NK_OK) {
             terminate_watch(gateway, watch, err);
         }

@@ -95,16 +95,6 @@ void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watc
     watches->count--;
 }
 
-struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches,
-                                           const struct gateway_watch *watch)
-{
-    const struct watch_entry *current = watch != NULL ? watch->entry : NULL;
-    const struct watch_entry *next =
-        current != NULL ? NK_LIST_NEXT(struct watch_entry, current, &watches->entries, list)
-                        : NK_LIST_FIRST(struct watch_entry, &watches->entries, list);
-    return next != NULL ? next->watch : NULL;
-}
-
 void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cluster *cluster)
 {
     watches->epoch = nk_cluster_epoch(cluster);

@@ -24,11 +24,6 @@ void cluster_watches_add(struct cluster_watches *watches, struct gateway_watch *
 /* Removes a watch. Does nothing if the watch is not in the set. */
 void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watch *watch);
 
-/* Returns the open watch after `watch`, or the first one if `watch` is NULL. Returns NULL at the
- * end of the list. */
-struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches,
-                                           const struct gateway_watch *watch);
-
 /* Rebuilds the view and sends it to every watch with an older epoch. `cluster` is borrowed, so the
  * caller must call this function after every change to the cluster state, before the next call to
  * cluster_watches_add. */

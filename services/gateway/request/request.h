@@ -209,6 +209,7 @@ enum gateway_watch_kind {
      * them in order, and report each one to gateway_watch_consumed. It submits each WatchRequest as
      * GATEWAY_OP_ETCD_WATCH. The stream has no `message` and no heartbeats. */
     GATEWAY_WATCH_ETCD,
+    GATEWAY_WATCH_KIND_COUNT,
 };
 
 /* A stream of one of the kinds above. The frontend owns it and must not move it between
@@ -258,7 +259,7 @@ struct gateway_watch {
     void (*closed)(struct gateway_watch *watch, enum nk_err err);
 
     /* The reason why the gateway closed the watch, which is valid during `closed`. It is a complete
-     * status message unless the error is NK_CANCELLED. For a cluster watch, it may be empty. */
+     * status message unless the error is NK_CANCELLED. */
     char text[GATEWAY_TEXT_BYTES_MAX];
 
     /* The subscriber must zero the charge, and may add its unsent responses to it. The gateway
@@ -278,7 +279,7 @@ struct gateway_watch {
     struct nk_heap_node heartbeat_timer;
     uint64_t heartbeat_us;
 
-    /* Links a watch of the kind GATEWAY_WATCH_HEARTBEAT while `entry` is not NULL. */
+    /* The link in the list of the watches that the gateway itself authorizes. */
     struct nk_list link;
 
     /* The total size of the responses of a key watch or etcd stream that have not been

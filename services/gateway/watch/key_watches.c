@@ -3,7 +3,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/map.h"
-#include "common/service/copy_string.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/watch/backfill.h"
 #include "services/gateway/watch/token_issuer.h"
@@ -17,9 +16,6 @@
 
 #define ARENA_CHUNK_BYTES  ((size_t)(64 * NK_KIB))
 #define ARENA_BYTES_MAX    (4 * NK_FRAME_BYTES_MAX)
-
-static const char stopping_text[] =
-    "the gateway is shutting down; resume the watch at another gateway with its last token";
 
 /* The values of the "reason" label of the failure counter. */
 enum failure_reason {
@@ -585,16 +581,10 @@ void key_watches_reauthorize(struct key_watches *watches)
     }
 }
 
-enum nk_err key_watches_reject_stopping(struct gateway_watch *watch)
-{
-    nk_copy_string(watch->text, sizeof watch->text, stopping_text);
-    return NK_INTERRUPTED;
-}
-
 void key_watches_stop(struct key_watches *watches)
 {
     NK_LIST_FOR_EACH (struct subscription, subscription, &watches->subscriptions, link) {
-        subscription_fail(subscription, NK_INTERRUPTED, stopping_text);
+        subscription_fail(subscription, NK_INTERRUPTED, KEY_WATCHES_STOPPING_TEXT);
     }
     process_changes(watches);
 }

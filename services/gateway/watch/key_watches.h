@@ -6,6 +6,9 @@
 #include "common/observe/observe.h"
 #include "services/gateway/routing/dispatcher.h"
 
+#define KEY_WATCHES_STOPPING_TEXT                                                                  \
+    "the gateway is shutting down; resume the watch at another gateway with its last token"
+
 struct key_watches_options {
     /* These pointers are borrowed until key_watches_close. `metrics` must not be rendered after
      * that. The cluster ID is not read before a shardhost has responded. */
@@ -64,10 +67,6 @@ void key_watches_reauthorize(struct key_watches *watches);
 /* Sends the final tokens and fails all watches with NK_INTERRUPTED, because the gateway is shutting
  * down. */
 void key_watches_stop(struct key_watches *watches);
-
-/* Sets the message of a watch that was opened during shutdown, and returns its error.
- * Thread-safe. */
-enum nk_err key_watches_reject_stopping(struct gateway_watch *watch);
 
 /* Processes the responses of shardhosts, delivers events and tokens, and submits new requests. Call
  * it before gateway_dispatcher_tick, so that the requests are sent in the same tick. */

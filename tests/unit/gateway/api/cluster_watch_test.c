@@ -87,7 +87,7 @@ Test(gateway_watch, removed_watch_receives_no_updates)
     cluster_watches_add(watches, &subscribers[0].watch);
     cluster_watches_add(watches, &subscribers[1].watch);
     cluster_watches_remove(watches, &subscribers[0].watch);
-    cr_expect_eq(cluster_watches_next(watches, NULL), &subscribers[1].watch);
+    cr_expect_eq(cluster_watches_count(watches), 1);
     struct nk_cluster *cluster = nodes_single(2);
     cluster_watches_publish(watches, cluster);
     cr_expect_eq(subscribers[0].received, 0);
