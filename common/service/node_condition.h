@@ -17,7 +17,7 @@
     X(EVENT_LOOP_SLOW, "event-loop-slow", false)                                                   \
     X(LEADERS_DRAINED, "leaders-drained", false)                                                   \
     X(REPLICAS_CORRUPT, "replicas-corrupt", false)                                                 \
-    X(ONLY_COPY_CORRUPT, "only-copy-corrupt", false)                                               \
+    X(SHARD_QUARANTINED, "shard-quarantined", false)                                               \
     X(STORE_FENCED, "store-fenced", true)                                                          \
     X(REPLICAS_DIVERGED, "replicas-diverged", false)                                               \
     X(REBUILD_NEEDS_SPACE, "rebuild-needs-space", false)

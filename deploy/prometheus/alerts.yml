@@ -24,7 +24,7 @@ groups:
           action: "Start the processes. If they are running, check that Prometheus can discover and reach them."
           runbook: deploy/docs/troubleshooting.md#a-process-does-not-respond
 
-      - alert: NorikvShardWithoutLeader
+      - alert: NorikvShardsUnavailable
         expr: max(cluster_shards{state="unavailable"}) > 0
         for: 30s
         labels: {severity: critical}
@@ -179,7 +179,7 @@ groups:
           action: "Make clients request short retry windows, or run norikvctl idempotency --set-ttl."
           runbook: deploy/docs/troubleshooting.md#idempotency-records-use-much-space
 
-      - alert: NorikvNodeMissing
+      - alert: NorikvNodeDown
         expr: max(cluster_absent_nodes) > 0
         for: 5m
         labels: {severity: warning}
@@ -188,7 +188,7 @@ groups:
           action: "Run `norikvctl nodes`. Start the nodes that are down, or remove them if they will not return."
           runbook: deploy/docs/troubleshooting.md#a-node-is-down
 
-      - alert: NorikvShardCorrupt
+      - alert: NorikvShardQuarantined
         expr: shardhost_quarantined_shards > 0
         labels: {severity: critical}
         annotations:

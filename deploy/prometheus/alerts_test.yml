@@ -20,13 +20,13 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-process-does-not-respond
 
   - interval: 1m
-    name: NorikvShardWithoutLeader
+    name: NorikvShardsUnavailable
     input_series:
       - {series: 'cluster_shards{state="unavailable",node_id="node0"}', values: '1x20'}
       - {series: 'cluster_shards{state="healthy",node_id="node0"}', values: '1024x20'}
     alert_rule_test:
       - eval_time: 5m
-        alertname: NorikvShardWithoutLeader
+        alertname: NorikvShardsUnavailable
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
@@ -281,13 +281,13 @@ tests:
               runbook: deploy/docs/troubleshooting.md#idempotency-records-use-much-space
 
   - interval: 1m
-    name: NorikvNodeMissing
+    name: NorikvNodeDown
     input_series:
       - {series: 'cluster_absent_nodes{node_id="node0"}', values: '0x10 1x20'}
       - {series: 'cluster_absent_nodes{node_id="node1"}', values: '0x30'}
     alert_rule_test:
       - eval_time: 20m
-        alertname: NorikvNodeMissing
+        alertname: NorikvNodeDown
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
@@ -296,13 +296,13 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-node-is-down
 
   - interval: 1m
-    name: NorikvShardCorrupt
+    name: NorikvShardQuarantined
     input_series:
       - {series: 'shardhost_quarantined_shards{node_id="node0"}', values: '2x20'}
       - {series: 'shardhost_quarantined_shards{node_id="node1"}', values: '0x20'}
     alert_rule_test:
       - eval_time: 5m
-        alertname: NorikvShardCorrupt
+        alertname: NorikvShardQuarantined
         exp_alerts:
           - exp_labels: {severity: critical, node_id: node0}
             exp_annotations:

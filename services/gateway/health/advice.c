@@ -94,7 +94,7 @@ static bool are_shards_intact(const struct subject *subject)
     for (size_t i = 0; i < subject->list->count; i++) {
         Norikv__V1__Problem__Code code = subject->list->items[i]->code;
         if (code == NK_PROBLEM(AWAITING_RESTORE) || code == NK_PROBLEM(RESTORING) ||
-            code == NK_PROBLEM(ONLY_COPY_CORRUPT) || code == NK_PROBLEM(REPLICAS_DIVERGED) ||
+            code == NK_PROBLEM(SHARD_QUARANTINED) || code == NK_PROBLEM(REPLICAS_DIVERGED) ||
             code == NK_PROBLEM(SHARDS_DIVERGED) || code == NK_PROBLEM(REPLICAS_COMPARING) ||
             code == NK_PROBLEM(REPLICAS_REBUILDING) || code == NK_PROBLEM(REPLICAS_CORRUPT)) {
             return false;
@@ -124,7 +124,7 @@ static const struct advice_row rows[] = {
     {NK_PROBLEM(GATEWAY_NOT_READY), "gateway", "this gateway is not ready: {detail}",
      {{"Use another gateway.", DO(MANUAL), .applies = is_cluster_available},
       {"See \"A gateway is not ready\" in the troubleshooting guide.", DO(MANUAL)}}},
-    {NK_PROBLEM(GOSSIP_UNREACHABLE), "gossip", "this gateway cannot reach a gossip process",
+    {NK_PROBLEM(NO_GOSSIP), "gossip", "this gateway cannot reach a gossip process",
      {{"Reads and writes are not affected. Restart the gossip process.", DO(MANUAL)}}},
 
     {NK_PROBLEM(NODE_DOWN), "repair", "{nodes} {is|are} not reporting",
@@ -159,7 +159,7 @@ static const struct advice_row rows[] = {
      {{"Enlarge {it|them}, or delete data.", DO(ENLARGE_DISKS)}}},
     {NK_PROBLEM(CERTIFICATE_EXPIRED), "tls", "on {nodes}, a certificate in {detail} has expired",
      {{"Replace the file. The gateway reloads it without a restart.", DO(MANUAL)}}},
-    {NK_PROBLEM(LINKS_DOWN), "network",
+    {NK_PROBLEM(LINK_DOWN), "network",
      "{nodes} {has|have} no working link to {detail}{count} of the other nodes",
      {{"Check the firewall and the MTU.", DO(MANUAL)}}},
 
@@ -181,7 +181,7 @@ static const struct advice_row rows[] = {
      {{"Wait while this command lists a running restore:", RUN("norikvctl operations")},
       REOPENING_REMEDIES}},
 
-    {NK_PROBLEM(ONLY_COPY_CORRUPT), "corrupt",
+    {NK_PROBLEM(SHARD_QUARANTINED), "corrupt",
      "{nodes} has the only replica of these shards, and it is corrupt: {shards}",
      {{"Only their keys are unavailable. The node's shardhost log lists the corrupt files.",
        DO(MANUAL)},

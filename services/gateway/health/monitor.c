@@ -612,7 +612,7 @@ static void select_status(struct health_monitor *monitor, const struct cluster_h
         enum nk_health_status status;
         const char *reason;
     } rules[] = {
-        {(conditions & NK_CONDITION(ONLY_COPY_CORRUPT)) != 0, NK_DEGRADED, "shard-quarantined"},
+        {(conditions & NK_CONDITION(SHARD_QUARANTINED)) != 0, NK_DEGRADED, "shard-quarantined"},
         {is_leaderless(monitor), NK_UNHEALTHY, "no-leaders"},
         {summary->conditions[NK_SHARD_RESTORING] > 0, NK_DEGRADED, "restoring"},
         {summary->conditions[NK_SHARD_AWAITING_RESTORE] > 0, NK_DEGRADED, "awaiting-restore"},

@@ -44,7 +44,7 @@ static void find_gateway_problems(const struct problem_facts *facts, struct nk_p
         (void)nk_problem_add(list, NK_PROBLEM(GATEWAY_ISOLATED), "");
     }
     if (!facts->has_gossip) {
-        (void)nk_problem_add(list, NK_PROBLEM(GOSSIP_UNREACHABLE), "");
+        (void)nk_problem_add(list, NK_PROBLEM(NO_GOSSIP), "");
     }
 }
 
@@ -147,7 +147,7 @@ static void find_broken_links(const struct problem_facts *facts, struct nk_probl
         uint32_t next = most_links_down(facts, most);
         bool combines = number == LINK_PROBLEMS_MAX && next > 0;
         Norikv__V1__Problem *problem =
-            nk_problem_add(list, NK_PROBLEM(LINKS_DOWN), combines ? "up to " : "");
+            nk_problem_add(list, NK_PROBLEM(LINK_DOWN), combines ? "up to " : "");
         problem->count = most;
         for (size_t i = 0; i < facts->node_count; i++) {
             uint32_t links = facts->nodes[i].registered ? facts->nodes[i].links_down : 0;
@@ -238,8 +238,8 @@ static void copy_reported_problem(struct nk_problem_list *list, const char *node
 /* A shardhost of version 0.10.0 reports no problems, so they are derived from its conditions. */
 static void derive_host_problems(const struct nk_reported_host *host, struct nk_problem_list *list)
 {
-    if ((host->conditions & NK_CONDITION(ONLY_COPY_CORRUPT)) != 0) {
-        Norikv__V1__Problem *problem = nk_problem_add(list, NK_PROBLEM(ONLY_COPY_CORRUPT), "");
+    if ((host->conditions & NK_CONDITION(SHARD_QUARANTINED)) != 0) {
+        Norikv__V1__Problem *problem = nk_problem_add(list, NK_PROBLEM(SHARD_QUARANTINED), "");
         nk_problem_add_node(list, problem, host->node_id);
         for (size_t i = 0; i < host->corrupt_count; i++) {
             nk_problem_add_shard(list, problem, host->corrupt_shards[i]);

@@ -99,7 +99,7 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_EVENT_LOOP_SLOW] = evacuation_loop_is_slow(host),
         [NK_CONDITION_LEADERS_DRAINED] = evacuation_drain(host).since_us != 0,
         [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,
-        [NK_CONDITION_ONLY_COPY_CORRUPT] = has_corrupt_only_copy(host),
+        [NK_CONDITION_SHARD_QUARANTINED] = has_corrupt_only_copy(host),
         [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
         [NK_CONDITION_REPLICAS_DIVERGED] = verification_diverged_count(host) > 0,
         [NK_CONDITION_REBUILD_NEEDS_SPACE] = rebuild_needs_space(host),

@@ -14,7 +14,7 @@ static void find_corrupt_replicas(const struct host *host, struct nk_problem_lis
         if (replica != NULL && replica->state == REPLICA_QUARANTINED) {
             Norikv__V1__Problem__Code code = lifecycle_has_other_replicas(host, id)
                                                  ? NK_PROBLEM(REPLICAS_CORRUPT)
-                                                 : NK_PROBLEM(ONLY_COPY_CORRUPT);
+                                                 : NK_PROBLEM(SHARD_QUARANTINED);
             nk_problem_add_shard(list, nk_problem_get(list, code, ""), id);
         }
     }

@@ -385,7 +385,7 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     report.store = 1;
     Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
     positions.report = &report;
-    report.conditions = NK_CONDITION(ONLY_COPY_CORRUPT);
+    report.conditions = NK_CONDITION(SHARD_QUARANTINED);
     positions.sync_us = 85000;
     positions.degraded_reason = (char *)"disk slow";
     uint8_t packed[64];
@@ -623,7 +623,7 @@ Test(health_monitor, validates_the_problems_that_shardhosts_report)
     nk_problem_list_init(&list);
     (void)nk_problem_add(&list, (Norikv__V1__Problem__Code)9999, "");
     nk_problem_add_shard(&list, nk_problem_add(&list, NK_PROBLEM(REPLICAS_CORRUPT), ""), 2);
-    nk_problem_add_shard(&list, nk_problem_add(&list, NK_PROBLEM(ONLY_COPY_CORRUPT), ""),
+    nk_problem_add_shard(&list, nk_problem_add(&list, NK_PROBLEM(SHARD_QUARANTINED), ""),
                          SHARDS + 1);
     struct nk_buf packed = {0};
     nk_problem_list_pack(&list, &packed);
