@@ -294,7 +294,11 @@ static void renew_report(struct nk_health_reports *reports, const char *node_id,
     }
     if (found->store != report->store || found->shards_hash == 0 ||
         found->shards_hash != report->shards_hash) {
-        reports->hosts[found - reports->hosts].shards_hash = 0;
+        /* The shards cannot be renewed, but a new problem must affect the health at once. */
+        struct nk_reported_host *kept = &reports->hosts[found - reports->hosts];
+        kept->shards_hash = 0;
+        nk_buf_clear(&kept->problems);
+        nk_buf_append(&kept->problems, nk_bytes_of(report->problems.data, report->problems.len));
         return;
     }
     struct nk_reported_host previous = *found;

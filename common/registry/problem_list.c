@@ -57,6 +57,17 @@ Norikv__V1__Problem *nk_problem_get(struct nk_problem_list *list, Norikv__V1__Pr
     return nk_problem_add(list, code, detail);
 }
 
+Norikv__V1__Problem *nk_problem_find(const struct nk_problem_list *list,
+                                     Norikv__V1__Problem__Code code)
+{
+    for (size_t i = 0; i < list->count; i++) {
+        if (list->items[i]->code == code) {
+            return list->items[i];
+        }
+    }
+    return NULL;
+}
+
 void nk_problem_add_node(struct nk_problem_list *list, Norikv__V1__Problem *problem,
                          const char *node_id)
 {
@@ -85,4 +96,20 @@ void nk_problem_list_pack(const struct nk_problem_list *list, struct nk_buf *out
     if (list->count > 0) {
         nk_pack(&message.base, out);
     }
+}
+
+enum nk_health_status nk_problems_status(Norikv__V1__Problem *const *problems, size_t count,
+                                         const char **out_reason)
+{
+    Norikv__V1__Problem__Severity highest = NK_SEVERITY(WARNING);
+    *out_reason = "";
+    for (size_t i = 0; i < count; i++) {
+        if (problems[i]->severity > highest) {
+            highest = problems[i]->severity;
+            *out_reason = problems[i]->reason;
+        }
+    }
+    return highest == NK_SEVERITY(WARNING)    ? NK_HEALTHY
+           : highest == NK_SEVERITY(DEGRADED) ? NK_DEGRADED
+                                              : NK_UNHEALTHY;
 }

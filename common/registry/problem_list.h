@@ -8,9 +8,11 @@
 
 #include "common/base/arena.h"
 #include "common/base/buf.h"
+#include "common/service/health.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
 #define NK_PROBLEM(name)        NORIKV__V1__PROBLEM__CODE__##name
+#define NK_SEVERITY(name)       NORIKV__V1__PROBLEM__SEVERITY__##name
 
 /* The size of a buffer for Problem.detail. Gateways truncate longer details. */
 #define NK_PROBLEM_DETAIL_BYTES ((size_t)256)
@@ -34,6 +36,10 @@ Norikv__V1__Problem *nk_problem_add(struct nk_problem_list *list, Norikv__V1__Pr
 Norikv__V1__Problem *nk_problem_get(struct nk_problem_list *list, Norikv__V1__Problem__Code code,
                                     const char *detail);
 
+/* Returns the first problem that has this code, or NULL. */
+Norikv__V1__Problem *nk_problem_find(const struct nk_problem_list *list,
+                                     Norikv__V1__Problem__Code code);
+
 /* Adds a node to a problem of the list, unless the problem already includes it. */
 void nk_problem_add_node(struct nk_problem_list *list, Norikv__V1__Problem *problem,
                          const char *node_id);
@@ -47,3 +53,8 @@ char *nk_problem_list_copy_text(struct nk_problem_list *list, struct nk_bytes te
 
 /* Appends the list as a packed norikv.v1.GetProblemsResponse. */
 void nk_problem_list_pack(const struct nk_problem_list *list, struct nk_buf *out);
+
+/* Returns the health status that the problems imply. The first problem of the highest severity
+ * determines it, and *out_reason is set to that problem's reason, or to "" if it is a warning. */
+enum nk_health_status nk_problems_status(Norikv__V1__Problem *const *problems, size_t count,
+                                         const char **out_reason);

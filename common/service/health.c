@@ -244,6 +244,11 @@ enum nk_health_status nk_health_status(struct nk_health *health)
     return (enum nk_health_status)atomic_load_explicit(&health->status, memory_order_relaxed);
 }
 
+const char *nk_health_status_name(enum nk_health_status status)
+{
+    return status_names[status];
+}
+
 const char *nk_health_reason(struct nk_health *health)
 {
     const char *reason;
@@ -335,8 +340,9 @@ void nk_health_write_nodes(struct nk_json *json, const struct nk_health_node *no
             nk_json_name(json, "sync_us");
             nk_json_number(json, nodes[i].sync_us);
 
+            /* Jansson rejects the whole document if a disk without a limit reports more. */
             nk_json_name(json, "disk_free_bytes");
-            nk_json_number(json, nodes[i].disk_free_bytes);
+            nk_json_number(json, nk_min_u64(nodes[i].disk_free_bytes, INT64_MAX));
             nk_json_name(json, "degraded_reason");
             nk_json_text(json, nodes[i].degraded_reason);
             write_conditions(json, nodes[i].conditions);
@@ -460,7 +466,7 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     nk_json_init(&json, out);
     nk_json_open(&json, '{');
     nk_json_name(&json, "status");
-    nk_json_text(&json, status_names[nk_health_status(health)]);
+    nk_json_text(&json, nk_health_status_name(nk_health_status(health)));
     nk_json_name(&json, "reason");
     nk_json_text(&json, reason);
     if (reason[0] != '\0') {

@@ -186,6 +186,9 @@ bool nk_health_ready(struct nk_health *health, const char **out_reason);
 void nk_health_explanation(struct nk_health *health, struct nk_buf *out);
 enum nk_health_status nk_health_status(struct nk_health *health);
 
+/* Returns "healthy", "degraded" or "unhealthy". */
+const char *nk_health_status_name(enum nk_health_status status);
+
 /* Returns the reason for the status as a static string, which is empty if the status is healthy. */
 const char *nk_health_reason(struct nk_health *health);
 

@@ -1107,6 +1107,8 @@ components:
       required: [code, nodes, shards, count, bytes, category, summary, remedies]
       properties:
         code: {type: string}
+        severity: {enum: [WARNING, DEGRADED, UNHEALTHY]}
+        reason: {type: string, description: The health reason. Absent for a warning.}
         nodes: {type: array, items: {type: string}}
         shards: {type: array, items: {type: integer}}
         count: {type: integer}

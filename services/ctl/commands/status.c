@@ -9,8 +9,8 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
+#include "common/registry/problem_list.h"
 #include "common/service/node_list.h"
-#include "proto/norikv/v1/admin.pb-c.h"
 
 #include "services/ctl/json/json.h"
 #include "services/ctl/output.h"
@@ -25,7 +25,7 @@ static const char help[] =
     "each shard once, regardless of the number of replicas.\n"
     "\n"
     "Each problem is followed by its remedies, in order of preference. With --json, a problem\n"
-    "has a code, its nodes and its shards, and a command is an array of arguments.\n"
+    "has a code, a severity, its nodes and its shards, and a command is an array of arguments.\n"
     "\n"
     "In a cluster of more than 12 nodes, only the nodes that have a problem are listed, and\n"
     "many nodes with the same problem share one line. The nodes command and --json list all\n"
@@ -38,7 +38,7 @@ static const char help[] =
     "If the cluster has more nodes than its replication factor, the line labeled \"space\" shows\n"
     "whether the other nodes have the disk space to re-create the replicas of a failed node.\n"
     "\n"
-    "Warnings about disk space and the backup location do not affect the exit status.\n"
+    "The most severe problem determines the health. Warnings do not affect the exit status.\n"
     "\n"
     "  --http HOST:PORT  HTTP address of the node; needed if a proxy or container maps the\n"
     "                    HTTP port to a different number\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
@@ -56,6 +56,10 @@ struct status {
     const struct ctl_health *health;
     const char *http_error;
 
+    /* The health status to report, and its reason. */
+    const char *verdict;
+    const char *reason;
+
     /* NULL if the problems are unknown, in which case `problems_error` may give the reason. */
     const Norikv__V1__GetProblemsResponse *problems;
     char problems_error[CLIENT_ERROR_BYTES_MAX];
@@ -68,6 +72,8 @@ struct status {
 static enum ctl_exit print_status(const struct ctl_view_command *command,
                                   const struct ctl_view *view);
 static void print_text(const struct status *status);
+static void write_json(const struct status *status, const struct ctl_view *view,
+                       struct nk_buf *out);
 
 static bool is_bootstrapped(const struct ctl_health *health)
 {
@@ -83,6 +89,20 @@ static bool is_version_held(const struct status *status)
                : status->health->cluster_version_held;
 }
 
+/* Derives the verdict from the problems, which are more recent than /health. If they are only
+ * warnings, the verdict of /health remains, because the totals come from that document and because
+ * a gateway of version 0.11.0 sends no severities. */
+static void apply_severities(struct status *status)
+{
+    const char *reason;
+    enum nk_health_status derived =
+        nk_problems_status(status->problems->problems, status->problems->n_problems, &reason);
+    if (derived != NK_HEALTHY) {
+        status->verdict = nk_health_status_name(derived);
+        status->reason = reason;
+    }
+}
+
 /* Initializes `out_arena`, which holds part of the result. */
 static struct status collect_status(const struct ctl_common *common, const struct ctl_view *view,
                                     struct nk_arena *out_arena)
@@ -93,7 +113,12 @@ static struct status collect_status(const struct ctl_common *common, const struc
     };
     nk_arena_init(out_arena, 4 * NK_KIB, 64 * NK_MIB);
     struct status status = {
-        .view = &view->cluster, .health = view->health, .http_error = view->http_error};
+        .view = &view->cluster,
+        .health = view->health,
+        .http_error = view->http_error,
+        .verdict = view->health->status,
+        .reason = view->health->reason,
+    };
     if (!is_bootstrapped(view->health)) {
         return status;
     }
@@ -107,6 +132,7 @@ static struct status collect_status(const struct ctl_common *common, const struc
         status.problems = (const Norikv__V1__GetProblemsResponse *)response;
         status.backup = status.problems->backup;
         status.placement = status.problems->placement;
+        apply_severities(&status);
     }
     return status;
 }
@@ -127,18 +153,18 @@ enum ctl_exit ctl_status(int argc, char **argv)
 static enum ctl_exit print_status(const struct ctl_view_command *command,
                                   const struct ctl_view *view)
 {
+    struct nk_arena arena;
+    const struct status status = collect_status(&command->common, view, &arena);
     if (command->common.json) {
         struct nk_buf json = {0};
-        ctl_status_json(&command->common, view, &json);
+        write_json(&status, view, &json);
         (void)fwrite(json.data, 1, json.size, stdout);
         nk_buf_deinit(&json);
     } else {
-        struct nk_arena arena;
-        struct status status = collect_status(&command->common, view, &arena);
         print_text(&status);
-        nk_arena_deinit(&arena);
     }
-    return strcmp(view->health->status, "healthy") == 0 ? CTL_OK : CTL_BAD;
+    nk_arena_deinit(&arena);
+    return strcmp(status.verdict, "healthy") == 0 ? CTL_OK : CTL_BAD;
 }
 
 /* ---- Output ---- */
@@ -445,8 +471,8 @@ static void print_nodes(const struct status *status)
 
 static void print_text(const struct status *status)
 {
-    (void)printf("health  %s%s%s\n", status->health->status,
-                 status->health->reason[0] != '\0' ? ": " : "", status->health->reason);
+    (void)printf("health  %s%s%s\n", status->verdict, status->reason[0] != '\0' ? ": " : "",
+                 status->reason);
     if (!is_bootstrapped(status->health)) {
         (void)puts(
             "        The cluster has not bootstrapped yet, so it cannot serve requests. "
@@ -509,17 +535,13 @@ static void write_problems(struct nk_json *json, const struct status *status)
     nk_json_close(json, ']');
 }
 
-void ctl_status_json(const struct ctl_common *common, const struct ctl_view *view,
-                     struct nk_buf *out)
+static void write_json(const struct status *status, const struct ctl_view *view, struct nk_buf *out)
 {
-    struct nk_arena arena;
-    const struct status collected = collect_status(common, view, &arena);
-    const struct status *status = &collected;
     struct nk_json json;
     nk_json_init(&json, out);
     nk_json_open(&json, '{');
-    ctl_json_text(&json, "health", status->health->status);
-    ctl_json_text(&json, "reason", status->health->reason);
+    ctl_json_text(&json, "health", status->verdict);
+    ctl_json_text(&json, "reason", status->reason);
     if (status->health->detail[0] != '\0') {
         ctl_json_text(&json, "detail", status->health->detail);
     }
@@ -585,5 +607,13 @@ void ctl_status_json(const struct ctl_common *common, const struct ctl_view *vie
     }
     nk_json_close(&json, '}');
     nk_buf_append_u8(out, '\n');
+}
+
+void ctl_status_json(const struct ctl_common *common, const struct ctl_view *view,
+                     struct nk_buf *out)
+{
+    struct nk_arena arena;
+    const struct status status = collect_status(common, view, &arena);
+    write_json(&status, view, out);
     nk_arena_deinit(&arena);
 }

@@ -21,10 +21,15 @@
 #include "common/service/shard_list.h"
 #include "common/service/size_text.h"
 
-#define REMEDIES_MAX ((size_t)5)
+#define REMEDIES_MAX      ((size_t)5)
 
-#define DO(name)     .action = NORIKV__V1__REMEDY__ACTION__##name
-#define RUN(text)    DO(RUN_COMMAND), .command = text
+#define DO(name)          .action = NORIKV__V1__REMEDY__ACTION__##name
+#define RUN(text)         DO(RUN_COMMAND), .command = text
+
+/* The severity and the reason of a row. */
+#define WARNING           NK_SEVERITY(WARNING), ""
+#define DEGRADED(reason)  NK_SEVERITY(DEGRADED), reason
+#define UNHEALTHY(reason) NK_SEVERITY(UNHEALTHY), reason
 
 /* A problem and its context. */
 struct subject {
@@ -46,6 +51,8 @@ struct remedy_row {
 
 struct advice_row {
     Norikv__V1__Problem__Code code;
+    Norikv__V1__Problem__Severity severity;
+    const char *reason;
     const char *category;
     const char *summary;
 
@@ -78,13 +85,9 @@ static bool may_be_new_cluster(const struct subject *subject)
 
 static bool is_cluster_available(const struct subject *subject)
 {
-    for (size_t i = 0; i < subject->list->count; i++) {
-        Norikv__V1__Problem__Code code = subject->list->items[i]->code;
-        if (code == NK_PROBLEM(SHARDS_UNAVAILABLE) || code == NK_PROBLEM(NO_REGISTRY)) {
-            return false;
-        }
-    }
-    return true;
+    return nk_problem_find(subject->list, NK_PROBLEM(SHARDS_UNAVAILABLE)) == NULL &&
+           nk_problem_find(subject->list, NK_PROBLEM(NOT_BOOTSTRAPPED)) == NULL &&
+           nk_problem_find(subject->list, NK_PROBLEM(NO_REGISTRY)) == NULL;
 }
 
 /* Returns whether no shard is unavailable, closed, corrupt or diverged. Old data may otherwise be
@@ -116,72 +119,14 @@ static bool are_shards_intact(const struct subject *subject)
     {"To cancel the decommission of {nodes} instead, run", \
      RUN("norikvctl decommission {node} --cancel"), .applies = has_nodes}
 
-/* The rows are in order of urgency, and causes precede their symptoms. */
+/* The rows are in order of urgency, and causes precede their symptoms. A problem that depends on
+ * the admin process must be a warning, because /health does not wait for that process. */
 static const struct advice_row rows[] = {
-    {NK_PROBLEM(NO_REGISTRY), "cluster",
-     "the cluster has not finished bootstrapping, or no node that has joined it is running",
-     {{"Start all nodes, and check /readyz on their shardhosts.", DO(START_NODES)}}},
-    {NK_PROBLEM(GATEWAY_NOT_READY), "gateway", "this gateway is not ready: {detail}",
+    {NK_PROBLEM(GATEWAY_NOT_READY), UNHEALTHY("gateway-not-ready"), "gateway",
+     "this gateway is not ready: {detail}",
      {{"Use another gateway.", DO(MANUAL), .applies = is_cluster_available},
       {"See \"A gateway is not ready\" in the troubleshooting guide.", DO(MANUAL)}}},
-    {NK_PROBLEM(NO_GOSSIP), "gossip", "this gateway cannot reach a gossip process",
-     {{"Reads and writes are not affected. Restart the gossip process.", DO(MANUAL)}}},
-
-    {NK_PROBLEM(NODE_DOWN), "repair", "{nodes} {is|are} not reporting",
-     {{"Start {it|them} before you stop any other node.", DO(START_NODES)},
-      {"If {its|a node's} data is lost, start a replacement with the same node_id and an empty "
-       "data directory.",
-       DO(MANUAL), .only_if_lost = true, .applies = is_cluster_available},
-      {"If {the|a} node is permanently lost and will not be replaced, run",
-       RUN("norikvctl remove {node}"), .only_if_lost = true, .applies = is_cluster_available}}},
-    {NK_PROBLEM(GATEWAY_ISOLATED), "gateway",
-     "this gateway is not ready, because it cannot reach most of the cluster",
-     {{"If the other nodes are down, no gateway is ready until they return or are recovered.",
-       DO(MANUAL)},
-      {"If they are running, check the network between them and this node.", DO(MANUAL)}}},
-    {NK_PROBLEM(ZONE_DOWN), "zones", "{node_count} of the {count} nodes in zone {detail} are down",
-     {{"Check the power and the network of the zone.", DO(MANUAL)}}},
-    {NK_PROBLEM(NODE_SUSPECT), "gossip", "{nodes} {is|are} not responding to probes",
-     {{"Check the {node's|nodes'} load and network if this lasts for more than a few seconds.",
-       DO(MANUAL)}}},
-    {NK_PROBLEM(GOSSIP_DOWN), "gossip",
-     "on {nodes}, the shardhost is responding, but its gossip process is not",
-     {{"The shards are not affected. Restart the gossip {process|processes}.", DO(MANUAL)}}},
-    {NK_PROBLEM(STORE_FENCED), "fenced",
-     "the {disk|disks} of {nodes} {was|were} cloned or rolled back",
-     {{"See \"A store is fenced\" in the troubleshooting guide.", DO(MANUAL)}}},
-    {NK_PROBLEM(NODE_NOT_JOINED), "repair",
-     "{nodes} {is|are} running, but {has|have} not joined the cluster",
-     {{"If this persists, check /readyz on {its shardhost|their shardhosts}.", DO(MANUAL)}}},
-    {NK_PROBLEM(DISK_STALLED), "disk", "the {disk|disks} of {nodes} {is|are} stalled",
-     {{"Check the kernel log, and replace a disk that does not recover.", DO(MANUAL)}}},
-    {NK_PROBLEM(DISK_FULL), "space", "the {disk|disks} of {nodes} {is|are} full",
-     {{"Enlarge {it|them}, or delete data.", DO(ENLARGE_DISKS)}}},
-    {NK_PROBLEM(CERTIFICATE_EXPIRED), "tls", "on {nodes}, a certificate in {detail} has expired",
-     {{"Replace the file. The gateway reloads it without a restart.", DO(MANUAL)}}},
-    {NK_PROBLEM(LINK_DOWN), "network",
-     "{nodes} {has|have} no working link to {detail}{count} of the other nodes",
-     {{"Check the firewall and the MTU.", DO(MANUAL)}}},
-
-    {NK_PROBLEM(SHARDS_UNAVAILABLE), "outage",
-     "{shard_count} {has/have} no leader, and {rejects/reject} reads and writes",
-     {{"Start the nodes that are down, with their original disks.", DO(START_NODES),
-       .applies = has_nodes},
-      {"If their data is permanently lost, preview a recovery with",
-       RUN("norikvctl recover --lost {nodes}"), .only_if_lost = true, .applies = has_nodes},
-      {"If this persists, or if a recovery was interrupted, examine the replicas with",
-       RUN("norikvctl recover"), .applies = has_no_nodes}}},
-    {NK_PROBLEM(AWAITING_RESTORE), "closed",
-     "these shards reject requests and are awaiting a restore: {shards}",
-     {{"After a recovery, print the command that preserves the most data for each shard with",
-       RUN("norikvctl recover")},
-      REOPENING_REMEDIES}},
-    {NK_PROBLEM(RESTORING), "closed",
-     "these shards reject requests until their restore completes: {shards}",
-     {{"Wait while this command lists a running restore:", RUN("norikvctl operations")},
-      REOPENING_REMEDIES}},
-
-    {NK_PROBLEM(SHARD_QUARANTINED), "corrupt",
+    {NK_PROBLEM(SHARD_QUARANTINED), DEGRADED("shard-quarantined"), "corrupt",
      "{nodes} has the only replica of these shards, and it is corrupt: {shards}",
      {{"Only their keys are unavailable. The node's shardhost log lists the corrupt files.",
        DO(MANUAL)},
@@ -189,11 +134,79 @@ static const struct advice_row rows[] = {
        DO(MANUAL)},
       {"Otherwise, review the plan that deletes these replicas and closes their shards with",
        RUN("norikvctl recover --discard-corrupt")}}},
-    {NK_PROBLEM(REPLICAS_CORRUPT), "corrupt",
+    {NK_PROBLEM(NO_LEADERS), UNHEALTHY("no-leaders"), "outage",
+     "this gateway cannot reach the leader of any data shard", {{0}}},
+    {NK_PROBLEM(RESTORING), DEGRADED("restoring"), "closed",
+     "these shards reject requests until their restore completes: {shards}",
+     {{"Wait while this command lists a running restore:", RUN("norikvctl operations")},
+      REOPENING_REMEDIES}},
+    {NK_PROBLEM(AWAITING_RESTORE), DEGRADED("awaiting-restore"), "closed",
+     "these shards reject requests and are awaiting a restore: {shards}",
+     {{"After a recovery, print the command that preserves the most data for each shard with",
+       RUN("norikvctl recover")},
+      REOPENING_REMEDIES}},
+
+    {NK_PROBLEM(NO_GOSSIP), DEGRADED("no-gossip"), "gossip",
+     "this gateway cannot reach a gossip process",
+     {{"Reads and writes are not affected. Restart the gossip process.", DO(MANUAL)}}},
+    {NK_PROBLEM(STORE_FENCED), DEGRADED("store-fenced"), "fenced",
+     "the {disk|disks} of {nodes} {was|were} cloned or rolled back",
+     {{"See \"A store is fenced\" in the troubleshooting guide.", DO(MANUAL)}}},
+    {NK_PROBLEM(NODE_DOWN), DEGRADED("node-down"), "repair", "{nodes} {is|are} not reporting",
+     {{"Start {it|them} before you stop any other node.", DO(START_NODES)},
+      {"If {its|a node's} data is lost, start a replacement with the same node_id and an empty "
+       "data directory.",
+       DO(MANUAL), .only_if_lost = true, .applies = is_cluster_available},
+      {"If {the|a} node is permanently lost and will not be replaced, run",
+       RUN("norikvctl remove {node}"), .only_if_lost = true, .applies = is_cluster_available}}},
+    {NK_PROBLEM(GATEWAY_ISOLATED), DEGRADED("node-down"), "gateway",
+     "this gateway is not ready, because it cannot reach most of the cluster",
+     {{"If the other nodes are down, no gateway is ready until they return or are recovered.",
+       DO(MANUAL)},
+      {"If they are running, check the network between them and this node.", DO(MANUAL)}}},
+    {NK_PROBLEM(ZONE_DOWN), DEGRADED("node-down"), "zones",
+     "{node_count} of the {count} nodes in zone {detail} are down",
+     {{"Check the power and the network of the zone.", DO(MANUAL)}}},
+    {NK_PROBLEM(NODE_SUSPECT), DEGRADED("node-down"), "gossip",
+     "{nodes} {is|are} not responding to probes",
+     {{"Check the {node's|nodes'} load and network if this lasts for more than a few seconds.",
+       DO(MANUAL)}}},
+    {NK_PROBLEM(GOSSIP_DOWN), DEGRADED("node-down"), "gossip",
+     "on {nodes}, the shardhost is responding, but its gossip process is not",
+     {{"The shards are not affected. Restart the gossip {process|processes}.", DO(MANUAL)}}},
+    {NK_PROBLEM(DISK_STALLED), DEGRADED("disk-stalled"), "disk",
+     "the {disk|disks} of {nodes} {is|are} stalled",
+     {{"Check the kernel log, and replace a disk that does not recover.", DO(MANUAL)}}},
+    {NK_PROBLEM(DISK_FULL), DEGRADED("disk-full"), "space",
+     "the {disk|disks} of {nodes} {is|are} full",
+     {{"Enlarge {it|them}, or delete data.", DO(ENLARGE_DISKS)}}},
+    {NK_PROBLEM(CERTIFICATE_EXPIRED), WARNING, "tls",
+     "on {nodes}, a certificate in {detail} has expired",
+     {{"Replace the file. The gateway reloads it without a restart.", DO(MANUAL)}}},
+
+    {NK_PROBLEM(NOT_BOOTSTRAPPED), DEGRADED("not-bootstrapped"), "cluster",
+     "the cluster has not finished bootstrapping, or no node that has joined it is running",
+     {{"Start all nodes, and check /readyz on their shardhosts.", DO(START_NODES)}}},
+    {NK_PROBLEM(NO_REGISTRY), DEGRADED("no-registry"), "cluster",
+     "no node that has joined the cluster has reported to this gateway",
+     {{"Start all nodes, and check /readyz on their shardhosts.", DO(START_NODES)}}},
+    {NK_PROBLEM(SHARDS_UNAVAILABLE), DEGRADED("shards-unavailable"), "outage",
+     "{shard_count} {has/have} no leader, and {rejects/reject} reads and writes",
+     {{"Start the nodes that are down, with their original disks.", DO(START_NODES),
+       .applies = has_nodes},
+      {"If their data is permanently lost, preview a recovery with",
+       RUN("norikvctl recover --lost {nodes}"), .only_if_lost = true, .applies = has_nodes},
+      {"If this persists, or if a recovery was interrupted, examine the replicas with",
+       RUN("norikvctl recover"), .applies = has_no_nodes}}},
+
+    {NK_PROBLEM(REPLICAS_CORRUPT), WARNING, "corrupt",
      "{nodes} has corrupt replicas of these shards: {shards}",
      {{"They are replaced automatically from the other replicas. Test the node's disk.",
        DO(MANUAL)}}},
-    {NK_PROBLEM(REPLICAS_DIVERGED), "verify",
+    {NK_PROBLEM(REBUILD_NEEDS_SPACE), DEGRADED("rebuild-needs-space"), "space",
+     "{nodes} {has|have} too little space to rebuild {its|their} diverged replicas",
+     {{"Enlarge {its disk|their disks}.", DO(ENLARGE_DISKS)}}},
+    {NK_PROBLEM(REPLICAS_DIVERGED), DEGRADED("replicas-diverged"), "verify",
      "{nodes} differs from {detail} in these shards, and no independent majority agrees: {shards}",
      {{"The shards are not moved or repaired. To see the keys that differ, run",
        RUN("norikvctl compare --shards {shards} --keys")},
@@ -201,115 +214,121 @@ static const struct advice_row rows[] = {
        RUN("norikvctl accept --shards {shards} --from {node}")},
       {"To use a backup instead, run", RUN("norikvctl restore BACKUP --shards {shards} --replace"),
        .applies = has_only_data_shards}}},
-    {NK_PROBLEM(SHARDS_DIVERGED), "verify", "the replicas of these shards have diverged: {shards}",
+    {NK_PROBLEM(SHARDS_DIVERGED), DEGRADED("replicas-diverged"), "verify",
+     "the replicas of these shards have diverged: {shards}",
      {{"To see the keys that differ, run", RUN("norikvctl compare --shards {shards} --keys")},
       {"If the shards are not repaired automatically, keep one node's data with",
        RUN("norikvctl accept --shards {shards} --from NODE")}}},
-    {NK_PROBLEM(REPLICAS_COMPARING), "verify",
+    {NK_PROBLEM(REPLICAS_COMPARING), DEGRADED("replicas-diverged"), "verify",
      "{nodes} has found that the replicas of these shards differ: {shards}",
      {{"Wait while their data is compared, because a majority may agree.", DO(MANUAL)}}},
-    {NK_PROBLEM(REPLICAS_REBUILDING), "verify",
+    {NK_PROBLEM(REPLICAS_REBUILDING), DEGRADED("replicas-diverged"), "verify",
      "{nodes} has diverged from the other replicas of these shards: {shards}",
      {{"Its replicas do not serve requests, and are rebuilt automatically.", DO(MANUAL)}}},
-    {NK_PROBLEM(REBUILD_NEEDS_SPACE), "space",
-     "{nodes} {has|have} too little space to rebuild {its|their} diverged replicas",
-     {{"Enlarge {its disk|their disks}.", DO(ENLARGE_DISKS)}}},
-    {NK_PROBLEM(DATA_SET_ASIDE), "verify",
+    {NK_PROBLEM(DATA_SET_ASIDE), WARNING, "verify",
      "{nodes} {keeps|keep} the data of diverged replicas in data_dir/diverged ({count} in total)",
      {{"Test the memory and the disk, and delete that directory when you no longer need it.",
        DO(MANUAL)}}},
 
-    {NK_PROBLEM(PREVIOUS_STORE_NEEDED), "repair", "{nodes} {has a new store|have new stores}",
+    {NK_PROBLEM(LINK_DOWN), DEGRADED("link-down"), "network",
+     "{nodes} {has|have} no working link to {detail}{count} of the other nodes",
+     {{"Check the firewall and the MTU.", DO(MANUAL)}}},
+    {NK_PROBLEM(PREVIOUS_STORE_NEEDED), WARNING, "repair",
+     "{nodes} {has a new store|have new stores}",
      {{"Keep {its previous disk|their previous disks}, because shards may still need {it|them}.",
        DO(MANUAL)}}},
-    {NK_PROBLEM(TOO_FEW_NODES), "repair",
-     "only {node_count} {node remains|nodes remain}, so the shards have fewer replicas than before",
-     {{"Add nodes. The cluster needs {count} more.", DO(ADD_NODES)},
-      {"To accept the lower redundancy instead, run",
-       RUN("norikvctl placement set-replication-factor {node_count}")}}},
-    {NK_PROBLEM(LOST_DATA_RETAINED), "space",
+    {NK_PROBLEM(LOST_DATA_RETAINED), WARNING, "space",
      "{nodes} {needs|need} the {bytes} in data_dir/lost, but that data may be the last copy of "
      "some writes",
      {{"Start any node that is down, move that directory to another disk, or enlarge the disk.",
        DO(ENLARGE_DISKS)},
       {"To delete the directory instead, run", RUN("norikvctl release-data {node} lost")}}},
-    {NK_PROBLEM(OUTDATED_TABLES_RETAINED), "space",
+    {NK_PROBLEM(OUTDATED_TABLES_RETAINED), WARNING, "space",
      "{nodes} needs the {bytes} of its outdated tables for snapshots, but cannot confirm that the "
      "other replicas hold these shards: {shards}",
      {{"Start any node that is down, or enlarge the disk.", DO(ENLARGE_DISKS)},
       {"To delete the tables instead, run", RUN("norikvctl release-data {node} tables")}}},
-    {NK_PROBLEM(SNAPSHOTS_NEED_SPACE), "space",
+    {NK_PROBLEM(SNAPSHOTS_NEED_SPACE), WARNING, "space",
      "{nodes} has too little space for the snapshots ({bytes}) of these shards: {shards}",
      {{"Enlarge its disk, or delete data.", DO(ENLARGE_DISKS)}}},
-    {NK_PROBLEM(BLOCKED_BY_SPACE), "blocked",
+    {NK_PROBLEM(BLOCKED_BY_SPACE), WARNING, "blocked",
      "{shard_count} cannot be repaired or moved: the nodes that could receive a replica have too "
      "little disk space",
      {{"Add a node.", DO(ADD_NODES)},
       {"Alternatively, enlarge the disks or delete data.", DO(ENLARGE_DISKS)}}},
-    {NK_PROBLEM(BLOCKED_BY_NODE_COUNT), "blocked",
+    {NK_PROBLEM(BLOCKED_BY_NODE_COUNT), WARNING, "blocked",
      "{shard_count} cannot be repaired or moved: no other node can take a replica",
      {{"Add a node.", DO(ADD_NODES)}, CANCELLATION_REMEDY}},
-    {NK_PROBLEM(BLOCKED_BY_DOWN_NODES), "blocked",
+    {NK_PROBLEM(BLOCKED_BY_DOWN_NODES), WARNING, "blocked",
      "{shard_count} cannot be repaired or moved: the nodes that could receive a replica are down, "
      "partitioned or being rebuilt",
      {{"Start those nodes, or add a node.", DO(MANUAL)}, CANCELLATION_REMEDY}},
-    {NK_PROBLEM(BLOCKED_BY_LINKS), "blocked",
+    {NK_PROBLEM(BLOCKED_BY_LINKS), WARNING, "blocked",
      "{shard_count} cannot be repaired or moved: {its leader has/their leaders have} no working "
      "link to the nodes that could receive a replica",
      {{"Check the network between the nodes.", DO(MANUAL)}}},
-    {NK_PROBLEM(BLOCKED_BY_STALLED_COPIES), "blocked",
+    {NK_PROBLEM(BLOCKED_BY_STALLED_COPIES), WARNING, "blocked",
      "{shard_count} cannot be repaired or moved: earlier copies made no progress",
      {{"Check the logs of the nodes that sent and received the copies.", DO(MANUAL)}}},
-    {NK_PROBLEM(REPLICAS_LAGGING), "repair",
+    {NK_PROBLEM(REPLICAS_LAGGING), WARNING, "repair",
      "{nodes} {has|have} replicas that are not following their leaders ({count} in total)", {{0}}},
-    {NK_PROBLEM(UNDER_REPLICATED), "repair", "{shard_count} {is/are} under-replicated",
+    {NK_PROBLEM(UNDER_REPLICATED), DEGRADED("under-replicated"), "repair",
+     "{shard_count} {is/are} under-replicated",
      {{"Before you stop a node, run", RUN("norikvctl ok-to-stop NODE")}}},
-    {NK_PROBLEM(REPLICATION_UNKNOWN), "repair",
+    {NK_PROBLEM(REPLICATION_UNKNOWN), DEGRADED("replication-unknown"), "repair",
      "the replication state of {shard_count} is unknown, because no leader has reported it",
      {{"If this persists, check the load and the network of the nodes.", DO(MANUAL)}}},
-    {NK_PROBLEM(NODE_DEGRADED), "leaders", "{nodes} {is|are} degraded: {detail}",
+    {NK_PROBLEM(NODE_NOT_JOINED), DEGRADED("node-not-joined"), "repair",
+     "{nodes} {is|are} running, but {has|have} not joined the cluster",
+     {{"If this persists, check /readyz on {its shardhost|their shardhosts}.", DO(MANUAL)}}},
+    {NK_PROBLEM(TOO_FEW_NODES), DEGRADED("too-few-nodes"), "repair",
+     "only {node_count} {node remains|nodes remain}, so the shards have fewer replicas than before",
+     {{"Add nodes. The cluster needs {count} more.", DO(ADD_NODES)},
+      {"To accept the lower redundancy instead, run",
+       RUN("norikvctl placement set-replication-factor {node_count}")}}},
+    {NK_PROBLEM(NODE_DEGRADED), WARNING, "leaders", "{nodes} {is|are} degraded: {detail}",
      {{"{Its|Their} leaders move to healthier nodes if there are any. For details, run",
        RUN("norikvctl nodes")}}},
 
-    {NK_PROBLEM(CERTIFICATE_EXPIRING), "tls",
+    {NK_PROBLEM(CERTIFICATE_EXPIRING), WARNING, "tls",
      "warning: on {nodes}, a certificate in {detail} is about to expire (days left: {count})",
      {{"Replace the file. The gateway reloads it without a restart.", DO(MANUAL)}}},
-    {NK_PROBLEM(ABOVE_WATERMARK), "space",
+    {NK_PROBLEM(ABOVE_WATERMARK), WARNING, "space",
      "{nodes} {is above its|are above their} high watermark and {accepts|accept} new replicas only "
      "for repairs",
      {{0}}},
-    {NK_PROBLEM(NO_SPARE_CAPACITY), "space",
+    {NK_PROBLEM(NO_SPARE_CAPACITY), WARNING, "space",
      "warning: too little disk space to repair the loss of a node ({bytes} short)",
      {{"Add a node, or enlarge the disks.", DO(MANUAL)}}},
-    {NK_PROBLEM(LOST_DATA_LEFT), "space",
+    {NK_PROBLEM(LOST_DATA_LEFT), WARNING, "space",
      "notice: {nodes} {keeps|keep} {bytes} of old data in data_dir/lost",
      {{"It may hold writes that a recovery has lost. If you do not need it, run",
        RUN("norikvctl release-data {node} lost"), .applies = are_shards_intact}}},
-    {NK_PROBLEM(SALVAGED_DATA_LEFT), "space",
+    {NK_PROBLEM(SALVAGED_DATA_LEFT), WARNING, "space",
      "notice: {nodes} {keeps|keep} {bytes} of old data in data_dir/salvaged",
      {{"It may hold writes that a recovery has lost. If you do not need it, run",
        RUN("norikvctl release-data {node} salvaged"), .applies = are_shards_intact}}},
-    {NK_PROBLEM(ZONE_MISSING), "zones",
+    {NK_PROBLEM(ZONE_MISSING), WARNING, "zones",
      "warning: node.zone is not set on {nodes}, so the effect of a zone failure is unknown",
      {{"Set node.zone on every node.", DO(MANUAL)}}},
-    {NK_PROBLEM(ZONE_RISK), "zones",
+    {NK_PROBLEM(ZONE_RISK), WARNING, "zones",
      "{shard_count} would not tolerate the loss of one of {its/their} zones", {{0}}},
-    {NK_PROBLEM(ADMIN_UNAVAILABLE), "admin",
+    {NK_PROBLEM(ADMIN_UNAVAILABLE), WARNING, "admin",
      "no active admin process has responded, so problems with placement and backups are unknown",
      {{"If the system shard has a leader, check the admin process on the leader's node.",
        DO(MANUAL), .applies = is_cluster_available}}},
-    {NK_PROBLEM(BACKUP_TARGET_FAILING), "backup", "warning: the target is failing",
+    {NK_PROBLEM(BACKUP_TARGET_FAILING), WARNING, "backup", "warning: the target is failing",
      {{"Check the log of the active admin process.", DO(MANUAL)}}},
-    {NK_PROBLEM(BACKUP_TARGET_HUNG), "backup", "warning: the target is not responding",
+    {NK_PROBLEM(BACKUP_TARGET_HUNG), WARNING, "backup", "warning: the target is not responding",
      {{"Check the server or the file system that stores the backups.", DO(MANUAL)}}},
-    {NK_PROBLEM(BACKUP_DELETION_SUSPENDED), "backup",
+    {NK_PROBLEM(BACKUP_DELETION_SUSPENDED), WARNING, "backup",
      "warning: deletion is suspended, because a second writer was detected, or a recovery or "
      "salvage restarted the system shard",
      {{"Follow \"Resume deletion\" in the manual, and then run",
        RUN("norikvctl backup resume-deletion")}}},
 
     /* The last row applies to unknown codes. */
-    {NK_PROBLEM(CODE_UNSPECIFIED), "unknown",
+    {NK_PROBLEM(CODE_UNSPECIFIED), WARNING, "unknown",
      "{nodes} {reports|report} a problem that this gateway does not recognize",
      {{"Use a gateway that runs the newest release in the cluster.", DO(MANUAL)}}},
 };
@@ -438,18 +457,14 @@ static size_t find_row(const Norikv__V1__Problem *problem)
 /* The sort is stable, so problems with the same code keep their order. */
 static void sort_problems(struct nk_problem_list *list)
 {
-    Norikv__V1__Problem **unsorted =
-        nk_arena_alloc(&list->arena, (list->count + 1) * sizeof(void *));
-    for (size_t i = 0; i < list->count; i++) {
-        unsorted[i] = list->items[i];
-    }
-    size_t count = 0;
-    for (size_t index = 0; index < NK_COUNT_OF(rows); index++) {
-        for (size_t i = 0; i < list->count; i++) {
-            if (find_row(unsorted[i]) == index) {
-                list->items[count++] = unsorted[i];
-            }
+    for (size_t i = 1; i < list->count; i++) {
+        Norikv__V1__Problem *problem = list->items[i];
+        size_t row = find_row(problem);
+        size_t position = i;
+        for (; position > 0 && find_row(list->items[position - 1]) > row; position--) {
+            list->items[position] = list->items[position - 1];
         }
+        list->items[position] = problem;
     }
 }
 
@@ -461,6 +476,8 @@ void advice_add(struct nk_problem_list *list, uint32_t total_shards, bool was_re
         const struct advice_row *row = &rows[find_row(problem)];
         const struct subject subject = {problem, list, total_shards, was_recovered};
         problem->code = row->code;
+        problem->severity = row->severity;
+        problem->reason = problem->reason[0] != '\0' ? problem->reason : (char *)row->reason;
         problem->category = (char *)row->category;
         problem->summary =
             expand_template(list, &subject, row->summary, strlen(row->summary), false);

@@ -371,7 +371,8 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
 {
     const struct nk_reported_shard *shard = &evaluation->reports->shards[id];
     if (!has_recent_leader(evaluation, shard)) {
-        return (struct shard_health){SHARD_REPLICATION_UNREPORTED, SHARD_RISK_NO_LEADER};
+        return (struct shard_health){.replication = SHARD_REPLICATION_UNREPORTED,
+                                     .risk = SHARD_RISK_NO_LEADER};
     }
     struct group group = {.expected_replicas = expected_replicas};
     build_group(evaluation, id, &group);
@@ -397,9 +398,10 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
         }
     }
     evaluation->health->single_copy += set_size(group.following) <= 1;
-    return (struct shard_health){is_fully_replicated(&group) ? SHARD_REPLICATION_HEALTHY
-                                                             : SHARD_REPLICATION_UNDER_REPLICATED,
-                                 risk};
+    enum shard_replication replication = is_fully_replicated(&group)
+                                             ? SHARD_REPLICATION_HEALTHY
+                                             : SHARD_REPLICATION_UNDER_REPLICATED;
+    return (struct shard_health){.replication = replication, .risk = risk};
 }
 
 /* Returns whether a store is expected to respond to link probes. A fenced store does not respond
@@ -431,7 +433,6 @@ static void summarize_stores(const struct evaluation *evaluation)
         for (size_t k = 0; should_be_linked(evaluation, i) && k < health->store_count; k++) {
             store->links_down += should_be_linked(evaluation, k) && !are_linked(evaluation, i, k);
         }
-        health->links_down |= store->links_down > 0;
     }
 }
 
@@ -466,7 +467,7 @@ void cluster_health_evaluate(const struct nk_health_reports *reports,
             &evaluation, id, id < reports->total_shards ? data_replicas : system_replicas);
         if (has_too_few_nodes && shard.replication == SHARD_REPLICATION_HEALTHY) {
             shard.replication = SHARD_REPLICATION_UNDER_REPLICATED;
-            health.awaiting_nodes++;
+            shard.awaits_nodes = true;
         }
         health.shards[id] = shard;
         health.healthy += shard.replication == SHARD_REPLICATION_HEALTHY;

@@ -71,6 +71,10 @@ struct shard_health {
 
     /* The result of stopping the nodes in the query. */
     enum shard_risk risk;
+
+    /* Set if the shard is under-replicated although it has a following replica on every node. Only
+     * a new node can restore its redundancy. */
+    bool awaits_nodes;
 };
 
 struct store_health {
@@ -108,10 +112,6 @@ struct cluster_health {
     uint32_t under_replicated;
     uint32_t unreported;
 
-    /* The number of under-replicated shards that have a following replica on every node. Only a new
-     * node can restore their redundancy. */
-    uint32_t awaiting_nodes;
-
     /* The number of shards that have only one up-to-date replica. */
     uint32_t single_copy;
 
@@ -124,7 +124,6 @@ struct cluster_health {
 
     /* The number of stores in service that have no recent report. */
     uint32_t absent_stores;
-    bool links_down;
 };
 
 /* Computes the cluster's health from the stored reports. The caller must release the result with

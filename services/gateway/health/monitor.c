@@ -5,7 +5,6 @@
 #include "common/base/alloc.h"
 #include "common/base/utf8.h"
 #include "common/observe/observe.h"
-#include "common/service/node_condition.h"
 #include "proto/frame.h"
 #include "services/gateway/health/cluster_health.h"
 #include "services/gateway/health/health_events.h"
@@ -56,9 +55,11 @@ struct health_monitor {
     size_t listed_count;
     size_t node_count;
 
-    /* The expiring certificates in the gossip records of the running gateways. */
-    struct expiring_certificate *certificates;
-    size_t certificate_count;
+    /* The result of the last evaluation. */
+    struct cluster_health health;
+
+    /* The input of problems_find. The monitor owns the arrays `unavailable` and `certificates`. */
+    struct problem_facts facts;
     size_t certificate_capacity;
 
     /* The number of shardhosts that respond. */
@@ -66,9 +67,6 @@ struct health_monitor {
 
     /* For each of `nodes`, whether gossip suspects it or its shardhost does not respond. */
     bool suspected[NK_HEALTH_NODES_MAX];
-
-    /* Set once gossip has listed a shardhost that belongs to a cluster. */
-    bool bootstrapped;
 
     /* Set while gossip reports live shardhosts but none of them has joined a cluster. */
     bool awaiting_bootstrap;
@@ -78,24 +76,15 @@ struct health_monitor {
 
     /* Set if the user list is missing or stale. */
     bool users_unavailable;
-
-    /* The result of is_isolated at the last evaluation. */
-    bool isolated;
-    bool registered;
     bool stopping;
 
     /* Set if the reports or the routes have changed since `evaluated_us`. */
     bool changed;
     uint64_t evaluated_us;
 
-    /* Set if a node has become suspected since `evaluated_us`. The next evaluation is then not
-     * delayed, because the published status may still be healthy. */
+    /* Set before the first evaluation, and if a node has become suspected since `evaluated_us`. The
+     * next evaluation is then not delayed, because the published status may still be healthy. */
     bool urgent;
-
-    /* The result of the last evaluation. The reason is a static string. */
-    struct cluster_health health;
-    enum nk_health_status status;
-    const char *reason;
 };
 
 static void add_shard_gauge(struct nk_registry *registry, const char *state, struct nk_gauge *gauge)
@@ -128,9 +117,14 @@ void health_monitor_open(const struct nk_service_context *context,
     monitor->context = context;
     monitor->total_shards = context->config->cluster.total_shards;
     monitor->routes = nk_alloc_zero(monitor->total_shards + 1, sizeof *monitor->routes);
-    monitor->changed = true;
-    monitor->status = NK_DEGRADED;
-    monitor->reason = "no-registry";
+    monitor->facts = (struct problem_facts){
+        .reports = &monitor->reports,
+        .health = &monitor->health,
+        .unavailable = nk_alloc_zero(monitor->total_shards + 1, sizeof(bool)),
+        .nodes = monitor->nodes,
+        .suspected = monitor->suspected,
+    };
+    monitor->urgent = true;
     nk_health_reports_init(&monitor->reports, monitor->total_shards);
     health_events_open(&context->env->log, &monitor->events);
     struct health_metrics *metrics = &monitor->metrics;
@@ -165,7 +159,8 @@ void health_monitor_close(struct health_monitor **monitor)
     nk_health_reports_deinit(&(*monitor)->reports);
     cluster_health_deinit(&(*monitor)->health);
     nk_free((*monitor)->routes);
-    nk_free((*monitor)->certificates);
+    nk_free((*monitor)->facts.unavailable);
+    nk_free((*monitor)->facts.certificates);
     nk_free(*monitor);
     *monitor = NULL;
 }
@@ -288,16 +283,18 @@ static void add_certificate(struct health_monitor *monitor, const struct nk_clus
     if (expires_s == 0 || member->state == NK_MEMBER_FAILED) {
         return;
     }
-    monitor->certificates = nk_grow(monitor->certificates, monitor->certificate_count,
-                                    &monitor->certificate_capacity, sizeof *monitor->certificates);
-    struct expiring_certificate *added = &monitor->certificates[monitor->certificate_count++];
+    monitor->facts.certificates =
+        nk_grow(monitor->facts.certificates, monitor->facts.certificate_count,
+                &monitor->certificate_capacity, sizeof *monitor->facts.certificates);
+    struct expiring_certificate *added =
+        &monitor->facts.certificates[monitor->facts.certificate_count++];
     *added = (struct expiring_certificate){.setting = setting, .expires_s = expires_s};
     memcpy(added->node_id, member->node_id, sizeof added->node_id);
 }
 
 static void update_certificates(struct health_monitor *monitor, const struct nk_cluster *cluster)
 {
-    monitor->certificate_count = 0;
+    monitor->facts.certificate_count = 0;
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         add_certificate(monitor, member, "tls.cert_file", member->certificate_expires_s);
@@ -308,16 +305,16 @@ static void update_certificates(struct health_monitor *monitor, const struct nk_
 void health_monitor_update_bootstrap(struct health_monitor *monitor,
                                      const struct nk_cluster *cluster)
 {
-    if (monitor->bootstrapped) {
+    if (monitor->facts.bootstrapped) {
         return;
     }
-    monitor->bootstrapped = nk_cluster_total_shards(cluster) != 0;
+    monitor->facts.bootstrapped = nk_cluster_total_shards(cluster) != 0;
     monitor->awaiting_bootstrap = false;
     monitor->changed = true;
     char memory[2 * NK_HEALTH_DETAIL_BYTES];
     struct nk_text detail;
     nk_text_init(&detail, memory, sizeof memory);
-    for (size_t i = 0; !monitor->bootstrapped && i < nk_cluster_member_count(cluster); i++) {
+    for (size_t i = 0; !monitor->facts.bootstrapped && i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         monitor->awaiting_bootstrap |=
             member->state == NK_MEMBER_ALIVE && strcmp(member->role, "shardhost") == 0;
@@ -465,16 +462,15 @@ static struct nk_health_replication publish_shards(struct health_monitor *monito
         enum shard_replication replication = health->shards[id].replication;
         enum nk_shard_health status =
             replication == SHARD_REPLICATION_HEALTHY ? NK_SHARD_HEALTHY : NK_SHARD_DEGRADED;
-        if (replication == SHARD_REPLICATION_UNREPORTED) {
-            if (!is_unavailable(monitor, health, id)) {
-                summary.unknown++;
-            } else {
-                status = NK_SHARD_UNAVAILABLE;
-                if (summary.unavailable < NK_HEALTH_LISTED_SHARDS_MAX) {
-                    summary.first_unavailable[summary.unavailable] = id;
-                }
-                summary.unavailable++;
+        monitor->facts.unavailable[id] = is_unavailable(monitor, health, id);
+        if (monitor->facts.unavailable[id]) {
+            status = NK_SHARD_UNAVAILABLE;
+            if (summary.unavailable < NK_HEALTH_LISTED_SHARDS_MAX) {
+                summary.first_unavailable[summary.unavailable] = id;
             }
+            summary.unavailable++;
+        } else if (replication == SHARD_REPLICATION_UNREPORTED) {
+            summary.unknown++;
         }
 
         /* A shard counts as serving only while its leader confirms that. */
@@ -503,21 +499,6 @@ static bool needs_previous_store(const struct nk_health_reports *reports,
             record->state == NK_STORE_REPLACED && strcmp(record->node_id, current->node_id) == 0;
     }
     return needed;
-}
-
-/* Returns whether a node is about to exit because it has been removed. */
-static bool runs_removed_store(const struct health_monitor *monitor, const char *node_id)
-{
-    const struct nk_reported_host *host = nk_health_reports_find_host(&monitor->reports, node_id);
-    return host != NULL &&
-           nk_cluster_registry_state(&monitor->reports.registry, host->store) == NK_STORE_REMOVED;
-}
-
-/* Returns whether the node at `index` is running but has not joined the cluster. */
-static bool is_joining(const struct health_monitor *monitor, size_t index)
-{
-    return !monitor->suspected[index] && !monitor->nodes[index].registered &&
-           !runs_removed_store(monitor, monitor->nodes[index].id);
 }
 
 /* Adds the state of each registered store to its node. Returns how many links are down. */
@@ -590,55 +571,56 @@ static bool is_isolated(const struct health_monitor *monitor, const struct clust
     return members > 1 && 2 * reporting <= members && 2 * led < monitor->total_shards;
 }
 
-/* Selects the health status and its reason. Root causes take precedence over their symptoms. */
-static void select_status(struct health_monitor *monitor, const struct cluster_health *health,
-                          const struct nk_health_replication *summary)
+/* Returns the reason why the gateway cannot serve any request, or an empty string. */
+static const char *out_of_service_reason(const struct health_monitor *monitor)
 {
-    uint32_t conditions = 0;
-    bool joining = false;
-    bool node_down = health->absent_stores > 0;
-    for (size_t i = 0; i < monitor->node_count; i++) {
-        conditions |= monitor->nodes[i].conditions;
+    if (monitor->stopping) {
+        return "stopping";
+    }
+    if (monitor->port_unresponsive) {
+        return "grpc-port";
+    }
+    if (monitor->reachable_count > 0 && !monitor->users_unavailable) {
+        return "";
+    }
 
-        /* Gossip may list a dead node that never joined. No shard depends on such a node. */
-        bool registered = monitor->nodes[i].registered;
-        node_down |= monitor->suspected[i] && (registered || !has_registry(monitor));
-        joining |= is_joining(monitor, i);
+    /* Before bootstrap, shardhosts and the user list are expected to be missing, so report the
+     * pending bootstrap instead. */
+    if (monitor->awaiting_bootstrap) {
+        return "not-bootstrapped";
     }
-    bool diverged = summary->conditions[NK_SHARD_DIVERGED] > 0 ||
-                    (conditions & NK_CONDITION(REPLICAS_DIVERGED)) != 0;
-    const struct {
-        bool applies;
-        enum nk_health_status status;
-        const char *reason;
-    } rules[] = {
-        {(conditions & NK_CONDITION(SHARD_QUARANTINED)) != 0, NK_DEGRADED, "shard-quarantined"},
-        {is_leaderless(monitor), NK_UNHEALTHY, "no-leaders"},
-        {summary->conditions[NK_SHARD_RESTORING] > 0, NK_DEGRADED, "restoring"},
-        {summary->conditions[NK_SHARD_AWAITING_RESTORE] > 0, NK_DEGRADED, "awaiting-restore"},
-        {!monitor->registered, NK_DEGRADED, "no-gossip"},
-        {(conditions & NK_CONDITION(STORE_FENCED)) != 0, NK_DEGRADED, "store-fenced"},
-        {node_down, NK_DEGRADED, "node-down"},
-        {(conditions & NK_CONDITION(DISK_STALLED)) != 0, NK_DEGRADED, "disk-stalled"},
-        {(conditions & NK_CONDITION(DISK_FULL)) != 0, NK_DEGRADED, "disk-full"},
-        {!monitor->bootstrapped && !has_registry(monitor), NK_DEGRADED, "not-bootstrapped"},
-        {!has_registry(monitor), NK_DEGRADED, "no-registry"},
-        {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},
-        {(conditions & NK_CONDITION(REBUILD_NEEDS_SPACE)) != 0, NK_DEGRADED, "rebuild-needs-space"},
-        {diverged, NK_DEGRADED, "replicas-diverged"},
-        {health->links_down, NK_DEGRADED, "link-down"},
-        {summary->under_replicated > health->awaiting_nodes, NK_DEGRADED, "under-replicated"},
-        {summary->unknown > 0, NK_DEGRADED, "replication-unknown"},
-        {joining, NK_DEGRADED, "node-not-joined"},
-        {summary->missing_nodes > 0, NK_DEGRADED, "too-few-nodes"},
-        {true, NK_HEALTHY, ""},
-    };
-    size_t first = 0;
-    while (!rules[first].applies) {
-        first++;
-    }
-    monitor->status = rules[first].status;
-    monitor->reason = rules[first].reason;
+    return monitor->reachable_count == 0 ? "no-shardhost" : "no-users";
+}
+
+/* Returns whether a change must be published without waiting for the next evaluation. */
+static bool is_urgent(const struct health_monitor *monitor)
+{
+    return monitor->urgent ||
+           strcmp(out_of_service_reason(monitor), monitor->facts.not_ready_reason) != 0;
+}
+
+/* Completes the facts after an evaluation, and publishes the status and the readiness. */
+static void publish_status(struct health_monitor *monitor)
+{
+    struct problem_facts *facts = &monitor->facts;
+    facts->node_count = monitor->node_count;
+    facts->not_ready_reason = out_of_service_reason(monitor);
+    facts->isolated = is_isolated(monitor, &monitor->health);
+    facts->leaderless = is_leaderless(monitor);
+    facts->now_s = nk_wall_ms(&monitor->context->env->clock) / NK_MS_PER_SEC;
+    struct nk_problem_list list;
+    nk_problem_list_init(&list);
+    problems_find(facts, &list);
+    const char *reason;
+    enum nk_health_status status = nk_problems_status(list.items, list.count, &reason);
+    nk_health_set(monitor->context->health, status, reason);
+    nk_problem_list_deinit(&list);
+
+    /* An isolated gateway still reports the state of the cluster in /health, because it cannot tell
+     * a partition from the failure of the other nodes. */
+    bool in_service = facts->not_ready_reason[0] == '\0';
+    const char *not_ready = in_service && facts->isolated ? "isolated" : facts->not_ready_reason;
+    nk_health_set_ready(monitor->context->health, not_ready[0] == '\0', not_ready);
 }
 
 static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
@@ -647,8 +629,6 @@ static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
     cluster_health_evaluate(&monitor->reports, &(struct health_query){.now_us = now_us}, &health);
     struct nk_health_replication summary = publish_shards(monitor, &health);
     uint32_t links_down = publish_nodes(monitor, &health);
-    select_status(monitor, &health, &summary);
-    monitor->isolated = is_isolated(monitor, &health);
     struct health_metrics *metrics = &monitor->metrics;
     nk_gauge_set(&metrics->healthy, summary.healthy);
     nk_gauge_set(&metrics->under_replicated, summary.under_replicated);
@@ -671,50 +651,21 @@ static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
     monitor->changed = false;
     monitor->urgent = false;
     monitor->evaluated_us = now_us;
-}
-
-/* Returns the reason why the gateway cannot serve any request, or an empty string. */
-static const char *out_of_service_reason(const struct health_monitor *monitor)
-{
-    if (monitor->stopping) {
-        return "stopping";
-    }
-    if (monitor->port_unresponsive) {
-        return "grpc-port";
-    }
-    if (monitor->reachable_count > 0 && !monitor->users_unavailable) {
-        return "";
-    }
-
-    /* Before bootstrap, shardhosts and the user list are expected to be missing, so report the
-     * pending bootstrap instead. */
-    if (monitor->awaiting_bootstrap) {
-        return "not-bootstrapped";
-    }
-    return monitor->reachable_count == 0 ? "no-shardhost" : "no-users";
+    publish_status(monitor);
 }
 
 void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us)
 {
-    monitor->changed |= monitor->registered != registered;
-    monitor->registered = registered;
+    monitor->changed |= monitor->facts.has_gossip != registered;
+    monitor->facts.has_gossip = registered;
     uint64_t link_count = monitor->node_count * monitor->node_count;
     uint64_t interval_min_ms = monitor->total_shards / SHARDS_PER_MS + link_count / LINKS_PER_MS;
     uint64_t interval_us =
         monitor->changed ? interval_min_ms * NK_US_PER_MS : EVALUATION_INTERVAL_MAX_US;
-    if (monitor->urgent ||
+    if (is_urgent(monitor) ||
         now_us - monitor->evaluated_us >= nk_min_u64(interval_us, EVALUATION_INTERVAL_MAX_US)) {
         evaluate_health(monitor, now_us);
     }
-    const char *reason = out_of_service_reason(monitor);
-    bool in_service = reason[0] == '\0';
-    nk_health_set(monitor->context->health, in_service ? monitor->status : NK_UNHEALTHY,
-                  in_service ? monitor->reason : reason);
-
-    /* An isolated gateway still reports the state of the cluster in /health, because it cannot tell
-     * a partition from the failure of the other nodes. */
-    const char *not_ready = in_service && monitor->isolated ? "isolated" : reason;
-    nk_health_set_ready(monitor->context->health, not_ready[0] == '\0', not_ready);
 }
 
 void health_monitor_find_problems(struct health_monitor *monitor,
@@ -722,35 +673,21 @@ void health_monitor_find_problems(struct health_monitor *monitor,
                                   const Norikv__V1__BackupStatus *backup, uint64_t now_us,
                                   struct nk_problem_list *list)
 {
-    /* Changes invalidate the details of the nodes until the next evaluation. */
-    if (monitor->changed) {
+    /* Changes invalidate the facts until the next evaluation. */
+    if (monitor->changed || is_urgent(monitor)) {
         evaluate_health(monitor, now_us);
     }
-    bool joining[NK_HEALTH_NODES_MAX];
-    for (size_t i = 0; i < monitor->node_count; i++) {
-        joining[i] = is_joining(monitor, i);
-    }
-    bool *unavailable = nk_alloc_zero(monitor->total_shards + 1, sizeof *unavailable);
-    for (uint32_t id = 0; id <= monitor->total_shards; id++) {
-        unavailable[id] = is_unavailable(monitor, &monitor->health, id);
-    }
-    const struct problem_facts facts = {
-        .reports = &monitor->reports,
-        .shards = monitor->health.shards,
-        .unavailable = unavailable,
-        .nodes = monitor->nodes,
-        .suspected = monitor->suspected,
-        .joining = joining,
-        .node_count = monitor->node_count,
-        .not_ready_reason = out_of_service_reason(monitor),
-        .isolated = monitor->isolated,
-        .certificates = monitor->certificates,
-        .certificate_count = monitor->certificate_count,
-        .now_s = nk_wall_ms(&monitor->context->env->clock) / NK_MS_PER_SEC,
-        .has_gossip = monitor->registered,
-        .placement = placement,
-        .backup = backup,
-    };
+    struct problem_facts facts = monitor->facts;
+    facts.placement = placement;
+    facts.backup = backup;
     problems_find(&facts, list);
-    nk_free(unavailable);
+}
+
+bool health_monitor_inspect(const struct health_monitor *monitor, struct nk_problem_list *list)
+{
+    if (monitor->changed || is_urgent(monitor)) {
+        return false;
+    }
+    problems_find(&monitor->facts, list);
+    return true;
 }

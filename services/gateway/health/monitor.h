@@ -2,7 +2,7 @@
 
 /* Publishes this gateway's view of the cluster's health: /health, /readyz, the cluster_* metrics
  * and the log events about redundancy. It stores the shardhosts' reports
- * (health_reports.h) and derives everything from cluster_health_evaluate.
+ * (health_reports.h), and derives the status and its reason from the problems (problems.h).
  *
  * A gateway is not ready if it is cut off from most of the cluster, but an unavailable shard does
  * not affect its readiness. All functions must be called on the event loop thread. */
@@ -58,8 +58,12 @@ void health_monitor_stop(struct health_monitor *monitor);
 void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us);
 
 /* Adds the problems of the cluster (problems.h) to an empty list. `placement` and `backup` are the
- * responses of the active admin process, and may be NULL. */
+ * responses of the active admin process, and may be NULL. Pending changes are published first, so
+ * that /health agrees with the list. */
 void health_monitor_find_problems(struct health_monitor *monitor,
                                   const Norikv__V1__Placement *placement,
                                   const Norikv__V1__BackupStatus *backup, uint64_t now_us,
                                   struct nk_problem_list *list);
+
+/* Implements gateway_inspect_problems (gateway.h). */
+bool health_monitor_inspect(const struct health_monitor *monitor, struct nk_problem_list *list);

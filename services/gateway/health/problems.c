@@ -33,18 +33,27 @@ static void add_shard(struct nk_problem_list *list, Norikv__V1__Problem__Code co
 
 /* ---- The gateway ---- */
 
+/* Must be called after find_reported_problems. */
 static void find_gateway_problems(const struct problem_facts *facts, struct nk_problem_list *list)
 {
     if (!has_registry(facts)) {
-        (void)nk_problem_add(list, NK_PROBLEM(NO_REGISTRY), "");
+        (void)nk_problem_add(
+            list, facts->bootstrapped ? NK_PROBLEM(NO_REGISTRY) : NK_PROBLEM(NOT_BOOTSTRAPPED), "");
     }
     if (facts->not_ready_reason[0] != '\0') {
-        (void)nk_problem_add(list, NK_PROBLEM(GATEWAY_NOT_READY), facts->not_ready_reason);
+        nk_problem_add(list, NK_PROBLEM(GATEWAY_NOT_READY), facts->not_ready_reason)->reason =
+            (char *)facts->not_ready_reason;
     } else if (facts->isolated) {
         (void)nk_problem_add(list, NK_PROBLEM(GATEWAY_ISOLATED), "");
     }
     if (!facts->has_gossip) {
         (void)nk_problem_add(list, NK_PROBLEM(NO_GOSSIP), "");
+    }
+
+    /* A quarantined shard has no leader for any gateway. The gateway does not become unhealthy in
+     * that case, because a load balancer would hide the error and the advice from the clients. */
+    if (facts->leaderless && nk_problem_find(list, NK_PROBLEM(SHARD_QUARANTINED)) == NULL) {
+        (void)nk_problem_add(list, NK_PROBLEM(NO_LEADERS), "");
     }
 }
 
@@ -71,6 +80,18 @@ static bool is_down(const struct problem_facts *facts, size_t index)
     return has_registry(facts) ? node->registered && !node->reporting : facts->suspected[index];
 }
 
+/* Returns whether a node is running but has not joined the cluster. A node whose store has been
+ * removed is about to exit instead. */
+static bool is_joining(const struct problem_facts *facts, size_t index)
+{
+    const struct nk_health_reports *reports = facts->reports;
+    const struct nk_reported_host *host =
+        nk_health_reports_find_host(reports, facts->nodes[index].id);
+    return !facts->suspected[index] && !facts->nodes[index].registered &&
+           (host == NULL ||
+            nk_cluster_registry_state(&reports->registry, host->store) != NK_STORE_REMOVED);
+}
+
 static void find_node_states(const struct problem_facts *facts, struct nk_problem_list *list)
 {
     for (size_t i = 0; i < facts->node_count; i++) {
@@ -81,7 +102,7 @@ static void find_node_states(const struct problem_facts *facts, struct nk_proble
             bool failed = strcmp(node->role, "failed") == 0;
             (void)add_node(list, failed ? NK_PROBLEM(GOSSIP_DOWN) : NK_PROBLEM(NODE_SUSPECT),
                            node->id);
-        } else if (facts->joining[i] && has_registry(facts)) {
+        } else if (has_registry(facts) && is_joining(facts, i)) {
             (void)add_node(list, NK_PROBLEM(NODE_NOT_JOINED), node->id);
         }
         if (node->registered && node->reporting && node->replicas_not_following > 0) {
@@ -195,10 +216,18 @@ static void find_registry_problems(const struct problem_facts *facts, struct nk_
     bool has_missing_zones = nk_cluster_registry_missing_zones(registry) > 0;
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
-        if (nk_store_in_service(record->state) && missing_nodes > 0) {
+        if (!nk_store_in_service(record->state)) {
+            continue;
+        }
+
+        /* The node may be missing from facts->nodes, whose size is limited. */
+        if (!facts->health->stores[i].reporting) {
+            (void)add_node(list, NK_PROBLEM(NODE_DOWN), record->node_id);
+        }
+        if (missing_nodes > 0) {
             add_node(list, NK_PROBLEM(TOO_FEW_NODES), record->node_id)->count = missing_nodes;
         }
-        if (nk_store_in_service(record->state) && has_missing_zones && record->zone[0] == '\0') {
+        if (has_missing_zones && record->zone[0] == '\0') {
             (void)add_node(list, NK_PROBLEM(ZONE_MISSING), record->node_id);
         }
     }
@@ -235,18 +264,6 @@ static void copy_reported_problem(struct nk_problem_list *list, const char *node
     }
 }
 
-/* A shardhost of version 0.10.0 reports no problems, so they are derived from its conditions. */
-static void derive_host_problems(const struct nk_reported_host *host, struct nk_problem_list *list)
-{
-    if ((host->conditions & NK_CONDITION(SHARD_QUARANTINED)) != 0) {
-        Norikv__V1__Problem *problem = nk_problem_add(list, NK_PROBLEM(SHARD_QUARANTINED), "");
-        nk_problem_add_node(list, problem, host->node_id);
-        for (size_t i = 0; i < host->corrupt_count; i++) {
-            nk_problem_add_shard(list, problem, host->corrupt_shards[i]);
-        }
-    }
-}
-
 static void find_reported_problems(const struct problem_facts *facts, struct nk_problem_list *list)
 {
     struct nk_arena arena;
@@ -254,11 +271,7 @@ static void find_reported_problems(const struct problem_facts *facts, struct nk_
     for (size_t i = 0; i < facts->node_count; i++) {
         const struct nk_reported_host *host =
             nk_health_reports_find_host(facts->reports, facts->nodes[i].id);
-        if (host == NULL) {
-            continue;
-        }
-        if (host->problems.size == 0) {
-            derive_host_problems(host, list);
+        if (host == NULL || host->problems.size == 0) {
             continue;
         }
         nk_arena_reset(&arena);
@@ -281,12 +294,13 @@ static void find_shard_problems(const struct problem_facts *facts, struct nk_pro
 {
     const struct nk_health_reports *reports = facts->reports;
     for (uint32_t id = 0; id <= reports->total_shards; id++) {
-        enum shard_replication replication = facts->shards[id].replication;
+        const struct shard_health *shard = &facts->health->shards[id];
         if (facts->unavailable[id]) {
             add_shard(list, NK_PROBLEM(SHARDS_UNAVAILABLE), id);
-        } else if (replication == SHARD_REPLICATION_UNREPORTED && has_registry(facts)) {
+        } else if (shard->replication == SHARD_REPLICATION_UNREPORTED && has_registry(facts)) {
             add_shard(list, NK_PROBLEM(REPLICATION_UNKNOWN), id);
-        } else if (replication == SHARD_REPLICATION_UNDER_REPLICATED) {
+        } else if (shard->replication == SHARD_REPLICATION_UNDER_REPLICATED &&
+                   !shard->awaits_nodes) {
             add_shard(list, NK_PROBLEM(UNDER_REPLICATED), id);
         }
         if (reports->shards[id].condition == NK_SHARD_AWAITING_RESTORE) {
@@ -300,19 +314,17 @@ static void find_shard_problems(const struct problem_facts *facts, struct nk_pro
 /* Adds the nodes whose absence may explain why shards have no leader. */
 static void find_outage_nodes(const struct problem_facts *facts, struct nk_problem_list *list)
 {
-    for (size_t i = 0; i < list->count; i++) {
-        for (size_t k = 0;
-             list->items[i]->code == NK_PROBLEM(SHARDS_UNAVAILABLE) && k < facts->node_count; k++) {
-            const struct nk_health_node *node = &facts->nodes[k];
-            if (is_down(facts, k) || (node->registered && node->previous_store_needed)) {
-                nk_problem_add_node(list, list->items[i], node->id);
-            }
+    Norikv__V1__Problem *outage = nk_problem_find(list, NK_PROBLEM(SHARDS_UNAVAILABLE));
+    for (size_t i = 0; outage != NULL && i < facts->node_count; i++) {
+        const struct nk_health_node *node = &facts->nodes[i];
+        if (is_down(facts, i) || (node->registered && node->previous_store_needed)) {
+            nk_problem_add_node(list, outage, node->id);
         }
     }
 }
 
-/* Finds the shards whose leader reports a divergence that no node has described, for example
- * because the nodes run version 0.10.0. Must be called after find_reported_problems. */
+/* Finds the shards whose last leader has reported a divergence that no node describes now, for
+ * example because that leader is down. Must be called after find_reported_problems. */
 static void find_diverged_shards(const struct problem_facts *facts, struct nk_problem_list *list)
 {
     const struct nk_health_reports *reports = facts->reports;
@@ -418,6 +430,7 @@ static void find_admin_problems(const struct problem_facts *facts, struct nk_pro
 
 void problems_find(const struct problem_facts *facts, struct nk_problem_list *list)
 {
+    find_reported_problems(facts, list);
     find_gateway_problems(facts, list);
     find_certificate_problems(facts, list);
     find_node_states(facts, list);
@@ -425,7 +438,6 @@ void problems_find(const struct problem_facts *facts, struct nk_problem_list *li
     find_broken_links(facts, list);
     find_failed_zones(facts, list);
     find_registry_problems(facts, list);
-    find_reported_problems(facts, list);
     find_shard_problems(facts, list);
     find_outage_nodes(facts, list);
     find_diverged_shards(facts, list);

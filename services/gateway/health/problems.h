@@ -1,8 +1,8 @@
 #pragma once
 
 /* Determines the problems of the cluster from what a gateway knows. This module finds the facts of
- * each problem, and advice.h adds its text and remedies. It is pure: it performs no I/O, reads no
- * clock and keeps no state. ../README.md explains how to add a problem. */
+ * each problem, and advice.h adds its severity, text and remedies. It is pure: it performs no I/O,
+ * reads no clock and keeps no state. ../README.md explains how to add a problem. */
 
 #include "common/registry/problem_list.h"
 #include "common/service/health.h"
@@ -22,25 +22,29 @@ struct expiring_certificate {
 /* All pointers are borrowed for the duration of a call. */
 struct problem_facts {
     const struct nk_health_reports *reports;
+    const struct cluster_health *health;
 
-    /* The state of each data shard and of the system shard, and whether it is unavailable. */
-    const struct shard_health *shards;
-    const bool *unavailable;
+    /* For each data shard and the system shard, whether it is unavailable. */
+    bool *unavailable;
 
-    /* The nodes of /health, and for each of them whether it is suspected and whether it is running
-     * without having joined the cluster. */
+    /* The nodes of /health, and for each of them whether it is suspected. */
     const struct nk_health_node *nodes;
     const bool *suspected;
-    const bool *joining;
     size_t node_count;
 
-    /* The check other than `isolated` that fails this gateway's /readyz, or an empty string. */
+    /* A static string with the check other than `isolated` that fails /readyz, or "". */
     const char *not_ready_reason;
     bool isolated;
     bool has_gossip;
 
+    /* Set once gossip has listed a shardhost that belongs to a cluster. */
+    bool bootstrapped;
+
+    /* Set if the cluster has data shards, but the gateway has no route to any of their leaders. */
+    bool leaderless;
+
     /* The certificates that the running gateways report, and the current Unix time in seconds. */
-    const struct expiring_certificate *certificates;
+    struct expiring_certificate *certificates;
     size_t certificate_count;
     uint64_t now_s;
 

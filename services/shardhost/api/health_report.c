@@ -12,7 +12,6 @@
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
@@ -73,23 +72,8 @@ static uint64_t *as_u64(const struct nk_buf *array, size_t *out_count)
     return (uint64_t *)(void *)array->data;
 }
 
-/* Returns whether the only replica of some shard is on this host and is corrupt. */
-static bool has_corrupt_only_copy(const struct host *host)
-{
-    if (host->totals.quarantined_count == 0) {
-        return false;
-    }
-    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
-        if (replica->state == REPLICA_QUARANTINED &&
-            !lifecycle_has_other_replicas(host, replica->shard_id)) {
-            return true;
-        }
-    }
-    return false;
-}
-
 /* Returns the current conditions of this host as a bit mask. */
-static uint32_t active_conditions(const struct host *host)
+static uint32_t active_conditions(const struct host *host, const struct nk_problem_list *problems)
 {
     const bool active[NK_CONDITION_COUNT] = {
         [NK_CONDITION_STOPPING] = host->stopping,
@@ -99,7 +83,8 @@ static uint32_t active_conditions(const struct host *host)
         [NK_CONDITION_EVENT_LOOP_SLOW] = evacuation_loop_is_slow(host),
         [NK_CONDITION_LEADERS_DRAINED] = evacuation_drain(host).since_us != 0,
         [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,
-        [NK_CONDITION_SHARD_QUARANTINED] = has_corrupt_only_copy(host),
+        [NK_CONDITION_SHARD_QUARANTINED] =
+            nk_problem_find(problems, NK_PROBLEM(SHARD_QUARANTINED)) != NULL,
         [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
         [NK_CONDITION_REPLICAS_DIVERGED] = verification_diverged_count(host) > 0,
         [NK_CONDITION_REBUILD_NEEDS_SPACE] = rebuild_needs_space(host),
@@ -188,7 +173,6 @@ static void build_report(const struct host *host,
     }
     out->request_sent_us = request->request_sent_us;
     out->store = host->identity.store;
-    out->conditions = active_conditions(host);
     out->registry = (ProtobufCBinaryData){arrays->registry.size, arrays->registry.data};
     out->stores = as_u64(&arrays->stores, &out->n_stores);
     out->link_store = as_u64(&arrays->link_store, &out->n_link_store);
@@ -353,6 +337,7 @@ static void send_positions(struct host *host, struct caller caller, uint64_t kno
     nk_problem_list_init(&problems);
     host_problems_find(host, &problems);
     nk_problem_list_pack(&problems, &packed_problems);
+    report->conditions = active_conditions(host, &problems);
     report->problems = (ProtobufCBinaryData){packed_problems.size, packed_problems.data};
     Norikv__Internal__V1__DataSize leader_size = measure_leader_size(host);
     positions.leader_size = &leader_size;

@@ -32,6 +32,11 @@ static struct node {
 
 static bool rejects_get_problems;
 
+/* Set to simulate a gateway of version 0.11.0. */
+static bool omits_severities;
+
+static const char *health_status = "degraded";
+
 /* Additional members of the /health object, each followed by a comma. */
 static const char *health_members = "";
 static char output[16 * NK_KIB];
@@ -78,7 +83,8 @@ static void find_problems(Norikv__V1__GetProblemsResponse *response)
 {
     static struct nk_health_node health_nodes[NODE_COUNT];
     static struct nk_store_record stores[NODE_COUNT];
-    static const bool none[NODE_COUNT];
+    static struct store_health store_states[NODE_COUNT];
+    static bool none[NODE_COUNT];
     static struct nk_problem_list list;
     for (size_t i = 0; i < NODE_COUNT; i++) {
         struct nk_health_node *node = &health_nodes[i];
@@ -90,23 +96,23 @@ static void find_problems(Norikv__V1__GetProblemsResponse *response)
             .conditions = nodes[i].disk_full ? NK_CONDITION(DISK_FULL) : 0,
         };
         stores[i] = (struct nk_store_record){.store = i + 1, .state = NK_STORE_ACTIVE};
+        store_states[i].reporting = nodes[i].reporting;
         memcpy(node->id, nodes[i].id, sizeof nodes[i].id);
         memcpy(stores[i].node_id, nodes[i].id, sizeof nodes[i].id);
         (void)snprintf(stores[i].zone, sizeof stores[i].zone, "%s", nodes[i].placement.zone);
         (void)snprintf(node->degraded_reason, sizeof node->degraded_reason, "%s",
                        nodes[i].degraded_reason);
     }
-    const struct shard_health healthy = {.replication = SHARD_REPLICATION_HEALTHY};
+    struct shard_health healthy = {.replication = SHARD_REPLICATION_HEALTHY};
     struct nk_reported_shard shard = {0};
     const struct problem_facts facts = {
         .reports = &(struct nk_health_reports){.shards = &shard,
                                                .registry.stores = stores,
                                                .registry.store_count = NODE_COUNT},
-        .shards = &healthy,
+        .health = &(struct cluster_health){.shards = &healthy, .stores = store_states},
         .unavailable = none,
         .nodes = health_nodes,
         .suspected = none,
-        .joining = none,
         .node_count = NODE_COUNT,
         .not_ready_reason = "",
         .has_gossip = true,
@@ -115,6 +121,10 @@ static void find_problems(Norikv__V1__GetProblemsResponse *response)
     };
     nk_problem_list_init(&list);
     problems_find(&facts, &list);
+    for (size_t i = 0; omits_severities && i < list.count; i++) {
+        list.items[i]->severity = NK_SEVERITY(SEVERITY_UNSPECIFIED);
+        list.items[i]->reason = (char *)"";
+    }
     response->problems = list.items;
     response->n_problems = list.count;
 }
@@ -164,8 +174,8 @@ unsigned http_get(const struct nk_config_address *address, const char *path,
     (void)files;
     (void)timeout_ms;
     (void)reason;
-    nk_buf_printf(out, "{%s\"status\":\"degraded\",\"total_shards\":1024,\"nodes\":[",
-                  health_members);
+    nk_buf_printf(out, "{%s\"status\":\"%s\",\"total_shards\":1024,\"nodes\":[", health_members,
+                  health_status);
     for (size_t i = 0; i < NODE_COUNT; i++) {
         const struct node *node = &nodes[i];
         nk_buf_printf(out,
@@ -186,11 +196,11 @@ enum ctl_exit ctl_fail(const char *command, const char *message)
     return CTL_BAD;
 }
 
-/* Runs the command, stores its output, and checks the number of lines. */
-static void run_status(size_t lines_max)
+/* Runs the command, stores its output, and checks the number of lines. Returns its exit status. */
+static enum ctl_exit run_status(size_t lines_max)
 {
     char *arguments[] = {(char *)"--addr=host:7000"};
-    (void)ctl_status((int)NK_COUNT_OF(arguments), arguments);
+    enum ctl_exit code = ctl_status((int)NK_COUNT_OF(arguments), arguments);
     (void)fclose(stdout);
     size_t size = fread(output, 1, sizeof output - 1, cr_get_redirected_stdout());
     size_t lines = 0;
@@ -198,6 +208,7 @@ static void run_status(size_t lines_max)
         lines += output[i] == '\n';
     }
     cr_expect_leq(lines, lines_max, "%s", output);
+    return code;
 }
 
 static void expect_output(const char *fragment)
@@ -211,6 +222,32 @@ Test(ctl_status, summarizes_the_nodes_that_have_no_problem)
     run_status(10);
     expect_output("node    n3  host:7000  up  sync 0.9 ms: disk slow\n"
                   "nodes   49 of 50 are up and not degraded");
+}
+
+Test(ctl_status, derives_the_verdict_from_a_problem_that_is_newer_than_the_health)
+{
+    health_status = "healthy";
+    nodes[3].disk_full = true;
+    cr_expect_eq(run_status(10), CTL_BAD);
+    expect_output("health  degraded: disk-full\n");
+}
+
+Test(ctl_status, succeeds_despite_warnings)
+{
+    health_status = "healthy";
+    nodes[3].placement.above_watermark = true;
+    cr_expect_eq(run_status(10), CTL_OK);
+    expect_output("health  healthy\n");
+    expect_output("n3 is above its high watermark");
+}
+
+Test(ctl_status, reports_the_health_of_a_gateway_that_sends_no_severities)
+{
+    omits_severities = true;
+    health_members = "\"reason\":\"disk-full\",";
+    nodes[3].disk_full = true;
+    cr_expect_eq(run_status(10), CTL_BAD);
+    expect_output("health  degraded: disk-full\n");
 }
 
 Test(ctl_status, names_an_isolated_node_first)

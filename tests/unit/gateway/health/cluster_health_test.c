@@ -133,7 +133,9 @@ Test(cluster_health, a_cluster_that_has_lost_nodes_is_under_replicated)
     cr_assert_eq(nk_cluster_registry_remove_node(&reports.registry, "n3"), 1);
     poll();
     cr_expect_eq(health.under_replicated, ALL_SHARDS);
-    cr_expect_eq(health.awaiting_nodes, ALL_SHARDS);
+    for (size_t id = 0; id < ALL_SHARDS; id++) {
+        cr_expect(health.shards[id].awaits_nodes);
+    }
     nk_cluster_registry_set_replication_factor(&reports.registry, 1);
     reports.registry.version.index++;
     poll();
@@ -173,7 +175,7 @@ Test(cluster_health, the_remaining_voters_need_a_link_to_each_other)
     reports.link_down[1][2] = true;
     poll();
     cr_expect_eq(health.healthy, ALL_SHARDS);
-    cr_expect(health.links_down);
+    cr_expect_eq(health.stores[1].links_down, 1);
     cr_expect_eq(health.at_risk_if_a_node_fails, ALL_SHARDS);
     cr_expect_eq(risk_of("n1"), SHARD_RISK_LINK_DOWN);
     cr_expect_eq(risk_of("n2"), SHARD_RISK_NONE);

@@ -1,6 +1,7 @@
 /* Tests the health status that a gateway reports. */
 
 #include <criterion/criterion.h>
+#include <ctype.h>
 
 #include "common/service/node_condition.h"
 #include "services/gateway/health/advice.h"
@@ -394,7 +395,7 @@ Test(health_monitor, shows_node_details_only_while_reachable)
     static const char expected[] = "\"sync_us\":85000,\"disk_free_bytes\":0,"
                                    "\"degraded_reason\":\"disk slow\"";
     expect_health(&fixture, expected, true);
-    expect_health(&fixture, "\"reason\":\"shard-quarantined\"", true);
+    expect_health(&fixture, "\"conditions\":[\"shard-quarantined\"]", true);
     update_routes(&fixture, cluster);
     expect_health(&fixture, expected, true);
     gateway_router_set_reachable(fixture.router, gateway_router_find(fixture.router, "n1"), false);
@@ -610,7 +611,7 @@ Test(health_monitor, recommends_a_recovery_instead_after_the_loss_of_the_quorum)
     health_monitor_update_routes(fixture.monitor, cluster, fixture.router);
     silence_store(&fixture, 0);
     expect_problems(&fixture, NULL,
-                    "NODE_DOWN n1\nGATEWAY_ISOLATED\n"
+                    "NO_LEADERS\nNODE_DOWN n1\nGATEWAY_ISOLATED\n"
                     "SHARDS_UNAVAILABLE n1 0 1 2 3 4 ? recover --lost n1\n"
                     "ADMIN_UNAVAILABLE\n");
     nk_cluster_free(&cluster);
@@ -638,6 +639,89 @@ Test(health_monitor, validates_the_problems_that_shardhosts_report)
     nk_problem_list_deinit(&list);
 }
 
+static void pack_problem(Norikv__V1__Problem__Code code, struct nk_buf *out)
+{
+    struct nk_problem_list list;
+    nk_problem_list_init(&list);
+    nk_problem_add_shard(&list, nk_problem_add(&list, code, ""), 0);
+    nk_problem_list_pack(&list, out);
+    nk_problem_list_deinit(&list);
+}
+
+Test(health_monitor, derives_the_status_from_the_problems_that_shardhosts_report)
+{
+    static const struct {
+        Norikv__V1__Problem__Code code;
+        bool leaderless;
+        const char *json;
+    } cases[] = {
+        {NK_PROBLEM(DATA_SET_ASIDE), false, "\"healthy\",\"reason\":\"\""},
+        {NK_PROBLEM(REPLICAS_COMPARING), false, "\"degraded\",\"reason\":\"replicas-diverged\""},
+        {NK_PROBLEM(REPLICAS_COMPARING), true, "\"unhealthy\",\"reason\":\"no-leaders\""},
+        {NK_PROBLEM(SHARD_QUARANTINED), false, "\"degraded\",\"reason\":\"shard-quarantined\""},
+        {NK_PROBLEM(SHARD_QUARANTINED), true, "\"degraded\",\"reason\":\"shard-quarantined\""},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct fixture fixture;
+        open_monitor(&fixture, 1);
+        struct nk_cluster *cluster = nodes_single(SHARDS);
+        for (uint32_t id = 0; cases[i].leaderless && id < SHARDS; id++) {
+            nodes_shard(cluster, id, "", "n1");
+        }
+        struct nk_buf packed = {0};
+        pack_problem(cases[i].code, &packed);
+        fixture.reports.stores[0].problems = nk_buf_bytes(&packed);
+        update_routes(&fixture, cluster);
+        poll(&fixture);
+        expect_health(&fixture, cases[i].json, true);
+        nk_buf_deinit(&packed);
+        nk_cluster_free(&cluster);
+        close_monitor(&fixture);
+    }
+}
+
+Test(health_monitor, reports_a_problem_even_if_the_shards_of_the_report_cannot_be_renewed)
+{
+    struct fixture fixture;
+    open_healthy_pair(&fixture);
+    struct nk_buf problems = {0};
+    pack_problem(NK_PROBLEM(REPLICAS_DIVERGED), &problems);
+    Norikv__Internal__V1__ReplicationReport report = NORIKV__INTERNAL__V1__REPLICATION_REPORT__INIT;
+    report.store = fixture.reports.registry.stores[1].store;
+    report.shards_unchanged = true;
+    report.problems = (ProtobufCBinaryData){problems.size, problems.data};
+    Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
+    positions.report = &report;
+    uint8_t packed[64];
+    size_t size = norikv__internal__v1__shard_positions__pack(&positions, packed);
+    cr_expect(health_monitor_add_report(fixture.monitor, "n2", nk_bytes_of(packed, size), 0));
+    expect_health(&fixture, "\"reason\":\"replicas-diverged\"", true);
+    nk_buf_deinit(&problems);
+    close_monitor(&fixture);
+}
+
+Test(health_monitor, lists_and_publishes_a_failed_readiness_check_at_once)
+{
+    struct fixture fixture;
+    open_healthy_pair(&fixture);
+    health_monitor_set_port_healthy(fixture.monitor, false);
+    expect_problems(&fixture, &idle_placement, "GATEWAY_NOT_READY\n");
+    expect(&fixture, NK_UNHEALTHY, "grpc-port", "before the next tick");
+    cr_expect_str_eq(nk_health_reason(fixture.health), "grpc-port");
+    close_monitor(&fixture);
+}
+
+/* Returns whether a reason such as "node-down" spells a code such as NODE_DOWN. */
+static bool spells_a_code(const char *reason)
+{
+    char name[64] = {0};
+    for (size_t i = 0; reason[i] != '\0'; i++) {
+        name[i] = (char)(reason[i] == '-' ? '_' : toupper(reason[i]));
+    }
+    return protobuf_c_enum_descriptor_get_value_by_name(&norikv__v1__problem__code__descriptor,
+                                                        name) != NULL;
+}
+
 /* Expands every template, which also shows that each code has a row in the table. */
 Test(health_monitor, has_advice_for_every_code)
 {
@@ -654,6 +738,9 @@ Test(health_monitor, has_advice_for_every_code)
         }
         advice_add(&list, SHARDS, false);
         cr_expect_eq((int)problem->code, code->value, "%s has no advice", code->name);
+        cr_expect(problem->severity == NK_SEVERITY(WARNING) ? problem->reason[0] == '\0'
+                                                            : spells_a_code(problem->reason),
+                  "%s has the reason %s", code->name, problem->reason);
         for (size_t k = 0; k < problem->n_remedies; k++) {
             cr_expect_eq(problem->remedies[k]->n_command > 0,
                          problem->remedies[k]->action == NORIKV__V1__REMEDY__ACTION__RUN_COMMAND,
