@@ -393,6 +393,11 @@ const struct nk_config *gateway_config(const struct gateway *gateway)
     return gateway->context.config;
 }
 
+bool gateway_inspect_problems(const struct gateway *gateway, struct nk_problem_list *list)
+{
+    return health_monitor_inspect(gateway->monitor, list);
+}
+
 const struct nk_log *gateway_log(const struct gateway *gateway)
 {
     return &gateway->context.env->log;

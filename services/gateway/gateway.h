@@ -9,6 +9,7 @@
 extern const struct nk_role_ops gateway_role_ops;
 
 struct gateway;
+struct nk_problem_list;
 
 /* Returns the configuration, which is valid until deinit. Thread-safe. */
 const struct nk_config *gateway_config(const struct gateway *gateway);
@@ -130,6 +131,10 @@ void gateway_targets_json(struct gateway *gateway, const struct nk_http_client *
 /* Looks up the HTTP address of another process on this node. `out_address` must be as large as
  * nk_cluster_member.http_address. Returns false if the process is unknown. Thread-safe. */
 bool gateway_process_address(struct gateway *gateway, const char *role, char *out_address);
+
+/* Adds the problems that do not depend on the admin process to an empty list, for the simulator.
+ * Changes no state, and therefore returns false if an evaluation of the health is pending. */
+bool gateway_inspect_problems(const struct gateway *gateway, struct nk_problem_list *list);
 
 /* Stops the gateway without waiting for shardhosts, and runs the final callback of every request
  * and watch. New requests are rejected, so the frontends and then the role can be closed. Must be

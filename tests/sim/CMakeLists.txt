@@ -10,7 +10,7 @@ endif()
 
 set(sim_sources
   main.c runner.c check/linearizable.c check/quiescence.c check/register.c check/replication.c
-  check/visited_set.c check/wire.c cluster/backups.c cluster/hooks.c cluster/nemesis.c
+  check/status.c check/visited_set.c check/wire.c cluster/backups.c cluster/hooks.c cluster/nemesis.c
   cluster/operator/calls.c cluster/operator/faults.c cluster/operator/incidents.c
   cluster/operator/machines.c cluster/operator/operator.c cluster/operator/oracle.c
   cluster/operator/placement.c cluster/swarm/actions.c cluster/swarm/advice.c
@@ -32,7 +32,7 @@ set(sim_sources
   cluster/data_api/run.c cluster/data_api/scanner.c cluster/stream.c
   cluster/data_api/subscriber.c cluster/data_api/unwatched.c cluster/data_api/writer.c
   cluster/data_api/late_attempts.c cluster/frontend.c)
-set(sim_deps gateway shardhost gossip admin archive nk_rpc nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
+set(sim_deps gateway shardhost gossip admin archive ctl_json nk_rpc nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_HOOKS SOURCES ${sim_sources} DEPS ${sim_deps})
 set_source_files_properties(cluster/swarm/upgrade.c PROPERTIES

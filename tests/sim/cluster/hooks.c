@@ -2,6 +2,7 @@
  * logged error must be explained by an injected fault. */
 
 #include "services/shardhost/shardhost.h"
+#include "tests/sim/check/status.h"
 #include "tests/sim/cluster/tier3.h"
 #include "tests/sim/cluster/data_api/run.h"
 #include "tests/sim/cluster/operator/run.h"
@@ -128,6 +129,9 @@ static void on_starting(struct sim_process *process)
 
 static void on_ticked(struct sim_process *process)
 {
+    if (process->role_type == SIM_GATEWAY) {
+        sim_status_observe(process);
+    }
     if (process->world->scenario != NULL) {
         scenario_observe(process);
     }

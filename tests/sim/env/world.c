@@ -41,6 +41,7 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_DEGRADED] = "degraded",
     [SIM_CHECK_QUORUM] = "quorum",
     [SIM_CHECK_HEALTH] = "health",
+    [SIM_CHECK_STATUS] = "status",
     [SIM_CHECK_GROUP] = "group",
     [SIM_CHECK_EVICTION] = "eviction",
     [SIM_CHECK_ISOLATION] = "isolation",

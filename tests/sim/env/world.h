@@ -74,6 +74,7 @@ enum sim_check {
     /* These checks run only with --operator. */
     SIM_CHECK_QUORUM,
     SIM_CHECK_HEALTH,
+    SIM_CHECK_STATUS,
     SIM_CHECK_GROUP,
     SIM_CHECK_EVICTION,
     SIM_CHECK_ISOLATION,
@@ -178,6 +179,10 @@ struct sim_process {
     struct sim_event tick;
     struct sim_event restart;
     struct sim_event resume;
+
+    /* The health reason at the last `status` check of a gateway, and the time of the next one. */
+    const char *checked_reason;
+    uint64_t status_due_us;
 
     /* The event loop is paused until this time. */
     uint64_t paused_until_us;

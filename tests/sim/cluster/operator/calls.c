@@ -4,6 +4,7 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "tests/sim/check/status.h"
 
 #define TIMEOUT_US (5 * NK_US_PER_SEC)
 
@@ -46,6 +47,9 @@ static void complete_call(struct gateway_request *request)
     nk_buf_append(&call->response,
                   request->err == NK_OK ? request->response : nk_bytes_of_string(request->text));
     call->err = request->err;
+    if (request->err == NK_OK && request->op == GATEWAY_OP_GET_PROBLEMS) {
+        sim_status_check_response(call->gateway, request->response);
+    }
     if (request->err != NK_OK) {
         call->result = CALL_FAILED;
     } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
