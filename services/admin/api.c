@@ -121,7 +121,7 @@ static bool is_same_restore(const job_record *left, const job_record *right)
 /* Returns whether the admin state has space for the shard list of a new restore. The state is
  * stored as a single value, and only finished operations can be pruned from it. */
 static bool shard_list_fits(const Norikv__Internal__V1__AdminState *state,
-                            const Norikv__V1__RestoreShardsRequest *selection)
+                            const Norikv__Internal__V1__RestoreShardsRequest *selection)
 {
     size_t bytes = protobuf_c_message_get_packed_size(&selection->base);
     for (size_t i = 0; i < state->n_jobs; i++) {
@@ -162,7 +162,7 @@ static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operatio
         locations_check_target(request->admin, job_template != NULL, &request->text) != NK_OK) {
         return NK_CONFLICT;
     }
-    const Norikv__V1__RestoreShardsRequest *selection =
+    const Norikv__Internal__V1__RestoreShardsRequest *selection =
         job_template != NULL ? job_template->restore_shards : NULL;
     if (selection != NULL && !shard_list_fits(record, selection)) {
         return reject_request(request, NK_BUSY,
@@ -403,7 +403,7 @@ static enum nk_err validate_shard_list(struct request *request, const uint32_t *
 
 static enum nk_err start_shard_restore(struct request *request)
 {
-    Norikv__V1__RestoreShardsRequest *parameters = (void *)request->message;
+    Norikv__Internal__V1__RestoreShardsRequest *parameters = (void *)request->message;
     enum nk_err err = validate_backup_id(request, parameters->backup_id);
     if (err == NK_OK) {
         err = validate_shard_list(request, parameters->shards, parameters->n_shards);
@@ -752,7 +752,8 @@ static const struct method methods[] = {
      false},
     {"GetPlacement", &norikv__v1__get_placement_request__descriptor, get_placement, false},
     {"Restore", &norikv__v1__restore_request__descriptor, start_restore, false},
-    {"RestoreShards", &norikv__v1__restore_shards_request__descriptor, start_shard_restore, false},
+    {"RestoreShards", &norikv__internal__v1__restore_shards_request__descriptor,
+     start_shard_restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShards", &norikv__v1__compact_shards_request__descriptor, compact_shards, false},
     {"Recover", &norikv__v1__recover_request__descriptor, recover_cluster, false},

@@ -134,7 +134,7 @@ static const Norikv__V1__RestoreRange *range_of(const struct job *job)
 }
 
 /* Returns NULL unless the job restores selected shards. */
-static const Norikv__V1__RestoreShardsRequest *selection_of(const struct job *job)
+static const Norikv__Internal__V1__RestoreShardsRequest *selection_of(const struct job *job)
 {
     return job->record->restore_shards;
 }
@@ -202,7 +202,7 @@ static int compare_shard_ids(const void *a, const void *b)
 /* Returns whether the job may write to a shard of this cluster. May be called on any thread. */
 static bool is_destination(const struct job *job, uint32_t shard)
 {
-    const Norikv__V1__RestoreShardsRequest *selection = selection_of(job);
+    const Norikv__Internal__V1__RestoreShardsRequest *selection = selection_of(job);
     return selection == NULL || bsearch(&shard, selection->shards, selection->n_shards,
                                         sizeof shard, compare_shard_ids) != NULL;
 }
@@ -575,7 +575,7 @@ static size_t count_shards(struct job *job)
 /* Returns the shard that a task handles in a step that is counted by count_shards. */
 static uint32_t shard_of_task(const struct task *task)
 {
-    const Norikv__V1__RestoreShardsRequest *selection = selection_of(task->job);
+    const Norikv__Internal__V1__RestoreShardsRequest *selection = selection_of(task->job);
     return selection != NULL ? selection->shards[task->index] : (uint32_t)task->index;
 }
 

@@ -106,7 +106,8 @@ static bool convert_shard_restore(const struct gateway_request *request, struct 
         restore->n_shards == 0 || (restore->range == NULL && restore->keyspace[0] == '\0' &&
                                    restore->new_keyspace[0] == '\0');
     if (is_valid && restore->n_shards > 0) {
-        Norikv__V1__RestoreShardsRequest selection = NORIKV__V1__RESTORE_SHARDS_REQUEST__INIT;
+        Norikv__Internal__V1__RestoreShardsRequest selection =
+            NORIKV__INTERNAL__V1__RESTORE_SHARDS_REQUEST__INIT;
         selection.idempotency_key = restore->idempotency_key;
         selection.backup_id = restore->backup_id;
         selection.skip_corrupt = restore->skip_corrupt;
