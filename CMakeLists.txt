@@ -20,6 +20,7 @@ endif()
 
 include(deploy/cmake/dependencies.cmake)
 include(deploy/cmake/embed.cmake)
+include(deploy/cmake/version.cmake)
 include(deploy/cmake/hardening.cmake)
 
 add_compile_definitions(_GNU_SOURCE)

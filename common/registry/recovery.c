@@ -6,7 +6,6 @@
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/registry/users.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 
@@ -39,14 +38,10 @@ uint64_t nk_recovery_term(uint64_t highest_term, uint64_t wall_ms)
            NK_RECOVERY_TERM_MARGIN;
 }
 
-/* A survivor may have missed a change to a retention policy, and a deletion cannot be undone.
- * Before cluster version 0.11.0, the command can amend only one record, and the user list takes
- * priority. */
+/* A survivor may have missed a change to a retention policy, and a deletion cannot be undone. */
 bool nk_recovery_suspends_deletion(const struct nk_system_restart *restart)
 {
-    return restart->last_index == 0 ||
-           (restart->may_have_backups &&
-            (!restart->has_secret || restart->registry->cluster_version >= NK_VERSION_0_11));
+    return restart->last_index == 0 || restart->may_have_backups;
 }
 
 /* Appends an admin state that suspends the deletion of backups. A re-created shard has lost the

@@ -4,4 +4,4 @@ nk_library(nk_service LAYER 3
   DEPS nk_config nk_observe nk_env nk_base
   SYSTEM pthread)
 set_source_files_properties(version_text.c PROPERTIES
-  COMPILE_DEFINITIONS NK_BUILD_VERSION="${PROJECT_VERSION}")
+  COMPILE_DEFINITIONS "${NK_VERSION_DEFINITIONS}")

@@ -7,3 +7,8 @@ const char *nk_version_text(void)
 {
     return NK_BUILD_VERSION;
 }
+
+const char *nk_version_oldest_text(void)
+{
+    return NK_OLDEST_VERSION;
+}

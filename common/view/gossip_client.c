@@ -62,6 +62,9 @@ struct nk_gossip_client {
     struct nk_counter dropped;
     enum nk_err fault;
 
+    /* The highest cluster version that this process has seen since it joined its cluster. */
+    uint32_t cluster_version;
+
     /* The bus address of the gossip process that shares this data_dir. */
     char local_address[NK_ADDRESS_BYTES_MAX + 1];
 
@@ -165,14 +168,18 @@ static bool is_shardhost(const struct nk_gossip_client *client)
 
 /* Passes the process's identity and the cluster version to the bus. A shardhost reads its cluster
  * ID from its store, while other roles learn the ID from the cluster state. */
-static void set_bus_identity(const struct nk_gossip_client *client)
+static void set_bus_identity(struct nk_gossip_client *client)
 {
     struct nk_bus *bus = client->context->bus;
     if (is_shardhost(client)) {
         nk_bus_set_store(bus, client->self.store, client->self.cluster_id);
     }
-    nk_bus_set_cluster_version(bus, client->self.cluster_version);
-    nk_bus_set_cluster_version(bus, nk_cluster_version(client->cluster));
+    uint32_t version =
+        (uint32_t)nk_max_u64(client->self.cluster_version, nk_cluster_version(client->cluster));
+    nk_bus_set_cluster_version(bus, version);
+    if (nk_bus_has_cluster(bus) && version > client->cluster_version) {
+        client->cluster_version = version;
+    }
 }
 
 /* ---- Open and close ---- */
@@ -443,7 +450,7 @@ static void remember_gossip_addresses(const struct nk_gossip_client *client)
     nk_bus_remember_gossip(client->context->bus, addresses, count);
 }
 
-static void apply_state_to_bus(const struct nk_gossip_client *client)
+static void apply_state_to_bus(struct nk_gossip_client *client)
 {
     if (!is_shardhost(client)) {
         join_cluster(client);
@@ -829,4 +836,10 @@ uint64_t nk_gossip_client_generation(const struct nk_gossip_client *client)
 enum nk_err nk_gossip_client_fault(const struct nk_gossip_client *client)
 {
     return client->fault;
+}
+
+enum nk_err nk_gossip_client_check_version(const struct nk_gossip_client *client,
+                                           struct nk_text *reason)
+{
+    return nk_version_check_supported(client->cluster_version, reason);
 }

@@ -356,11 +356,13 @@ static bool admin_stopped(void *ctx)
 
 static enum nk_err admin_fault(void *ctx, struct nk_text *reason)
 {
-    enum nk_err err = nk_gossip_client_fault(((struct role *)ctx)->admin.gossip_client);
+    const struct nk_gossip_client *gossip_client = ((struct role *)ctx)->admin.gossip_client;
+    enum nk_err err = nk_gossip_client_fault(gossip_client);
     if (err != NK_OK) {
         nk_text_add(reason, "another process with this node_id and role is running");
+        return err;
     }
-    return err;
+    return nk_gossip_client_check_version(gossip_client, reason);
 }
 
 bool admin_is_active(const void *role)

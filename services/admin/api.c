@@ -340,12 +340,6 @@ static enum nk_err validate_keyspace_restore(struct request *request,
             request, NK_INVALID,
             "keyspace cannot be combined with range, skip_corrupt or keep_existing");
     }
-
-    /* An admin process of version 0.10.0 would resume the operation as a full restore. */
-    if (nk_cluster_version(nk_gossip_client_cluster(request->admin->gossip_client)) <
-        NK_VERSION_0_11) {
-        return reject_request(request, NK_CONFLICT, "keyspaces require cluster version 0.11.0");
-    }
     return NK_OK;
 }
 
@@ -354,10 +348,9 @@ static enum nk_err start_restore(struct request *request)
     Norikv__V1__RestoreRequest *parameters = (void *)request->message;
     const Norikv__V1__RestoreRange *range = parameters->range;
 
-    /* The gateway converts a restore of shards to RestoreShards, unless it runs version 0.10.0. */
+    /* The gateway converts a restore of shards. Ignoring the field would start a full restore. */
     if (parameters->n_shards > 0) {
-        return reject_request(request, NK_INVALID,
-                              "this gateway cannot restore shards until it has been upgraded");
+        return reject_request(request, NK_INVALID, "shards require the method RestoreShards");
     }
     bool of_keyspace = parameters->keyspace[0] != '\0' || parameters->new_keyspace[0] != '\0';
     if (!of_keyspace && (parameters->keep_existing || parameters->replace)) {

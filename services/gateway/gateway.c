@@ -877,6 +877,10 @@ static enum nk_err gateway_fault(void *role, struct nk_text *reason)
                        gateway->context.config->node_id);
         return err;
     }
+    err = nk_gossip_client_check_version(gateway->gossip_client, reason);
+    if (err != NK_OK) {
+        return err;
+    }
     uint32_t cluster_shards =
         nk_cluster_total_shards(nk_gossip_client_cluster(gateway->gossip_client));
     uint32_t configured_shards = gateway->context.config->cluster.total_shards;

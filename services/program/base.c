@@ -11,7 +11,8 @@
 #include "common/registry/registry_file.h"
 #include "common/service/version.h"
 
-#define OLDEST_SUPPORTED_VERSION "0.10.0"
+/* The data directories of earlier versions cannot be upgraded, even in several steps. */
+#define FIRST_UPGRADABLE_VERSION "0.10.0"
 
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
 static void open_log(struct program_base *base);
@@ -89,34 +90,38 @@ static bool has_unsupported_metadata(const struct nk_fs *fs, const char *role)
     return unsupported;
 }
 
-/* Returns false if the file cannot be read, because the shardhost then fetches a new copy. */
-static bool has_unsupported_registry(const struct nk_fs *fs)
+/* Returns NK_VERSION_UNKNOWN if the file cannot be read, because the shardhost then fetches a new
+ * copy and checks the version of that copy. */
+static uint32_t read_cluster_version(const struct nk_fs *fs)
 {
     struct nk_cluster_registry registry = {0};
-    bool unsupported = nk_registry_file_read(fs, &registry) == NK_OK &&
-                       registry.cluster_version < nk_version_parse(OLDEST_SUPPORTED_VERSION);
+    uint32_t version = nk_registry_file_read(fs, &registry) == NK_OK ? registry.cluster_version
+                                                                     : NK_VERSION_UNKNOWN;
     nk_cluster_registry_deinit(&registry);
-    return unsupported;
+    return version;
 }
 
-/* Rejects a data directory from a version before 0.10.0. One intact file is enough to recognize it,
- * so that corrupt or missing metadata does not lead to a reset of the store. The check precedes the
- * locks, because taking them creates files. */
+/* Rejects a data directory that is too old for this program. One intact file is enough to recognize
+ * it, so that corrupt or missing metadata does not lead to a reset of the store. The check precedes
+ * the locks, because taking them creates files. */
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason)
 {
     static const char *const roles[] = {"shardhost", "gossip", "admin", "gateway"};
     struct nk_fs files = env_posix_fs(fs);
-    bool unsupported = has_unsupported_registry(&files);
-    for (size_t i = 0; i < NK_COUNT_OF(roles) && !unsupported; i++) {
-        unsupported = has_unsupported_metadata(&files, roles[i]);
+    uint32_t version = read_cluster_version(&files);
+    bool needs_migration =
+        version != NK_VERSION_UNKNOWN && version < nk_version_parse(FIRST_UPGRADABLE_VERSION);
+    for (size_t i = 0; i < NK_COUNT_OF(roles) && !needs_migration; i++) {
+        needs_migration = has_unsupported_metadata(&files, roles[i]);
     }
-    if (!unsupported) {
-        return NK_OK;
+    if (!needs_migration) {
+        return nk_version_check_supported(version, reason);
     }
-    nk_text_add(reason, "data_dir was written by a version before 0.10.0 and was not "
-                        "modified; back it up with that version and restore the backup "
-                        "into a new cluster; see \"Migrate from 0.9.0\" in the manual "
-                        "(docs/how-to/migrate.md)");
+    nk_text_add(reason,
+                "data_dir was written by a version before " FIRST_UPGRADABLE_VERSION " and was not "
+                "modified; back it up with that version and restore the backup "
+                "into a new cluster; see \"Migrate from 0.9.0\" in the manual "
+                "(docs/how-to/migrate.md)");
     return NK_INVALID;
 }
 

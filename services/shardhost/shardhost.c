@@ -499,9 +499,9 @@ static void shardhost_receive(void *ctx, nk_peer from, struct nk_bytes frame)
     dispatch_frame(&shardhost->host, from, frame);
 }
 
-/* Checks that this program is not older than the cluster version. The check is repeated after every
- * tick, because a node can be downgraded before it has received the registry that raised the
- * version. */
+/* Checks that this program may run at the cluster version. The check is repeated after every tick,
+ * because a node can be downgraded before it has received the registry that raised the version, and
+ * because a node may start without a registry. */
 static enum nk_err check_cluster_version(const struct host *host, struct nk_text *reason)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
@@ -530,8 +530,12 @@ static enum nk_err shardhost_fault(void *ctx, struct nk_text *reason)
     if (fencing_fault(host, reason) != NK_OK) {
         return NK_CONFLICT;
     }
-    if (check_cluster_version(host, reason) != NK_OK) {
-        return NK_FORMAT_TOO_NEW;
+    enum nk_err err = check_cluster_version(host, reason);
+    if (err == NK_OK) {
+        err = nk_gossip_client_check_version(host->gossip_client, reason);
+    }
+    if (err != NK_OK) {
+        return err;
     }
     if (housekeeping_store_is_removed(host)) {
         nk_text_add(reason, "this node was removed from the cluster; to rejoin as a new node, "
@@ -539,7 +543,7 @@ static enum nk_err shardhost_fault(void *ctx, struct nk_text *reason)
         return NK_INVALID;
     }
     const char *bootstrap_reason;
-    enum nk_err err = bootstrap_fault(host, &bootstrap_reason);
+    err = bootstrap_fault(host, &bootstrap_reason);
     if (err != NK_OK) {
         nk_text_add(reason, bootstrap_reason);
         return err;

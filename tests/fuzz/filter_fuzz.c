@@ -48,7 +48,7 @@ static void fuzz_range(struct nk_reader *input)
     }
 }
 
-static void fuzz_hashes(struct nk_reader *input, bool partitioned)
+static void fuzz_hashes(struct nk_reader *input)
 {
     uint32_t bits_per_key = 1 + nk_read_u16(input);
     uint64_t hashes[512];
@@ -58,8 +58,7 @@ static void fuzz_hashes(struct nk_reader *input, bool partitioned)
     }
     struct nk_buf out = {0};
     nk_buf_append_string(&out, "before");
-    struct lsm_filter_shape shape =
-        lsm_filter_build(hashes, count, bits_per_key, partitioned, &out);
+    struct lsm_filter_shape shape = lsm_filter_build(hashes, count, bits_per_key, &out);
     NK_ASSERT(nk_bytes_starts_with(nk_buf_bytes(&out), nk_bytes_of_string("before")));
     size_t size = shape.partition_bytes;
     NK_ASSERT(out.size == 6 + shape.partition_count * size);
@@ -84,8 +83,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     }
     struct nk_reader copy = input;
     if (build) {
-        fuzz_hashes(&input, false);
-        fuzz_hashes(&copy, true);
+        fuzz_hashes(&input);
     } else {
         fuzz_bytes(&input);
         fuzz_range(&copy);

@@ -126,7 +126,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct lsm_engine *engine;
     struct lsm_db *db;
     struct nk_arena arena;
-    struct shard shard = {.stamp.uses_0_11_format = true};
+    struct shard shard = {0};
     kv_arena_init(&arena);
     lsm_engine_open(&fs, &options, &engine);
     lsm_open_new(engine, "s", &db);

@@ -73,7 +73,7 @@ static void filter_seeds(void)
         hashes[i] = lsm_filter_hash(nk_bytes_of(&i, 1));
     }
     nk_buf_append(&seed, nk_bytes_of(&hashes[3], sizeof hashes[3]));
-    (void)lsm_filter_build(hashes, NK_COUNT_OF(hashes), 10, false, &seed);
+    (void)lsm_filter_build(hashes, NK_COUNT_OF(hashes), 10, &seed);
     write_seed("filter", "forty_keys", 0, nk_buf_bytes(&seed));
     nk_buf_clear(&seed);
     nk_buf_append(&seed, nk_bytes_of("\11\0", 2));
@@ -117,12 +117,10 @@ static struct lsm_table *write_table(struct table_rig *rig, uint64_t number, int
 }
 
 static void table_seed(const char *name, int count, size_t key_size,
-                       enum lsm_compression compression, uint32_t filter_bits_per_key,
-                       bool is_upgraded)
+                       enum lsm_compression compression, uint32_t filter_bits_per_key)
 {
     struct table_rig rig;
     table_rig_init(&rig, "d", NK_MIB);
-    rig.io.format_upgraded = is_upgraded;
     const struct lsm_options options = {.compression = compression,
                                         .filter_bits_per_key = filter_bits_per_key};
     struct lsm_table *table = write_table(&rig, 1, count, key_size, &options);
@@ -139,12 +137,11 @@ static void table_seed(const char *name, int count, size_t key_size,
 
 static void table_seeds(void)
 {
-    table_seed("plain", 12, 48, LSM_COMPRESSION_NONE, 10, false);
-    table_seed("no_filter", 5, 60, LSM_COMPRESSION_NONE, 0, false);
-    table_seed("lz4", 200, 500, LSM_COMPRESSION_LZ4, 10, false);
-    table_seed("zstd", 200, 500, LSM_COMPRESSION_ZSTD, 1, false);
-    table_seed("prefix_filter", 12, 48, LSM_COMPRESSION_NONE, 10, true);
-    table_seed("partitioned", 40, 48, LSM_COMPRESSION_LZ4, 1000, true);
+    table_seed("plain", 12, 48, LSM_COMPRESSION_NONE, 10);
+    table_seed("no_filter", 5, 60, LSM_COMPRESSION_NONE, 0);
+    table_seed("lz4", 200, 500, LSM_COMPRESSION_LZ4, 10);
+    table_seed("zstd", 200, 500, LSM_COMPRESSION_ZSTD, 1);
+    table_seed("partitioned", 40, 48, LSM_COMPRESSION_LZ4, 1000);
     static const char records[] = "\x11\x0A"
                                   "\0\0\1\1"
                                   "\1\1\2\2"

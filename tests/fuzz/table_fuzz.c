@@ -546,7 +546,6 @@ static void fuzz_records(struct nk_reader *input)
     }
     struct table_rig rig;
     table_rig_init(&rig, "d", 256 * NK_KIB);
-    rig.io.format_upgraded = (flags & 0x20) == 0;
     struct lsm_table *table = write_table(&rig, &options, count);
     struct lsm_table_meta meta = *lsm_table_meta(table);
     check_properties(&rig, &meta);

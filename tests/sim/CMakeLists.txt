@@ -36,7 +36,7 @@ set(sim_deps gateway shardhost gossip admin archive ctl_json nk_rpc nk_service n
 
 nk_program(norikv-sim OWN_HOOKS SOURCES ${sim_sources} DEPS ${sim_deps})
 set_source_files_properties(cluster/swarm/upgrade.c PROPERTIES
-  COMPILE_DEFINITIONS NK_BUILD_VERSION="${PROJECT_VERSION}")
+  COMPILE_DEFINITIONS "${NK_VERSION_DEFINITIONS}")
 
 # The quick tier runs a few seeds of each tier and scenario.
 function(nk_quick_sim_test name)

@@ -503,7 +503,6 @@ int main(void)
         .max_background_jobs = threads.background_threads,
     };
     lsm_engine_open(&stress.fs, &options, &stress.engine);
-    lsm_engine_upgrade_format(stress.engine);
     open_database();
     run_loop();
     flush_rest();

@@ -19,7 +19,8 @@ target_compile_options(slow_disk PRIVATE -fno-sanitize=thread -U_FORTIFY_SOURCE)
 # The rolling upgrade test uses a second set of programs with a higher version. Their object file
 # takes precedence over the version in the nk_service library.
 add_library(next_version OBJECT ${PROJECT_SOURCE_DIR}/common/service/version_text.c)
-target_compile_definitions(next_version PRIVATE NK_BUILD_VERSION="255.0.0")
+target_compile_definitions(next_version PRIVATE NK_BUILD_VERSION="255.0.0"
+  NK_OLDEST_VERSION="${PROJECT_VERSION}")
 foreach(name server gateway shardhost gossip admin)
   add_executable(next-${name} $<TARGET_OBJECTS:norikv-${name}> $<TARGET_OBJECTS:next_version>)
   get_target_property(libraries norikv-${name} LINK_LIBRARIES)

@@ -261,9 +261,7 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/TxnResponse"}
         "412":
-          description: >-
-            A condition or an increment failed, and nothing was written. The body is an error if the
-            cluster does not support transactions yet because an upgrade is in progress.
+          description: A condition or an increment failed, and nothing was written.
           content:
             application/json:
               schema:
@@ -490,7 +488,7 @@ paths:
     get:
       operationId: listKeyspaces
       summary: List the keyspaces of the etcd API
-      description: Requires an operator or an administrator, and cluster version 0.11.0.
+      description: Requires an operator or an administrator.
       responses:
         "200":
           description: The ListKeyspacesResponse message of admin.proto.

@@ -23,7 +23,6 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/assert.h"
-#include "common/service/version.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/schedules.h"
@@ -907,8 +906,6 @@ static void encode_manifest(struct task *task)
     manifest.n_users = users_stored(admin)->n_users;
     Norikv__V1__User anonymous = users_effective_anonymous(admin);
     manifest.anonymous = &anonymous;
-    manifest.requires_0_11 =
-        nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) >= NK_VERSION_0_11;
     manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
     manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
     for (size_t i = 0; i < backup->source_count; i++) {

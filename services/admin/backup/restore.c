@@ -29,7 +29,6 @@
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/admin/backup/exposure.h"
 #include "services/admin/backup/restore_space.h"
-#include "common/service/version.h"
 #include "services/admin/backup/verify.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/state/users.h"
@@ -57,10 +56,6 @@
 
 #define COMMAND(name)        NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_##name
 #define KEYSPACE_ERROR(name) NORIKV__INTERNAL__V1__KEYSPACE_ERROR__KEYSPACE_ERROR_##name
-
-#define NEEDS_0_11_TEXT                                                                            \
-    "the backup contains keyspaces, which require cluster version 0.11.0; finish the upgrade, "    \
-    "and repeat the restore"
 
 typedef Norikv__Internal__V1__RestoreCommand restore_command;
 typedef Norikv__Internal__V1__KeyspaceWrite keyspace_write;
@@ -184,12 +179,6 @@ static bool assumes_anonymous_access(const struct job *job)
 {
     return selection_of(job) != NULL ? selection_of(job)->assume_anonymous_access
                                      : job->record->restore->assume_anonymous_access;
-}
-
-static bool cluster_has_0_11(const struct job *job)
-{
-    return nk_cluster_version(nk_gossip_client_cluster(job->admin->gossip_client)) >=
-           NK_VERSION_0_11;
 }
 
 static int compare_shard_ids(const void *a, const void *b)
@@ -409,11 +398,6 @@ static void handle_manifest_loaded(struct task *task)
         report_missing_keyspace(task->job);
     }
     check_reviewed_users(task->job);
-    for (size_t i = 0; i < restore->manifest->n_users && is_full_restore(task->job); i++) {
-        if (restore->manifest->users[i]->keyspace != NULL && !cluster_has_0_11(task->job)) {
-            job_fail(task->job, NEEDS_0_11_TEXT);
-        }
-    }
 
     /* This is only a lower bound. A shard whose term is already higher keeps its term and its log,
      * so its versions continue to increase. */
@@ -759,7 +743,7 @@ static uint64_t fence_of(const struct job *job, uint32_t shard)
 
 static bool needs_fence(const struct job *job, uint32_t shard)
 {
-    return range_of(job) != NULL && fence_of(job, shard) == 0 && cluster_has_0_11(job);
+    return range_of(job) != NULL && fence_of(job, shard) == 0;
 }
 
 static void save_fence(struct job *job, uint32_t shard, uint64_t fence)
@@ -1099,9 +1083,7 @@ static void send_batch(struct task *task)
         return;
     }
     task->on_response = NULL;
-    if (import->has_keyspaces && !cluster_has_0_11(task->job)) {
-        job_fail(task->job, NEEDS_0_11_TEXT);
-    } else if (import->has_keyspaces && exposes_keyspaces(task->job)) {
+    if (import->has_keyspaces && exposes_keyspaces(task->job)) {
         report_exposure(task->job);
     } else if (!system_record_is_complete(state, restore->fences_ticket)) {
         task_await_record(task, state, restore->fences_ticket, send_batch);
@@ -1268,8 +1250,8 @@ static size_t count_waits_before_import(struct job *job)
     return is_full_restore(job) || !source_permissions(job).admin;
 }
 
-/* Version 0.10.0 does not wait before the import, so a job that resumes in the last stage waits
- * there. */
+/* A job that resumes in the last stage waits there, because its record does not show that it has
+ * waited before the import. */
 static size_t count_waits_before_opening(struct job *job)
 {
     return is_full_restore(job) && !((struct restore *)job->state)->gateways_have_users;

@@ -5,7 +5,6 @@
 #include <stdio.h>
 
 #include "common/base/backoff.h"
-#include "common/service/version.h"
 
 /* How long to wait for an unresponsive replica. */
 #define REPLICA_TIMEOUT_US (10 * NK_US_PER_SEC)
@@ -77,15 +76,6 @@ static bool is_receiving_copy(const struct task *task, const Norikv__Internal__V
     const struct nk_cluster *cluster = nk_gossip_client_cluster(task->job->admin->gossip_client);
     const struct nk_cluster_member *host = nk_cluster_member(cluster, point->nodes[i], "shardhost");
     bool is_copying = i < NK_CLUSTER_REPLICAS_MAX && (point->copying >> i & 1) != 0;
-
-    /* A leader of version 0.10.0 reports its copies only to gossip, which can be out of date. */
-    const struct nk_cluster_shard *shard = nk_cluster_version(cluster) < NK_VERSION_0_11
-                                               ? nk_cluster_shard(cluster, shard_of(task))
-                                               : NULL;
-    for (size_t j = 0; shard != NULL && j < shard->replica_count; j++) {
-        is_copying |=
-            (shard->copying >> j & 1) != 0 && strcmp(shard->replica_nodes[j], point->nodes[i]) == 0;
-    }
     return is_copying && host != NULL && host->state == NK_MEMBER_ALIVE;
 }
 

@@ -3,7 +3,6 @@
 #include "common/base/alloc.h"
 #include "common/secret/secret.h"
 #include "common/registry/users.h"
-#include "common/service/version.h"
 
 /* The list is limited because every gateway reads it twice a second. */
 #define USERS_MAX           ((size_t)1024)
@@ -143,8 +142,7 @@ static bool all_prefixes_are_valid(const user_message *user)
                                prefixes_are_valid(access->write, access->n_write)));
 }
 
-static enum nk_err validate_keyspace(const struct admin *admin, const user_message *user,
-                                     struct nk_text *reason)
+static enum nk_err validate_keyspace(const user_message *user, struct nk_text *reason)
 {
     if (!nk_cluster_node_id_valid(user->keyspace->name)) {
         return reject_request(reason, NK_INVALID, NK_KEYSPACE_NAME_TEXT);
@@ -153,9 +151,6 @@ static enum nk_err validate_keyspace(const struct admin *admin, const user_messa
         return reject_request(reason, NK_INVALID,
                               "a user with a keyspace cannot be anonymous, an administrator or an "
                               "operator, and cannot access native keys");
-    }
-    if (nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) < NK_VERSION_0_11) {
-        return reject_request(reason, NK_CONFLICT, "keyspaces require cluster version 0.11.0");
     }
     return NK_OK;
 }
@@ -201,7 +196,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     user_list *list = users_stored(admin);
     user.base.n_unknown_fields = 0;
     enum nk_err err = validate_user(&user, reason);
-    err = err == NK_OK && user.keyspace != NULL ? validate_keyspace(admin, &user, reason) : err;
+    err = err == NK_OK && user.keyspace != NULL ? validate_keyspace(&user, reason) : err;
     size_t at = find_user_index(list, user.name);
     size_t bytes = protobuf_c_message_get_packed_size(&user.base);
     for (size_t i = 0; i < list->n_users && err == NK_OK; i++) {

@@ -90,9 +90,7 @@ static void handle_admin_response(struct nk_call *rpc, enum nk_err err, const ch
 }
 
 /* If the request restores selected shards, appends it to `out` as a request of the internal method
- * RestoreShards. A separate method is needed, because an admin process of version 0.10.0 would
- * ignore RestoreRequest.shards and attempt a full restore. Returns false if the request selects
- * both shards and a range or a keyspace. */
+ * RestoreShards. Returns false if the request selects both shards and a range or a keyspace. */
 static bool convert_shard_restore(const struct gateway_request *request, struct nk_buf *out)
 {
     Norikv__V1__RestoreRequest *restore =

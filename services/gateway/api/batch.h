@@ -36,9 +36,9 @@ void gateway_batches_open(const struct gateway_batches_options *options,
 void gateway_batches_close(struct gateway_batches **batches);
 
 /* Starts a batch, which may complete before this function returns. The batch fails as a whole,
- * without executing any operation, if the caller is not authenticated, the cluster version is too
- * old, the batch does not fit into the budget, or the request is malformed or too large, contains a
- * check, or writes a key that another of its operations uses. */
+ * without executing any operation, if the caller is not authenticated, the batch does not fit into
+ * the budget, or the request is malformed or too large, contains a check, or writes a key that
+ * another of its operations uses. */
 void gateway_batches_accept(struct gateway_batches *batches, struct gateway_request *request,
                             uint64_t now_us);
 

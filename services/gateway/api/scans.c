@@ -121,16 +121,10 @@ static bool adopt_snapshot(struct scan_query *query, const part_response *respon
 
 static void complete_with_page(struct scan *scan)
 {
-    /* A scan that involves a snapshot has only one part. A shardhost of version 0.10.0 ignores the
-     * snapshot and reads its current state. */
+    /* A scan that involves a snapshot has only one part. */
     const part_response *first = NK_LIST_FIRST(struct part, &scan->parts, link)->response;
-    if (scan->query.is_snapshot && !first->is_snapshot) {
-        gateway_request_set_error(scan->request, NK_OUT_OF_RANGE,
-                                  "SNAPSHOT_LOST: the shardhost does not support snapshots");
-        complete_scan(scan);
-        return;
-    }
-    if (scan->query.prefer_snapshot && !adopt_snapshot(&scan->query, first)) {
+    if ((scan->query.is_snapshot && !first->is_snapshot) ||
+        (scan->query.prefer_snapshot && !adopt_snapshot(&scan->query, first))) {
         fail_with_invalid_response(scan);
         return;
     }

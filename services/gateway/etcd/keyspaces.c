@@ -136,10 +136,6 @@ static void handle_shard_listed(struct keyspace_call *shard, const keyspace_resp
 {
     struct part *part = NK_CONTAINER_OF(shard, struct part, shard);
     struct call *call = part->call;
-    if (response == NULL && shard->internal.request.err == NK_UNSUPPORTED) {
-        fail_with_shard_error(part);
-        return;
-    }
     if (response == NULL) {
         nk_buf_append(&call->unavailable_shards,
                       nk_bytes_of(&shard->internal.shard, sizeof(uint32_t)));

@@ -7,7 +7,6 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "common/service/version.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 
 enum gateway_permission {
@@ -139,9 +138,6 @@ struct gateway_operation {
     enum gateway_routing routing;
     Norikv__Internal__V1__ShardOp shard_op;
 
-    /* If not 0, the dispatcher rejects the operation until the cluster has this version. */
-    uint32_t cluster_version;
-
     /* The "operation" label of the request metrics, or NULL if requests are not counted. */
     const char *metric_label;
 
@@ -181,7 +177,7 @@ struct gateway_operation {
         .fields = {.key = 1, .delta = 2, .ttl_ms = 3, .idempotency_key = 4, .retry_until_ms = 5}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(INCREMENT), .metric_label = "increment") \
     ROW(TOUCH, WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Touch), .http_method = "PATCH", \
-        .validation = GATEWAY_VALIDATE_KEY_VALUE, .cluster_version = NK_VERSION_0_11, \
+        .validation = GATEWAY_VALIDATE_KEY_VALUE, \
         .fields = {.key = 1, .ttl_ms = 2, .idempotency_key = 3, .if_match = 4, \
                    .retry_until_ms = 5}, \
         .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(TOUCH), .metric_label = "touch", \
@@ -243,12 +239,9 @@ struct gateway_operation {
         GATEWAY_METHOD(Admin, ImportKeyspace), .audit_field = 1) \
     \
     /* The etcd API submits these as internal requests (etcd/keyspace_client.h). */ \
-    ROW(KEYSPACE_WRITE, KEYSPACE, NEEDS_KEY, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_WRITE), \
-        .cluster_version = NK_VERSION_0_11) \
-    ROW(KEYSPACE_READ, KEYSPACE, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_READ), \
-        .cluster_version = NK_VERSION_0_11) \
-    ROW(KEYSPACE_POLL, KEYSPACE, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_POLL), \
-        .cluster_version = NK_VERSION_0_11) \
+    ROW(KEYSPACE_WRITE, KEYSPACE, NEEDS_KEY, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_WRITE)) \
+    ROW(KEYSPACE_READ, KEYSPACE, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_READ)) \
+    ROW(KEYSPACE_POLL, KEYSPACE, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(KEYSPACE_POLL)) \
     \
     /* These calls send one internal LOAD_REPORT request to each shardhost. */ \
     ROW(GET_LOAD, VIEW, IDEMPOTENT, LOAD, GATEWAY_METHOD(Admin, GetLoad)) \

@@ -43,16 +43,6 @@ bool gateway_txn_writes_keys(const struct gateway_txn *txn)
     return false;
 }
 
-uint32_t gateway_txn_cluster_version(const struct gateway_txn *txn)
-{
-    uint32_t version = 0;
-    for (size_t i = 0; i < txn->count; i++) {
-        uint32_t required = gateway_operation_of(txn->ops[i].op)->cluster_version;
-        version = required > version ? required : version;
-    }
-    return version;
-}
-
 /* Checks whether the last operation of `txn` may be combined with the earlier operations. */
 static enum nk_err check_combination(const struct gateway_txn *txn, struct nk_text *text)
 {

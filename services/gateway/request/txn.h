@@ -26,9 +26,6 @@ NK_MUST_CHECK enum nk_err gateway_validate_txn(struct nk_bytes message,
 /* Returns whether a valid transaction contains a put, a delete, an increment or a touch. */
 bool gateway_txn_writes_keys(const struct gateway_txn *txn);
 
-/* Returns the highest cluster version that an operation of a valid transaction requires, or 0. */
-uint32_t gateway_txn_cluster_version(const struct gateway_txn *txn);
-
 /* Returns whether a valid transaction consists of gets. */
 static inline bool gateway_txn_is_read_only(const struct gateway_txn *txn)
 {

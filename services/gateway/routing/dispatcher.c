@@ -66,9 +66,6 @@ struct gateway_dispatcher {
     /* Generates the IDs of internal errors. */
     struct nk_prng prng;
 
-    /* The highest cluster version that gossip has reported, or NK_VERSION_UNKNOWN. */
-    uint32_t cluster_version;
-
     /* The time that was passed to the most recent call. */
     uint64_t now_us;
     struct nk_counter retries;
@@ -311,9 +308,6 @@ void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
 {
     dispatcher->now_us = now_us;
     gateway_router_update(dispatcher->router, cluster);
-    if (nk_cluster_version(cluster) > dispatcher->cluster_version) {
-        dispatcher->cluster_version = nk_cluster_version(cluster);
-    }
     for (uint32_t i = 0; i < gateway_router_node_count(dispatcher->router); i++) {
         const struct gateway_node *node = gateway_router_node(dispatcher->router, i);
         struct nk_rpc_endpoint endpoint = {
@@ -539,10 +533,6 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
         return err;
     }
 
-    if (is_txn) {
-        entry->cluster_version = gateway_txn_cluster_version(&dispatcher->txn);
-    }
-
     /* A transaction needs a log entry only to write keys or to store its outcome. */
     if (is_txn && !gateway_txn_writes_keys(&dispatcher->txn) && checked.idempotency_key.size == 0) {
         gateway_entry_set_op(entry, GATEWAY_OP_TXN_READ);
@@ -571,7 +561,6 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
     }
     *out_entry = gateway_inflight_add(&dispatcher->inflight, request, deadline_us);
     (*out_entry)->accepted_us = dispatcher->now_us;
-    (*out_entry)->cluster_version = gateway_operation_of(request->op)->cluster_version;
     return NK_OK;
 }
 
@@ -586,25 +575,6 @@ static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_en
     } else {
         complete_entry(dispatcher, entry, NK_UNAVAILABLE, unreachable_text);
     }
-}
-
-/* Rejects a request that the cluster version does not allow. A gateway that has just started does
- * not know the version yet, so the request waits. */
-static void hold_back_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
-{
-    if (dispatcher->cluster_version == NK_VERSION_UNKNOWN) {
-        schedule_retry(dispatcher, entry);
-        return;
-    }
-    char message[GATEWAY_TEXT_BYTES_MAX];
-    struct nk_text text;
-    nk_text_init(&text, message, sizeof message);
-    nk_text_add(&text, "the operation requires cluster version ");
-    nk_version_format(&text, entry->cluster_version);
-    nk_text_add(&text, ", but the cluster has version ");
-    nk_version_format(&text, dispatcher->cluster_version);
-    nk_text_add(&text, "; complete the upgrade first");
-    complete_entry(dispatcher, entry, NK_UNSUPPORTED, message);
 }
 
 /* Returns the node of gateway_internal_request.preferred_node for as long as the request has to
@@ -642,10 +612,6 @@ static uint32_t select_target(const struct gateway_router *router,
 
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
-    if (entry->cluster_version > dispatcher->cluster_version) {
-        hold_back_entry(dispatcher, entry);
-        return;
-    }
     uint32_t target = select_target(dispatcher->router, entry);
     if (target == GATEWAY_NODE_NONE) {
         schedule_retry(dispatcher, entry);

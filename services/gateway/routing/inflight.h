@@ -55,9 +55,6 @@ struct gateway_entry {
     /* The number of retries so far, including retries that found no reachable node. */
     uint32_t attempt_count;
 
-    /* The cluster version that the request requires, or 0. */
-    uint32_t cluster_version;
-
     /* Set if an attempt was rejected or could not be sent. */
     bool rejected;
 

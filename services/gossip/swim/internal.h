@@ -115,8 +115,6 @@ struct swim {
     uint64_t store;
     bool sends_stores;
 
-    /* Set during a step that responds to a push-pull request without stores. */
-    bool omits_stores;
     uint64_t *banned_stores;
     size_t banned_count;
     size_t banned_capacity;

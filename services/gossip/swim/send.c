@@ -20,7 +20,7 @@ void swim_start_packet(struct swim *swim, enum swim_packet_type type, uint32_t s
                        struct swim_writer *out_writer)
 {
     struct swim_header header = {.type = type, .sequence = sequence};
-    header.has_stores = swim->sends_stores && !swim->omits_stores;
+    header.has_stores = swim->sends_stores;
     if (swim->self != NULL) {
         header.sender = swim->self->member;
     } else {

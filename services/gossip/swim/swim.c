@@ -210,10 +210,7 @@ static void dispatch_packet(struct swim *swim, const struct swim_header *header,
         swim_probe_receive_ack(swim, header);
         break;
     case SWIM_SYNC:
-        /* A process of version 0.10.0 needs this response to learn that it is too old to join. */
-        swim->omits_stores = !header->has_stores;
         swim_push_pull_receive(swim, header, response_max);
-        swim->omits_stores = false;
         break;
     case SWIM_SYNC_RESPONSE:
         swim_push_pull_record_seed(swim, header);
@@ -230,10 +227,8 @@ static void send_cluster_mismatch(struct swim *swim, const struct swim_header *h
 {
     struct swim_writer writer;
     const struct swim_member receiver = {.address = header->sender.address};
-    swim->omits_stores = !header->has_stores;
     swim_start_packet(swim, SWIM_SYNC_RESPONSE, header->sequence, "", &receiver,
                       SWIM_PACKET_BYTES_MAX, &writer);
-    swim->omits_stores = false;
     swim_packet_end(&writer, false);
 }
 

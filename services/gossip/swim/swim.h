@@ -150,7 +150,7 @@ void swim_set_seeds(struct swim *swim, const struct nk_endpoint *seeds, size_t c
 void swim_set_cluster(struct swim *swim, uint64_t cluster);
 
 /* Sets the store of this process, which may be 0. From the first call onward, packets include the
- * stores of the members, in a format that version 0.10.0 cannot read. */
+ * stores of the members. */
 void swim_set_store(struct swim *swim, uint64_t store);
 
 /* Removes the members of a store, and ignores their packets and all reports about them. Each store

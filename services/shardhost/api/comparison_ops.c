@@ -25,14 +25,10 @@ static const void *unpack_request(const struct request *request,
 
 /* ---- Comparisons ---- */
 
-/* Returns why a member has no data hash. `sample` is its response to the round, or NULL. */
+/* Returns why a member has no data hash. */
 static Norikv__V1__ComparedReplica__Reason explain_missing_hash(const struct replica *replica,
-                                                                const struct raft_member *member,
-                                                                const struct sample *sample)
+                                                                const struct raft_member *member)
 {
-    if (sample != NULL) {
-        return REASON(OLD_VERSION);
-    }
     if (comparison_is_responsive(replica, member)) {
         return REASON(NO_RESPONSE);
     }
@@ -55,12 +51,12 @@ static void reply_comparison(const struct request *request)
         norikv__v1__compared_replica__init(&members[i]);
         members[i].node_id =
             (char *)(uintptr_t)peer_addresses_resolve_node(replica->host, group->members[i].store);
-        if (sample != NULL && sample->has_data_hash) {
+        if (sample != NULL) {
             members[i].compared = true;
             members[i].data_hash = sample->data_hash;
             members[i].independent = sample->independent;
         } else {
-            members[i].reason = explain_missing_hash(replica, &group->members[i], sample);
+            members[i].reason = explain_missing_hash(replica, &group->members[i]);
         }
     }
     Norikv__V1__CompareShardResponse response = NORIKV__V1__COMPARE_SHARD_RESPONSE__INIT;

@@ -7,13 +7,11 @@
 #include "services/shardhost/api/keyspace.h"
 
 #include "common/base/alloc.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/read.h"
 #include "services/shardhost/api/write.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
 #include "services/shardhost/replica/turns.h"
@@ -35,10 +33,6 @@ static bool admit_request(const struct request *request)
     struct host *host = request->replica->host;
     if (request->replica->shard_id == host->total_shards) {
         read_reject(request, NK_INVALID, "the system shard has no keyspaces");
-        return false;
-    }
-    if (cluster_version_current(host) < NK_VERSION_0_11) {
-        read_reject(request, NK_UNAVAILABLE, "keyspaces require cluster version 0.11.0");
         return false;
     }
     return true;

@@ -58,21 +58,6 @@ static struct kv_restore restore_at_end_of_log(const struct replica *replica)
     return restore;
 }
 
-/* Returns the stamp for the first command of a recovery. The replica's data may show that the
- * cluster version has advanced, although the host has not received that registry. */
-static struct kv_stamp recovery_stamp(const struct replica *replica)
-{
-    struct kv_stamp stamp = replica_stamp(replica);
-    stamp.uses_0_11_format |= kv_has_revisions(replica->kv);
-    const struct raft_entry *entries;
-    size_t count = raft_unapplied_entries(replica->raft, &entries);
-    for (size_t i = 0; i < count; i++) {
-        stamp.uses_0_11_format |= entries[i].kind == RAFT_ENTRY_COMMAND &&
-                                  kv_command_uses_0_11_format(entries[i].payload);
-    }
-    return stamp;
-}
-
 static void describe_restore_phase(const struct replica *replica, struct nk_arena *arena,
                                    Norikv__Internal__V1__RecoveryReplica *message)
 {
@@ -257,7 +242,7 @@ static bool encode_command(struct replica *replica,
 {
     struct nk_buf request = {0};
     nk_pack(&command->base, &request);
-    struct kv_stamp stamp = recovery_stamp(replica);
+    struct kv_stamp stamp = replica_stamp(replica);
     kv_command_encode(KV_OP_RESTORE, &stamp, nk_buf_bytes(&request), out);
     enum nk_err err = kv_request_check(replica->kv, KV_OP_RESTORE, nk_buf_bytes(&request));
     nk_buf_deinit(&request);
@@ -277,8 +262,7 @@ static bool promote_replica(struct replica *replica, raft_term term,
     Norikv__Internal__V1__RestoreCommand floor = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
     floor.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__RAISE_FLOOR;
     const Norikv__Internal__V1__RestoreCommand *first = step->first_command;
-    if (first == NULL && replica->shard_id < replica->host->total_shards &&
-        recovery_stamp(replica).uses_0_11_format) {
+    if (first == NULL && replica->shard_id < replica->host->total_shards) {
         first = &floor;
     }
     struct nk_buf command = {0};

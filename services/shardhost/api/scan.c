@@ -11,13 +11,11 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/codec.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/scan_shards.h"
-#include "services/shardhost/membership/cluster_version.h"
 
 /* The number of accepted scans, and the total number of shards that they may list. */
 #define SCANS_MAX          ((size_t)4096)
@@ -326,16 +324,12 @@ static bool is_valid_request(const scan_request *message, const struct replica *
     return message->start.len <= NK_KEY_BYTES_MAX + 1 && message->end.len <= NK_KEY_BYTES_MAX + 1;
 }
 
-/* A gateway of version 0.10.0 cannot read the token of a snapshot, and a client may send that token
- * to any gateway. */
-static enum scan_snapshot_use snapshot_use_of(const struct host *host, const scan_request *message)
+static enum scan_snapshot_use snapshot_use_of(const scan_request *message)
 {
     if (message->snapshot.len > 0) {
         return SCAN_SNAPSHOT_RESUME;
     }
-    return message->prefer_snapshot && cluster_version_current(host) >= NK_VERSION_0_11
-               ? SCAN_SNAPSHOT_RETAIN
-               : SCAN_SNAPSHOT_NONE;
+    return message->prefer_snapshot ? SCAN_SNAPSHOT_RETAIN : SCAN_SNAPSHOT_NONE;
 }
 
 static void set_options(struct scan *scan, const scan_request *message)
@@ -382,7 +376,7 @@ void scan_serve(const struct request *request)
     scan->job = (struct nk_job){.run = run_slice, .done = handle_slice_done};
     scan->shard_count = message->n_shards;
     set_options(scan, message);
-    scan->snapshot_use = snapshot_use_of(host, message);
+    scan->snapshot_use = snapshot_use_of(message);
     struct scan_shards_options options = {
         .mode = mode,
         .received_us = request->received_us,

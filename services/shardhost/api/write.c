@@ -195,12 +195,6 @@ static bool txn_has_op(struct nk_bytes txn, Norikv__V1__Op__OpCase op)
     return false;
 }
 
-static bool has_touch(const struct request *write)
-{
-    return op_of(write) == KV_OP_TOUCH ||
-           (op_of(write) == KV_OP_TXN && txn_has_op(write->bytes, NORIKV__V1__OP__OP_TOUCH));
-}
-
 /* Returns whether the write can store a value, which a touch does too. All other writes are
  * accepted on a full disk, because they are the means of freeing space. So are the writes to the
  * system shard, because a repair may depend on them. */
@@ -217,7 +211,8 @@ static bool adds_data(const struct request *write)
         return false;
     case KV_OP_TXN:
         return txn_has_op(write->bytes, NORIKV__V1__OP__OP_PUT) ||
-               txn_has_op(write->bytes, NORIKV__V1__OP__OP_INCREMENT) || has_touch(write);
+               txn_has_op(write->bytes, NORIKV__V1__OP__OP_INCREMENT) ||
+               txn_has_op(write->bytes, NORIKV__V1__OP__OP_TOUCH);
     case KV_OP_RESTORE:
         return has_field(write->bytes, RESTORE_RECORDS_FIELD);
     default:
@@ -347,12 +342,6 @@ static void propose_write(const struct request *write)
     struct host *host = replica->host;
     enum kv_op op = op_of(write);
     struct kv_stamp stamp = replica_stamp(replica);
-    if (!stamp.uses_0_11_format && has_touch(write)) {
-        /* The gateway has learned the cluster version before this host, and will retry. */
-        replies_add(host->replies, write->caller, NK_UNAVAILABLE,
-                    "the leader has not received the new cluster version yet", NULL);
-        return;
-    }
     const char *message = "NOT_LEADER";
     /* On NK_WOULD_BLOCK, host->prefetch_keys lists the keys whose blocks must be prefetched. */
     enum nk_err err = write->blocks_prefetched ? kv_request_check(replica->kv, op, write->bytes)

@@ -10,18 +10,12 @@ bool store_list_has_disk_space(const struct host *host, uint64_t store)
     return !peers_state_of(host->peers, store, &state) || state.disk_state == DISK_AVAILABLE;
 }
 
-/* A host of version 0.10 reports only the space below its watermark. */
-static uint64_t repair_space_bytes(const struct peers_state *state)
-{
-    return nk_max_u64(state->repair_space_bytes, state->copy_space_bytes);
-}
-
 bool store_list_accepts_copy(const struct replica *leader, uint64_t store)
 {
     struct peers_state state;
     return !peers_state_of(leader->host->peers, store, &state) ||
            copy_space_needed_bytes(leader) <= (copy_space_lacks_member(leader, 0)
-                                                   ? repair_space_bytes(&state)
+                                                   ? state.repair_space_bytes
                                                    : state.copy_space_bytes);
 }
 
@@ -73,8 +67,8 @@ void store_list_init(struct store_list *stores, const struct host *host)
                 .excluded =
                     !store_list_has_disk_space(host, store) || stalled_copies_avoid(host, store),
                 .replica_count = state.replica_count,
-                .space_bytes = repair_space_bytes(&state),
-                .capacity_bytes = nk_max_u64(state.capacity_bytes, state.copy_space_bytes),
+                .space_bytes = state.repair_space_bytes,
+                .capacity_bytes = state.capacity_bytes,
                 .used_bytes = state.used_bytes,
             };
         }

@@ -2,9 +2,7 @@
 
 #include "common/base/assert.h"
 #include "common/placement/placement.h"
-#include "common/service/version.h"
 #include "services/shardhost/lifecycle/readiness.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/replica.h"
 #include "common/base/alloc.h"
 
@@ -313,8 +311,7 @@ void log_truncation_update_retention(struct host *host, uint64_t now_us)
 void log_truncation_checkpoint(struct host *host)
 {
     const char *message;
-    if (cluster_version_current(host) >= NK_VERSION_0_11 && !host->disk.full &&
-        !disk_stalled(&host->disk) &&
+    if (!host->disk.full && !disk_stalled(&host->disk) &&
         group_commit_check_writable(host->group_commit, &message) == NK_OK) {
         raftlog_stage_checkpoint(host->log);
     }

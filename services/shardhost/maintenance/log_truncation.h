@@ -41,8 +41,8 @@ void log_truncation_update_retention(struct host *host, uint64_t now_us);
  * outdated. Call it once per second. */
 void log_truncation_check(struct host *host, uint64_t now_us);
 
-/* Stages a checkpoint of the log (raftlog_stage_checkpoint). Does nothing before cluster version
- * 0.11, or while the disk is full or stalled, because a checkpoint is never required. */
+/* Stages a checkpoint of the log (raftlog_stage_checkpoint). Does nothing while the disk is full
+ * or stalled, because a checkpoint is never required. */
 void log_truncation_checkpoint(struct host *host);
 
 /* Flushes the memtables that the rules select. Call it once per tick. Returns the monotonic time

@@ -13,7 +13,7 @@ uint32_t cluster_version_current(const struct host *host)
 enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason)
 {
     if (version <= nk_version_current()) {
-        return NK_OK;
+        return nk_version_check_supported(version, reason);
     }
     nk_text_add(reason, "the cluster runs version ");
     nk_version_format(reason, version);
@@ -61,8 +61,5 @@ void cluster_version_announce(struct host *host, const struct nk_cluster_registr
         struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
         self.cluster_version = version;
         nk_gossip_client_set_self(host->gossip_client, &self);
-    }
-    if (version >= NK_VERSION_0_11) {
-        lsm_engine_upgrade_format(host->engine);
     }
 }

@@ -16,8 +16,9 @@ struct host;
 /* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
 uint32_t cluster_version_current(const struct host *host);
 
-/* Checks that this program may run in a cluster of the given version. Returns NK_FORMAT_TOO_NEW and
- * writes a message to `reason` if the program is older. */
+/* Checks that this program may run in a cluster of the given version. Returns NK_FORMAT_TOO_NEW if
+ * the program is older, or NK_INVALID if the cluster is too old, and writes a message to
+ * `reason`. */
 NK_MUST_CHECK enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason);
 
 /* Returns a running process of any role that is older than `version` according to gossip, or NULL
@@ -30,6 +31,5 @@ const struct nk_cluster_member *cluster_version_find_older(const struct host *ho
  * whether the registry has changed. */
 bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry);
 
-/* Announces the cluster version through gossip and to the storage engine. `registry` is the host's
- * copy, or NULL. */
+/* Announces the cluster version through gossip. `registry` is the host's copy, or NULL. */
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry);

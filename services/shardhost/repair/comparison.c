@@ -124,9 +124,6 @@ static enum verdict compare_samples(const struct sample *a, const struct sample 
     if (a->round_id == 0) {
         return have_comparable_digests(a, b) ? VERDICT_EQUAL : VERDICT_UNKNOWN;
     }
-    if (!a->has_data_hash || !b->has_data_hash) {
-        return VERDICT_UNKNOWN;
-    }
     return a->data_hash == b->data_hash || NK_BUG_INJECTED(stored_data_not_compared)
                ? VERDICT_EQUAL
                : VERDICT_DIFFERENT;
@@ -210,7 +207,6 @@ static void record_sample(struct replica *replica, uint64_t store, const peer_di
         .last = {message->index_term, message->index},
         .digest = {message->first_index, message->hash},
         .round_id = message->data_round,
-        .has_data_hash = kind == COMPARISON_DATA && message->hashes_data,
         .data_hash = message->data_hash,
         .independent = message->data_is_independent,
         .differs = sender->of[kind].differs,
@@ -258,10 +254,6 @@ static peer_digest describe_sample(const struct replica *replica, struct lsm_seq
     message.first_index = digest.first;
     message.hash = digest.hash;
     message.data_is_independent = kv_is_independent(replica->kv);
-
-    /* A leader of version 0.10.0 would otherwise find a majority of equal digests, and would end a
-     * divergence of the data without rebuilding any replica. */
-    message.independent = message.data_is_independent && !replica->verification.diverged;
     return message;
 }
 
@@ -298,9 +290,7 @@ static void publish_data_hash(struct replica *replica, const uint64_t *hash)
     peer_digest message = describe_sample(replica, round->last, round->digest);
     message.data_round = round->id;
     if (hash == NULL) {
-        /* The report is sent as a request for index 0, which version 0.10.0 ignores. */
-        message.request = message.progress = true;
-        message.index = 0;
+        message.progress = true;
         send_to_members(replica, &message);
         extend_data_round(replica);
         return;
@@ -375,12 +365,6 @@ void comparison_receive(struct replica *replica, uint64_t store, const peer_dige
         serve_request(replica, message);
     } else if (message->index >= kv_divergence(replica->kv).resolved_index) {
         record_sample(replica, store, message);
-        if (!message->hashes_data && message->index == state->rounds[COMPARISON_DATA].index) {
-            /* The sender has served the request of the data round like that of a digest round. */
-            peer_digest response = *message;
-            response.data_round = state->data.id;
-            record_sample(replica, store, &response);
-        }
     }
 }
 

@@ -18,11 +18,8 @@ struct sample {
     struct lsm_sequence last;
     struct kv_digest digest;
 
-    /* The ID of the data round, or 0 in a digest round. */
+    /* The ID of the data round and the data hash. Both are 0 in a digest round. */
     uint64_t round_id;
-
-    /* A node of version 0.10.0 responds to a data round without a data hash. */
-    bool has_data_hash;
     uint64_t data_hash;
 
     /* The member's result of kv_is_independent. */

@@ -9,9 +9,8 @@
  * diverged or the cluster has been recovered since the copy's last entry, because the copy may then
  * hold data that no voter has.
  *
- * The leader keeps no state, because each request names the entry from the previous response. A
- * leader of version 0.10 ignores the requests. All functions must be called on the event loop
- * thread. */
+ * The leader keeps no state, because each request names the entry from the previous response. All
+ * functions must be called on the event loop thread. */
 
 #include "proto/norikv/internal/v1/membership.pb-c.h"
 #include "services/shardhost/replica/replica.h"

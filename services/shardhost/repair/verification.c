@@ -176,7 +176,6 @@ static void review_data_round(struct replica *replica)
     if (local == NULL) {
         return;
     }
-    replica_follow_cluster_version(replica);
     state->data_due_us = replica->comparison.data.started_us + data_interval_us(host);
     size_t equal_count = 0;
     size_t independent_count = 0;

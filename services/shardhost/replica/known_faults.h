@@ -6,8 +6,7 @@
  * The record is the value "fault/<shard>" in meta/shardhost. It holds the name of the corrupt
  * table, or is empty if the fault was not in one table. A record is not a verdict: startup verifies
  * the table again, so a fault ends when the table has been replaced or restored, or when a read
- * error was transient. The record is written at every cluster version, because version 0.10.0
- * ignores it. All functions must be called on the event loop thread. */
+ * error was transient. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/host/host.h"
 

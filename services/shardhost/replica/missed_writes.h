@@ -5,9 +5,8 @@
  * recognize an outdated survivor, and a power failure erases all cluster views.
  *
  * Each value "missed-writes/<number>" in meta/shardhost covers 1,024 shards. A corrupt value is
- * ignored. The values are written at every cluster version, because version 0.10.0 never reads or
- * lists them. They remain valid after a rollback, because a position that was once committed is a
- * lower bound forever, and a recovery or a restore continues in a higher term.
+ * ignored. An outdated value remains valid, because a position that was once committed is a lower
+ * bound forever, and a recovery or a restore continues in a higher term.
  *
  * The encoding is little-endian:
  *

@@ -4,8 +4,6 @@
 
 #include "services/shardhost/replica/replica_internal.h"
 
-#include "common/service/version.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 
 static enum nk_err propose_command(struct replica *replica, enum kv_op op,
@@ -77,7 +75,6 @@ struct kv_stamp replica_stamp(const struct replica *replica)
     return (struct kv_stamp){
         .time = {replica_time_ms(replica), wall_ms},
         .session_ttl_ms = membership_settings(host).idempotency_ttl_ms,
-        .uses_0_11_format = cluster_version_current(host) >= NK_VERSION_0_11,
     };
 }
 

@@ -7,7 +7,6 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/placement/placement.h"
-#include "common/service/version.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/change_history.h"
@@ -110,20 +109,10 @@ static void record_change(void *ctx, const struct kv_change *change)
     host->hooks->change_recorded(replica, change);
 }
 
-void replica_follow_cluster_version(struct replica *replica)
-{
-    /* Gossip is not connected yet when the replicas are opened. */
-    const struct nk_cluster_registry *registry = membership_registry(replica->host);
-    if (registry != NULL && registry->cluster_version >= NK_VERSION_0_11) {
-        kv_persist_independence(replica->kv);
-    }
-}
-
 void replica_attach_state_machine(struct replica *replica, struct kv *kv)
 {
     kv_close(&replica->kv);
     replica->kv = kv;
-    replica_follow_cluster_version(replica);
     if (replica->shard_id == replica->host->total_shards) {
         /* The keys of the system shard cannot be watched. */
         return;

@@ -567,9 +567,6 @@ void replica_attach_tables(struct replica *replica, struct lsm_db *db);
  * change history restarts at the position of the tables, which must have been attached. */
 void replica_attach_state_machine(struct replica *replica, struct kv *kv);
 
-/* Enables the formats of the state machine that the cluster version permits. */
-void replica_follow_cluster_version(struct replica *replica);
-
 /* Closes the LSM tree and the state machine. No job may be using them. */
 void replica_close_tables(struct replica *replica);
 

@@ -95,8 +95,7 @@ struct peers_state {
     /* The total size of the shards that the host leads and that lack a reachable member. */
     uint64_t unplaced_bytes;
 
-    /* The results of copy_space_repair_bytes and copy_space_spare_bytes. Version 0.10 reports
-     * neither these fields nor the following ones. */
+    /* The results of copy_space_repair_bytes and copy_space_spare_bytes. */
     uint64_t repair_space_bytes;
     int64_t spare_bytes;
 

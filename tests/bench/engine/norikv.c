@@ -278,7 +278,6 @@ static void open_store(struct engine *engine, const struct engine_options *optio
         .max_background_jobs = engine->env.worker.background_threads,
     };
     lsm_engine_open(&engine->env.fs, &tables, &engine->tables);
-    lsm_engine_upgrade_format(engine->tables);
     struct lsm_fault fault;
     enum nk_err err = lsm_open(engine->tables, DIRECTORY, &engine->db, &fault);
     if (err != NK_OK) {

@@ -66,7 +66,6 @@ void store_open(struct store *store)
         .max_background_jobs = store->env.worker.background_threads,
     };
     lsm_engine_open(&store->env.fs, &tables, &store->engine);
-    lsm_engine_upgrade_format(store->engine);
     for (size_t i = 0; i < options->databases; i++) {
         char directory[32];
         store_directory_of(i, directory);

@@ -2,18 +2,15 @@
 
 capture_cluster.py describes the recorded data."""
 
-import json
-import tarfile
 import time
 import unittest
 
 import grpc
 from google.protobuf import json_format
 
-from support import clients, etcd, harness, keys, network
+from support import clients, etcd, harness, keys, network, releases
 from support.cluster import Cluster
 
-GOLDEN = harness.SOURCE / "tests/golden/cluster"
 CURRENT_VERSION = harness.version()
 NEXT_SERVER = harness.BUILD / "tests/system/next/norikv-server"
 NEXT_VERSION = "255.0.0"
@@ -39,10 +36,7 @@ class Fixture(unittest.TestCase):
 
     def unpack(self, version):
         self.version = version
-        self.manifest = json.loads((GOLDEN / f"{version}.json").read_text("utf-8"))
-        self.recorded = harness.make_directory(f"{self._testMethodName}-recorded")
-        with tarfile.open(GOLDEN / f"{version}.tar.xz") as archive:
-            archive.extractall(self.recorded)
+        self.recorded, self.manifest = releases.unpack(version, f"{self._testMethodName}-recorded")
         self.keys = keys.Keys()
         self.flags = (*self.keys.secret, *keys.settings(backup__target=self.recorded / "backups",
                                                         etcd__history_ms=0))
@@ -120,9 +114,8 @@ class RecordedReleases(Fixture):
     ELAPSED_MS = HOUR_MS - 60 * 1000
 
     def for_each_release(self, check, excluded=()):
-        versions = sorted(path.stem for path in GOLDEN.glob("*.json"))
-        self.assertIn("0.9.0", versions)
-        self.assertIn("0.10.0", versions)
+        versions = sorted(path.stem for path in releases.GOLDEN.glob("*.json"))
+        self.assertLessEqual({"0.9.0", *releases.versions()}, set(versions))
         for version in (version for version in versions if version not in excluded):
             with self.subTest(version):
                 self.unpack(version)
@@ -221,8 +214,8 @@ class RecordedReleases(Fixture):
         self.expect_keyspace(cluster.nodes[0], restored=True)
 
     def test_all_state_survives(self):
-        # unsupported_version_test.py checks that the data directories of 0.9.0 are rejected.
-        self.for_each_release(self.check_recorded_nodes, excluded=["0.9.0"])
+        # unsupported_version_test.py checks that the other data directories are rejected.
+        self.for_each_release(self.check_recorded_nodes, excluded=["0.9.0", "0.10.0"])
 
     def test_the_backup_is_restored_into_a_new_cluster(self):
         self.for_each_release(lambda: self.check_backup(self.manifest["backup_id"]))

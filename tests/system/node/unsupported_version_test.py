@@ -1,16 +1,14 @@
-"""Checks that the data directories and the nodes of version 0.9.0 are rejected."""
+"""Checks that data directories, nodes and clusters of unsupported versions are rejected."""
 
 import hashlib
 import shutil
 import socket
 import struct
 import subprocess
-import tarfile
 import unittest
 
-from support import harness, sst_reader
+from support import harness, releases, sst_reader
 
-FIXTURE = harness.SOURCE / "tests/golden/cluster/0.9.0.tar.xz"
 GUIDE = "docs/how-to/migrate.md"
 
 
@@ -29,25 +27,23 @@ def old_swim_ping():
 
 
 class UnsupportedVersion(unittest.TestCase):
-    def unpack(self):
+    def unpack(self, version="0.9.0"):
         """Returns a copy of the data directory of the recorded node n1."""
-        directory = harness.make_directory(self._testMethodName)
-        with tarfile.open(FIXTURE) as archive:
-            archive.extractall(directory)
+        directory, _ = releases.unpack(version, self._testMethodName)
         self.assertTrue((directory / "n1/meta/shardhost/data.mdb").exists())
         return directory / "n1"
 
-    def expect_rejection(self, directory):
+    def expect_rejection(self, directory, instructions=GUIDE):
         before = describe_tree(directory)
-        for name in ("server", *harness.ROLES):
-            with self.subTest(name):
+        for name, *flags in (["server"], ["server", "--salvage"], *zip(harness.ROLES)):
+            with self.subTest(name, flags=flags):
                 result = subprocess.run(
-                    [harness.program(name), "--node-id", "n1", "--total-shards", "16",
+                    [harness.program(name), *flags, "--node-id", "n1", "--total-shards", "16",
                      "--data-dir", directory, "--rpc-addr", "127.0.0.1:0",
                      "--http-addr", "127.0.0.1:0"],
                     capture_output=True, text=True, check=False, timeout=harness.TIMEOUT_S)
                 self.assertEqual(result.returncode, 78, result)
-                self.assertIn(GUIDE, result.stderr)
+                self.assertIn(instructions, result.stderr)
                 self.assertEqual(describe_tree(directory), before)
 
     def test_every_program_rejects_the_data_directory_without_modifying_it(self):
@@ -66,6 +62,18 @@ class UnsupportedVersion(unittest.TestCase):
         directory = self.unpack()
         (directory / "registry").unlink()
         self.expect_rejection(directory)
+
+    def test_a_data_directory_that_would_skip_a_minor_release_is_rejected(self):
+        last = releases.versions()[-1].rsplit(".", 1)[0] + ".0"
+        self.expect_rejection(
+            self.unpack("0.10.0"),
+            "the cluster version is 0.10.0, but an upgrade must pass through every minor release; "
+            f"run {last} on this node and all others until the cluster version is {last}, and "
+            "release any hold")
+
+    def test_a_new_process_does_not_join_a_cluster_that_is_two_releases_behind(self):
+        releases.expect_to_be_too_old(self, releases.versions()[-1], releases.current(),
+                                      releases.future())
 
     def test_a_node_is_reported_and_does_not_join(self):
         node = harness.Node(harness.make_directory("node"), "--total-shards", "1",

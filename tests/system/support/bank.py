@@ -100,8 +100,7 @@ class Bank:
         self.expect_total([item.value for item in page.items], consistency)
 
     def audit_with_pages(self):
-        """Lists the accounts from one snapshot, unless the snapshot is lost or the cluster version
-        does not support snapshots."""
+        """Lists the accounts from one snapshot, unless the shardhost does not retain it."""
         consistency = random.choice(CONSISTENCY_LEVELS)
         fields = {"range": {"prefix": self.prefix}, "consistency": consistency, "limit": 2,
                   "prefer_snapshot": True}

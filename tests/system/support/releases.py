@@ -1,31 +1,48 @@
-"""Provides the programs of the last release, which deploy/releases.txt names."""
+"""Provides the programs and the recorded data of the releases that deploy/releases.txt names."""
 
+import json
 import os
 import pathlib
 import shutil
 import subprocess
+import tarfile
 
 from support import harness
+from support.cluster import Cluster
+
+GOLDEN = harness.SOURCE / "tests/golden/cluster"
 
 
 class Release:
-    """The norikv-server and norikvctl in one directory, and the version that they report."""
+    """The norikv-server and norikvctl in one directory, and the version that they report. The
+    path of norikv-gateway is optional, because a build tree has it in another directory."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, gateway=None):
+        self.gateway = gateway
         self.server = directory / "norikv-server"
         self.ctl = directory / "norikvctl"
         self.version = subprocess.check_output([self.server, "--version"], text=True).split()[1]
 
 
-def _build(commit):
-    """Builds a commit of this repository, unless an earlier run has done so. Returns the directory
-    of its programs."""
+def _commits():
+    """Returns the commit of each release by version, oldest first."""
+    lines = (harness.SOURCE / "deploy/releases.txt").read_text("utf-8").splitlines()
+    return dict(line.split() for line in lines if not line.startswith("#"))
+
+
+def versions():
+    """Returns the versions of the releases, oldest first."""
+    return list(_commits())
+
+
+def last_sources():
+    """Returns a directory with the sources of the last release, which are extracted only once."""
+    *_, commit = _commits().values()
     source = harness.BUILD / "tests/system/releases" / commit
     if not source.exists():
         archive = subprocess.run(["git", "-C", harness.SOURCE, "archive", commit],
                                  stdout=subprocess.PIPE, check=False)
-        assert archive.returncode == 0, (f"failed to read commit {commit}; run `git fetch "
-                                         "--unshallow`, or set NK_RELEASE_BIN")
+        assert archive.returncode == 0, f"failed to read {commit}; run `git fetch --unshallow`"
         # The sources are renamed into place, so that an interrupted run leaves no partial tree.
         staging = source.with_suffix(".tmp")
         shutil.rmtree(staging, ignore_errors=True)
@@ -33,6 +50,13 @@ def _build(commit):
         subprocess.run(["tar", "-x", "-C", staging, "--anchored", "--exclude=tests"],
                        input=archive.stdout, check=True)
         staging.rename(source)
+    return source
+
+
+def _build():
+    """Builds the last release, unless an earlier run has done so. Returns the directory of its
+    programs."""
+    source = last_sources()
     print(f"building {source}", flush=True)
     for arguments in (("--preset", "release"),
                       ("--build", "--preset", "release", "--target", "node")):
@@ -45,13 +69,60 @@ def _build(commit):
 def last():
     """Returns the last release. It is built from the Git history, unless NK_RELEASE_BIN names a
     directory that contains its programs."""
-    lines = (harness.SOURCE / "deploy/releases.txt").read_text("utf-8").splitlines()
-    version, commit = lines[-1].split()
-    release = Release(pathlib.Path(os.environ.get("NK_RELEASE_BIN") or _build(commit)).resolve())
+    version = versions()[-1]
+    release = Release(pathlib.Path(os.environ.get("NK_RELEASE_BIN") or _build()).resolve())
     assert release.version == version, f"{release.server} is {release.version}, not {version}"
     return release
 
 
 def current():
     """Returns the programs under test."""
-    return Release(harness.BUILD / "bin")
+    return Release(harness.BUILD / "bin", harness.program("gateway"))
+
+
+def future():
+    """Returns programs that are linked from the same objects, but claim to be the next release."""
+    directory = harness.BUILD / "tests/system/next"
+    return Release(directory, directory / "norikv-gateway")
+
+
+def unpack(version, name):
+    """Returns a new directory with the recorded data of a release, and its manifest."""
+    directory = harness.make_directory(name)
+    with tarfile.open(GOLDEN / f"{version}.tar.xz") as archive:
+        archive.extractall(directory)
+    return directory, json.loads((GOLDEN / f"{version}.json").read_text("utf-8"))
+
+
+def expect_to_be_too_old(case, version, old, new):
+    """Runs the recorded cluster of `version`, whose cluster version is held, with the release
+    `old`. Checks that a new node and a separate gateway of the release `new` exit instead of
+    joining it, and that they join once their instructions have been followed."""
+    recorded, manifest = unpack(version, f"{case.id()}-recorded")
+    cluster = Cluster(case, shards=manifest["total_shards"])
+
+    def prepare(node):
+        (recorded / node.node_id).rename(node.data_dir)
+        node.command_path = old.server
+    nodes = cluster.bootstrap(prepare)
+
+    def registry_index():
+        return max(node.metric("shardhost_registry_index") for node in nodes)
+    index = registry_index()
+    gateway = harness.Role(harness.make_directory(f"{case.id()}-gateway"), "gateway",
+                           *cluster.seed_flags(), *cluster.flags, node_id="gateway")
+    case.addCleanup(gateway.kill)
+    node = cluster.add_node()
+    node.command_path, gateway.command_path = new.server, new.gateway
+    for process in (node, gateway):
+        process.start(wait=False)
+        case.assertEqual(process.wait_for_exit(), 78, process.log_tail())
+        case.assertRegex(process.log_tail(100), f"the cluster version is {version}, .* until the "
+                                                f"cluster version is {old.version}, .* any hold")
+    harness.wait_healthy(*nodes)
+    case.assertEqual(registry_index(), index)
+
+    cluster.json("cluster-version", "release", "--yes")
+    harness.wait_for(lambda: all(each.page("gateway", "/health")["cluster_version"] == old.version
+                                 for each in nodes), f"cluster version {old.version}")
+    harness.start_all(node, gateway)

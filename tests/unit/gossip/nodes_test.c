@@ -771,7 +771,7 @@ static struct cluster *open_cluster_with_a_banned_node(uint32_t cluster_version)
 
 Test(gossip_nodes, banned_node_does_not_displace_its_replacement)
 {
-    struct cluster *cluster = open_cluster_with_a_banned_node(NK_VERSION_0_11);
+    struct cluster *cluster = open_cluster_with_a_banned_node(nk_version_oldest());
     struct node *banned = &cluster->nodes[0];
     struct node *survivor = &cluster->nodes[1];
     struct node *replacement = &cluster->nodes[2];
@@ -797,9 +797,9 @@ Test(gossip_nodes, banned_node_does_not_displace_its_replacement)
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, reports_of_a_banned_node_are_ignored_in_every_cluster_version)
+Test(gossip_nodes, reports_of_a_banned_node_are_ignored_with_either_packet_format)
 {
-    const uint32_t versions[] = {nk_version_parse("0.10.0"), NK_VERSION_0_11};
+    const uint32_t versions[] = {NK_VERSION_UNKNOWN, nk_version_oldest()};
     for (size_t i = 0; i < NK_COUNT_OF(versions); i++) {
         struct cluster *cluster = open_cluster_with_a_banned_node(versions[i]);
         cluster->partitioned = false;

@@ -412,6 +412,45 @@ Test(gossip_client, gateway_joins_the_cluster_of_its_gossip_process)
     tear_down(&fixture);
 }
 
+/* Delivers a view with one shardhost, and returns the result of the version check. */
+static enum nk_err check_version_in_view(struct fixture *fixture, uint32_t version, bool has_joined)
+{
+    uint8_t id[NK_CLUSTER_ID_BYTES] = {1};
+    uint64_t sequence = nk_cluster_sequence(nk_gossip_client_cluster(fixture->gossip_client)) + 1;
+    struct update_builder *builder =
+        update_builder_new(fixture->response.publisher, sequence, 100 + sequence, true);
+    (void)update_builder_member(builder, "n1", "gossip");
+    update_builder_member(builder, "n2", "shardhost")->cluster_version = version;
+    builder->members[0].incarnation = fixture->response.publisher;
+    builder->members[0].cluster_id = (ProtobufCBinaryData){has_joined ? sizeof id : 0, id};
+    update(fixture, builder);
+    char memory[512];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    return nk_gossip_client_check_version(fixture->gossip_client, &reason);
+}
+
+Test(gossip_client, rejects_only_a_known_version_of_its_own_cluster)
+{
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    complete_registration(&fixture, 1);
+    cr_expect_eq(check_version_in_view(&fixture, nk_version_oldest() - 1, false), NK_OK);
+    cr_expect_eq(check_version_in_view(&fixture, NK_VERSION_UNKNOWN, true), NK_OK);
+    cr_expect_eq(check_version_in_view(&fixture, nk_version_oldest() - 1, true), NK_INVALID);
+    tear_down(&fixture);
+}
+
+Test(gossip_client, ignores_the_version_of_a_shardhost_that_has_missed_the_advance)
+{
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    complete_registration(&fixture, 1);
+    cr_expect_eq(check_version_in_view(&fixture, nk_version_oldest(), true), NK_OK);
+    cr_expect_eq(check_version_in_view(&fixture, nk_version_oldest() - 1, true), NK_OK);
+    tear_down(&fixture);
+}
+
 Test(gossip_client, fails_over_to_another_gossip_process)
 {
     struct fixture fixture;

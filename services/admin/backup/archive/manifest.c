@@ -16,25 +16,23 @@
 #include "keys.h"
 #include "names.h"
 
-#define MAGIC                  "NKBACKUP"
-#define MAGIC_BYTES            (sizeof MAGIC - 1)
-#define HEAD_BYTES             (MAGIC_BYTES + 4)
-#define ID_BYTES_MIN           (sizeof "20261226-023000-1a2b3c4d-7" - 1)
-#define ID_BYTES_MAX           (ID_BYTES_MIN + 19)
+#define MAGIC                 "NKBACKUP"
+#define MAGIC_BYTES           (sizeof MAGIC - 1)
+#define HEAD_BYTES            (MAGIC_BYTES + 4)
+#define ID_BYTES_MIN          (sizeof "20261226-023000-1a2b3c4d-7" - 1)
+#define ID_BYTES_MAX          (ID_BYTES_MIN + 19)
 
-#define VERSION_PLAIN          1
-#define VERSION_ENCRYPTED      2
+#define VERSION_PLAIN         3
+#define VERSION_ENCRYPTED     4
 
-/* These versions have the same layouts. They make release 0.10.0 reject a backup before its restore
- * deletes any keys, instead of when it reaches the first table that it cannot read. */
-#define VERSION_PLAIN_0_11     3
-#define VERSION_ENCRYPTED_0_11 4
+/* Versions 1 and 2 have the same layouts as versions 3 and 4, and are only read. */
+#define VERSION_ENCRYPTED_OLD 2
 
 /* The offsets of the fields of an encrypted manifest, relative to the end of the head. */
-#define KEY_ID_OFFSET          ((size_t)0)
-#define ORIGIN_OFFSET          ((size_t)8)
-#define KEYED_HASH_OFFSET      ((size_t)24)
-#define CIPHERTEXT_OFFSET      (KEYED_HASH_OFFSET + ARCHIVE_HASH_BYTES)
+#define KEY_ID_OFFSET         ((size_t)0)
+#define ORIGIN_OFFSET         ((size_t)8)
+#define KEYED_HASH_OFFSET     ((size_t)24)
+#define CIPHERTEXT_OFFSET     (KEYED_HASH_OFFSET + ARCHIVE_HASH_BYTES)
 
 /* ---- Names ---- */
 
@@ -95,10 +93,10 @@ void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest,
     nk_buf_append_string(out, MAGIC);
     uint8_t *version = nk_buf_extend(out, 4);
     if (keys != NULL) {
-        nk_put_u32(version, manifest->requires_0_11 ? VERSION_ENCRYPTED_0_11 : VERSION_ENCRYPTED);
+        nk_put_u32(version, VERSION_ENCRYPTED);
         append_encrypted(manifest, keys, out);
     } else {
-        nk_put_u32(version, manifest->requires_0_11 ? VERSION_PLAIN_0_11 : VERSION_PLAIN);
+        nk_put_u32(version, VERSION_PLAIN);
         nk_pack(&manifest->base, out);
     }
     uint8_t sha256[ARCHIVE_HASH_BYTES];
@@ -246,11 +244,11 @@ static enum nk_err decode_labeled(struct nk_bytes bytes, const struct nk_secret 
         memcmp(bytes.data, MAGIC, MAGIC_BYTES) != 0 || version == 0) {
         return NK_CORRUPT;
     }
-    if (version > VERSION_ENCRYPTED_0_11) {
+    if (version > VERSION_ENCRYPTED) {
         return NK_FORMAT_TOO_NEW;
     }
     struct nk_bytes body = nk_bytes_of(bytes.data + HEAD_BYTES, end - HEAD_BYTES);
-    if (version == VERSION_ENCRYPTED || version == VERSION_ENCRYPTED_0_11) {
+    if (version == VERSION_ENCRYPTED || version == VERSION_ENCRYPTED_OLD) {
         return decrypt_manifest(body, keys, arena, out_manifest, out_label);
     }
     Norikv__Internal__V1__Manifest *manifest = unpack_manifest(body, 0, arena);

@@ -38,7 +38,7 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
     }
     nk_buf_reserve(out, COMMAND_HEADER_BYTES + request.size);
     uint8_t *header = nk_buf_extend(out, COMMAND_HEADER_BYTES);
-    header[0] = stamp->uses_0_11_format ? COMMAND_VERSION_0_11 : COMMAND_VERSION_0_10;
+    header[0] = stamp->uses_0_10_format ? COMMAND_VERSION_0_10 : COMMAND_VERSION_0_11;
     header[1] = (uint8_t)op;
     nk_put_u64(header + 2, stamp->time.log_ms);
     nk_put_u64(header + 10, stamp->time.wall_ms);
@@ -72,13 +72,6 @@ bool kv_command_has_op(struct nk_bytes payload, enum kv_op op)
     return decode_header(payload, &command, &request) == NK_OK && command.op == op;
 }
 
-bool kv_command_uses_0_11_format(struct nk_bytes payload)
-{
-    struct kv_command command = {0};
-    struct nk_bytes request;
-    return decode_header(payload, &command, &request) == NK_OK && command.stamp.uses_0_11_format;
-}
-
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload)
 {
     struct kv_command command = {0};
@@ -101,7 +94,7 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
     stamp->time.log_ms = nk_read_u64(&reader);
     stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);
-    stamp->uses_0_11_format = version == COMMAND_VERSION_0_11;
+    stamp->uses_0_10_format = version == COMMAND_VERSION_0_10;
     *out_request = nk_read_bytes(&reader, nk_reader_remaining(&reader));
     return reader.failed || version < COMMAND_VERSION_0_10 ? NK_CORRUPT : NK_OK;
 }

@@ -67,8 +67,3 @@ void kv_set_independent(struct kv *kv, bool independent)
 {
     kv->independent = independent;
 }
-
-void kv_persist_independence(struct kv *kv)
-{
-    kv->persists_independence = true;
-}

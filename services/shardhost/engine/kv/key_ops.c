@@ -118,7 +118,7 @@ static enum nk_err evaluate_op(struct kv *kv, const struct kv_stamp *stamp,
     /* An update that arrives after its key has expired must not create a key that never expires.
      * A put with a condition that holds has asked to create the key. */
     if (op->keep_ttl && op->ttl_ms == 0 && !op->has_if_match && !was_live(result) &&
-        stamp->uses_0_11_format) {
+        !stamp->uses_0_10_format) {
         result->status = KV_STATUS_MISSING;
     }
     return NK_OK;

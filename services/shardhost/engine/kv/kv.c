@@ -359,11 +359,11 @@ uint64_t kv_expiry_limit_ms(struct nk_bytes image)
 }
 
 /* A snapshot carries the origin to a replica with another ID, which is therefore not independent.
- * Version 0.10.0 stores the ID itself as soon as the digests have matched, which is no evidence
+ * Version 0.10.0 stored the ID itself as soon as the digests had matched, which is no evidence
  * about the data, so only the complement is trusted. */
 static uint64_t encode_origin(const struct kv *kv)
 {
-    return !kv->independent ? 0 : kv->persists_independence ? ~kv->replica : kv->replica;
+    return kv->independent ? ~kv->replica : 0;
 }
 
 void kv_commit(struct kv *kv, struct lsm_sequence version)

@@ -42,7 +42,7 @@ enum kv_op {
     /* The request comes from kv_sweep_plan. */
     KV_OP_SWEEP = 7,
 
-    /* Restarts the digest at this entry. It has no request, and only 0.10.0 proposes it. */
+    /* Restarts the digest at this entry. It has no request, and only 0.10.0 proposed it. */
     KV_OP_RESTART_DIGEST = 8,
 
     /* The request comes from kv_divergence_request_encode. */
@@ -71,10 +71,9 @@ struct kv_stamp {
     /* The lifetime of the session that the command creates. */
     uint64_t session_ttl_ms;
 
-    /* Selects the command format of 0.11.0, which requires that cluster version. Without it, the
-     * command must not contain a touch or concern keyspaces, and is applied exactly as 0.10.0
-     * applies it. */
-    bool uses_0_11_format;
+    /* Marks a command in format version 3, which is applied exactly as release 0.10.0 applies it.
+     * No leader of this release proposes such a command, but a log may still contain one. */
+    bool uses_0_10_format;
 };
 
 /* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client
@@ -84,9 +83,6 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
 
 /* Returns whether the payload begins with the header of a command of type `op`. */
 bool kv_command_has_op(struct nk_bytes payload, enum kv_op op);
-
-/* Returns whether the payload is a command that release 0.10.0 cannot read. */
-bool kv_command_uses_0_11_format(struct nk_bytes payload);
 
 /* Advances *last to the timestamp of the command in `payload`, unless that timestamp is earlier
  * than *last. Does nothing if the payload is not a command. */
@@ -425,10 +421,6 @@ bool kv_is_independent(const struct kv *kv);
 /* Records that a snapshot has replaced the state, or that a comparison of the data has shown that
  * the copy did not inherit an error. */
 void kv_set_independent(struct kv *kv, bool independent);
-
-/* Lets independence survive a restart, from the next applied entry on. Requires cluster version
- * 0.11.0, because the state image otherwise remains that of 0.10.0. */
-void kv_persist_independence(struct kv *kv);
 
 /* The values are stored in the state image. */
 enum kv_divergence_state {

@@ -77,14 +77,14 @@ static void write_record(struct kv *kv, struct lsm_sequence version, const resto
     }
 }
 
-/* A backup of a newer cluster can have sessions that version 0.10.0 skips as malformed. While such
- * a replica may exist, all replicas must skip them. */
+/* A command in the format of 0.10.0 skips the sessions that 0.10.0 considered malformed,
+ * because other replicas have already applied it in that way. */
 static bool can_import(const restored_record *record, const struct kv_stamp *stamp)
 {
     struct nk_bytes value = nk_bytes_of_binary(record->value);
     uint64_t key_hash;
     return !record->session || (kv_outcome_check(value, &key_hash) &&
-                                (stamp->uses_0_11_format || !kv_outcome_needs_0_11(value)));
+                                (!stamp->uses_0_10_format || !kv_outcome_needs_0_11(value)));
 }
 
 static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
@@ -303,7 +303,7 @@ static void update_keyspaces(struct kv *kv, struct lsm_sequence version,
     if (was_open && kv->restore.phase != KV_PHASE_OPEN) {
         kv->keyspaces.closed_id = kv->keyspaces.last_id;
     } else if ((opens || command->restore->step == KV_RESTORE_STEP(RAISE_FLOOR)) &&
-               (command->stamp.uses_0_11_format || kv_has_revisions(kv))) {
+               (!command->stamp.uses_0_10_format || kv_has_revisions(kv))) {
         keyspace_raise_floor(kv, version, command->stamp.time.wall_ms);
     }
 }

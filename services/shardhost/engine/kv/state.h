@@ -48,9 +48,8 @@ struct kv {
     /* The ID of the local replica. */
     uint64_t replica;
 
-    /* See kv_is_independent and kv_persist_independence. */
+    /* See kv_is_independent. */
     bool independent;
-    bool persists_independence;
 
     /* The shared arena that holds the decoded request during apply. */
     struct nk_arena *arena;

@@ -270,31 +270,6 @@ static enum nk_err check_table(struct lsm_copy *copy, size_t index)
     return err;
 }
 
-/* Syncs a table that an earlier process has left, because version 0.10.0 wrote tables under their
- * final names and may have been killed before the sync. Removes the table if that fails. */
-static enum nk_err sync_previous_table(struct lsm_copy *copy, const struct lsm_copy *previous,
-                                       size_t index)
-{
-    char path[NK_PATH_BYTES_MAX];
-    table_path(previous, index, path);
-    struct nk_file *file = NULL;
-    enum nk_err err = nk_fs_open(fs_of(copy), path, NK_FS_WRITE, &file);
-    if (err == NK_OK) {
-        err = nk_fs_sync(fs_of(copy), file);
-    }
-    nk_fs_close(fs_of(copy), &file);
-    if (err == NK_OK || err == NK_NOT_FOUND) {
-        return NK_OK;
-    }
-    if (err != NK_BUSY) {
-        previous->tables[index] = ABSENT;
-        if (remove_existing(copy, path) != NK_OK) {
-            return check_io(copy, err, "cannot sync or remove table of previous copy");
-        }
-    }
-    return check_io(copy, err, "cannot sync table of previous copy");
-}
-
 static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *checked_bytes)
 {
     size_t same;
@@ -303,16 +278,11 @@ static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *che
     if (previous == NULL) {
         return NK_OK;
     }
-    enum nk_err err =
-        previous->tables[same] == CHECKED ? NK_OK : sync_previous_table(copy, previous, same);
-    if (err != NK_OK) {
-        return err;
-    }
     char from[NK_PATH_BYTES_MAX];
     char to[NK_PATH_BYTES_MAX];
     table_path(previous, same, from);
     table_path(copy, index, to);
-    err = remove_existing(copy, to);
+    enum nk_err err = remove_existing(copy, to);
     if (err == NK_OK) {
         err = nk_fs_link(fs_of(copy), from, to);
     }

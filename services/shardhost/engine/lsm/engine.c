@@ -79,7 +79,6 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
     engine->io.stats = &engine->stats;
     engine->io.files = &engine->files;
     engine->io.durable_parent = &engine->durable_parent;
-    atomic_init(&engine->io.format_upgraded, false);
     lsm_files_init(&engine->files, fs, engine->options.open_files_max);
     lsm_cache_open(options->block_cache_bytes, options->random_seed, &engine->stats,
                    &engine->io.cache);
@@ -109,11 +108,6 @@ void lsm_engine_close(struct lsm_engine **engine)
     lsm_chunk_pool_deinit(&(*engine)->chunks);
     nk_free(*engine);
     *engine = NULL;
-}
-
-void lsm_engine_upgrade_format(struct lsm_engine *engine)
-{
-    atomic_store_explicit(&engine->io.format_upgraded, true, memory_order_relaxed);
 }
 
 void lsm_engine_set_space_short(struct lsm_engine *engine, bool is_short)

@@ -90,15 +90,13 @@ struct lsm_filter_shape lsm_filter_shape_of(uint32_t line_count)
 }
 
 struct lsm_filter_shape lsm_filter_build(const uint64_t *hashes, size_t count,
-                                         uint32_t bits_per_key, bool partitioned,
-                                         struct nk_buf *out)
+                                         uint32_t bits_per_key, struct nk_buf *out)
 {
     NK_ASSERT(bits_per_key > 0);
     uint64_t bits = nk_max_u64(count, 1) * nk_min_u64(bits_per_key, BITS_MAX);
     uint64_t line_count = (bits + LINE_BITS - 1) / LINE_BITS;
     NK_ASSERT(line_count < UINT32_MAX / LSM_FILTER_LINE_BYTES);
-    struct lsm_filter_shape shape =
-        partitioned ? lsm_filter_shape_of((uint32_t)line_count) : divide_lines(line_count, 1);
+    struct lsm_filter_shape shape = lsm_filter_shape_of((uint32_t)line_count);
     uint32_t probes = probes_of(bits_per_key);
     size_t size = shape.partition_bytes;
     uint8_t *filter = nk_buf_extend(out, shape.partition_count * size);

@@ -54,11 +54,9 @@ size_t lsm_filter_find_prefixes(struct nk_bytes key, size_t out_sizes[LSM_FILTER
  * result points into range.start, and is empty if there is no such prefix. */
 struct nk_bytes lsm_filter_prefix_of_range(struct nk_key_range range);
 
-/* Builds a filter from `count` hashes, appends its partitions to `out`, and returns its shape.
- * Unless `partitioned` is set, the filter has only one partition. */
+/* Builds a filter from `count` hashes, appends its partitions to `out`, and returns its shape. */
 struct lsm_filter_shape lsm_filter_build(const uint64_t *hashes, size_t count,
-                                         uint32_t bits_per_key, bool partitioned,
-                                         struct nk_buf *out);
+                                         uint32_t bits_per_key, struct nk_buf *out);
 
 /* Returns the partition of *hash, and replaces *hash with the hash to look up in that partition. */
 static inline uint32_t lsm_filter_select_partition(struct lsm_filter_shape shape, uint64_t *hash)

@@ -176,10 +176,6 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
 void lsm_engine_close(struct lsm_engine **engine);
 struct lsm_stats *lsm_engine_stats(struct lsm_engine *engine);
 
-/* Lets the engine write tables with partitioned filters and prefix filters, which release 0.10.0
- * cannot read. Before this call, it uses that format only for tables with origins. */
-void lsm_engine_upgrade_format(struct lsm_engine *engine);
-
 /* Opens the database in `directory` and deletes orphan files. A missing directory is treated as an
  * empty database and is not created until the first flush.
  *
@@ -230,7 +226,7 @@ struct lsm_record {
 
     /* If the record repeats the value of an older record, the position at which that value was
      * first written. Otherwise, and for a tombstone, it is {0,0}. It does not affect the order of
-     * records. Version 0.10.0 cannot read a table in which a record has an origin. */
+     * records. */
     struct lsm_sequence origin;
 
     /* The log time at which the record expires (see lsm_commit), or 0 if it never expires. */
@@ -240,7 +236,7 @@ struct lsm_record {
     bool tombstone;
 
     /* For a tombstone, the size of the record that it deletes, or 0 if that is unknown. It only
-     * affects when space is reclaimed. Version 0.10.0 cannot read the manifest if it is not 0. */
+     * affects when space is reclaimed. */
     uint32_t shadowed_bytes;
 };
 

@@ -24,9 +24,6 @@ struct lsm_io {
 
     /* See lsm_directory_make_cached. */
     _Atomic uint64_t *durable_parent;
-
-    /* See lsm_engine_upgrade_format. */
-    atomic_bool format_upgraded;
 };
 
 /* This limit ensures that every offset in a table fits in an off_t. */

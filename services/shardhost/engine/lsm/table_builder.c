@@ -59,7 +59,6 @@ struct lsm_table_builder {
     size_t block_ephemeral_bytes;
     uint64_t time_ms;
     uint64_t shadowed_bytes_per_tombstone;
-    bool has_origins;
     struct lsm_table_meta meta;
 };
 
@@ -163,7 +162,6 @@ static void count_record(struct lsm_table_builder *builder, const struct lsm_ent
     meta->index_max = nk_max_u64(meta->index_max, index);
     meta->record_count++;
     meta->tombstone_count += entry->tombstone;
-    builder->has_origins |= entry->origin.index != 0;
     if (entry->expire_at_ms != 0 && !entry->tombstone) {
         uint64_t expire = entry->expire_at_ms;
         bool first = meta->expire_count == 0;
@@ -287,23 +285,18 @@ static uint32_t bits_per_prefix(const struct lsm_table_builder *builder)
 static void build_filter(const struct lsm_table_builder *builder, enum lsm_filter_kind kind,
                          uint32_t bits, struct warm *warm)
 {
-    warm->footer.filters[kind] = lsm_filter_build(
-        (const uint64_t *)(const void *)builder->hashes[kind].data, hash_count(builder, kind), bits,
-        warm->footer.version > LSM_TABLE_VERSION_0_10, &warm->partitions);
+    warm->footer.filters[kind] =
+        lsm_filter_build((const uint64_t *)(const void *)builder->hashes[kind].data,
+                         hash_count(builder, kind), bits, &warm->partitions);
 }
 
 static enum nk_err put_filters(struct lsm_table_builder *builder, struct warm *warm)
 {
     struct lsm_footer *footer = &warm->footer;
-    bool is_upgraded = footer->version > LSM_TABLE_VERSION_0_10;
     uint32_t bits = builder->options.filter_bits_per_key;
-    if (is_upgraded || bits > 0) {
-        footer->filters_offset = builder->written + builder->output.size;
-    }
+    footer->filters_offset = builder->written + builder->output.size;
     if (bits > 0) {
         build_filter(builder, LSM_FILTER_KEYS, bits, warm);
-    }
-    if (is_upgraded && bits > 0) {
         build_filter(builder, LSM_FILTER_PREFIXES, bits_per_prefix(builder), warm);
     }
     enum nk_err err = NK_OK;
@@ -419,9 +412,7 @@ enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
     b->meta.shadowed_bytes = b->meta.tombstone_count * b->shadowed_bytes_per_tombstone;
     b->meta.smallest = nk_buf_bytes(&b->smallest);
     b->meta.largest = nk_buf_bytes(&b->data.last_key);
-    bool is_upgraded =
-        b->has_origins || atomic_load_explicit(&b->io->format_upgraded, memory_order_relaxed);
-    struct warm warm = {.footer.version = is_upgraded ? LSM_TABLE_VERSION : LSM_TABLE_VERSION_0_10};
+    struct warm warm = {.footer.version = LSM_TABLE_VERSION};
     enum nk_err err = write_remaining_blocks(b, &warm);
     if (err == NK_OK) {
         struct lsm_table *table = NULL;

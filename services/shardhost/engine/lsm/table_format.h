@@ -14,7 +14,7 @@
 #define LSM_HANDLE_BYTES_MAX      (2 * NK_VARINT_BYTES_MAX)
 #define LSM_INDEX_VALUE_BYTES_MAX (LSM_HANDLE_BYTES_MAX + LSM_ENTRY_BYTES_MAX)
 
-/* The newest version that release 0.10.0 can read. It has no origins, no prefix filter and no
+/* The version that release 0.10.0 wrote. It has no origins, no prefix filter and no
  * filter partitions. */
 #define LSM_TABLE_VERSION_0_10    UINT32_C(3)
 

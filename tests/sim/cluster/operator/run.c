@@ -4,7 +4,6 @@
 
 #include <inttypes.h>
 
-#include "common/service/version.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/operator/calls.h"
 #include "tests/sim/cluster/operator/faults.h"
@@ -68,16 +67,14 @@ static struct machine *machine_of(const struct sim_process *process)
     return &process->world->scenario->machines[process->node->number];
 }
 
-/* Returns whether the machine's shardhost knows that `store` is banned, and the cluster version
- * allows SWIM to identify the gossip process of that store. */
+/* Returns whether the machine's shardhost knows that `store` is banned. */
 static bool knows_ban(const struct machine *machine, uint64_t store)
 {
     struct shardhost_store local = {0};
     if (machine_shardhost(machine) != NULL) {
         shardhost_inspect_store(machine_shardhost(machine), &local);
     }
-    return local.registry != NULL && local.registry->cluster_version >= NK_VERSION_0_11 &&
-           nk_cluster_registry_is_banned(local.registry, store);
+    return local.registry != NULL && nk_cluster_registry_is_banned(local.registry, store);
 }
 
 /* Returns whether a lost machine has the same node ID, and the machine cannot know that the lost

@@ -3,7 +3,6 @@
  * operator interrupts the operation during that pause. */
 
 #include "common/base/assert.h"
-#include "common/service/version.h"
 #include "services/admin/admin.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
@@ -288,11 +287,6 @@ static void crash_operation(struct swarm *swarm, struct sim_process *process)
  * The process then continues with outdated state. */
 static bool freeze_operation(struct swarm *swarm, struct trap trap)
 {
-    bool restores_range = swarm->job.op == GATEWAY_OP_RESTORE && swarm->job.mode == RESTORE_RANGE;
-    if (restores_range &&
-        oracle_registry(swarm->scenario.oracle)->cluster_version < NK_VERSION_0_11) {
-        return false;
-    }
     uint64_t pause_us = nk_prng_between(swarm->scenario.prng, 2000, 8000) * NK_US_PER_MS;
     sim_process_pause(trap.process, pause_us);
     return scenario_wait(&swarm->scenario, pause_us);

@@ -3,7 +3,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/shardhost.h"
@@ -356,8 +355,7 @@ void keyspace_clients_verify(struct swarm *swarm)
 {
     struct keyspace *keyspace = swarm->keyspace;
     struct sim_world *world = world_of(keyspace);
-    if (!swarm_has(swarm, FEATURE_KEYSPACE) ||
-        oracle_registry(swarm->scenario.oracle)->cluster_version < NK_VERSION_0_11) {
+    if (!swarm_has(swarm, FEATURE_KEYSPACE)) {
         return;
     }
     struct keyspace_moment since = keyspace_now(keyspace);

@@ -5,14 +5,17 @@
 #include "common/service/version.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
-#define PREVIOUS_VERSION "0.10.0"
-
 static bool claims_previous_version;
 
-/* Replaces common/service/version_text.c in the simulator. */
+/* These two functions replace common/service/version_text.c in the simulator. */
 const char *nk_version_text(void)
 {
-    return claims_previous_version ? PREVIOUS_VERSION : NK_BUILD_VERSION;
+    return claims_previous_version ? nk_version_oldest_text() : NK_BUILD_VERSION;
+}
+
+const char *nk_version_oldest_text(void)
+{
+    return NK_OLDEST_VERSION;
 }
 
 void upgrade_prepare(struct swarm *swarm)
@@ -52,7 +55,7 @@ void upgrade_install(struct swarm *swarm)
 void upgrade_step(struct swarm *swarm)
 {
     uint32_t version = oracle_registry(swarm->scenario.oracle)->cluster_version;
-    if (swarm->holds_version && version != nk_version_parse(PREVIOUS_VERSION)) {
+    if (swarm->holds_version && version != nk_version_oldest()) {
         sim_fail(swarm->scenario.world, SIM_CHECK_CLUSTER,
                  "the cluster version has advanced although it is held");
     }

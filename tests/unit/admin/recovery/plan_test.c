@@ -41,9 +41,6 @@ struct situation {
     bool new_store;
     bool empty;
 
-    /* The cluster version, or 0 for the version of this program. */
-    uint32_t cluster_version;
-
     /* The fields of the request. `plan_id` may be NULL. */
     bool confirm;
     char *plan_id;
@@ -114,8 +111,7 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
     struct recovery_report report = {.node_id = "n1", .message = &message};
     report.registry = (struct nk_cluster_registry){
         .version = {.recovery = 1, .index = situation.unfinished ? 0 : 7},
-        .cluster_version =
-            situation.cluster_version != 0 ? situation.cluster_version : nk_version_current(),
+        .cluster_version = nk_version_current(),
         .recovery_term = situation.banned ? 1000 : 0,
         .settings.total_shards = 1,
         .recreated_shards = (uint32_t[]){0},
@@ -317,12 +313,10 @@ static size_t count_amended_records(struct situation situation)
     return count;
 }
 
-Test(recovery_plan, suspends_deletion_with_a_command_that_the_cluster_version_allows)
+Test(recovery_plan, suspends_deletion_if_the_cluster_has_backups)
 {
     cr_expect_eq(count_amended_records((struct situation){0}), 0);
     cr_expect_eq(count_amended_records((struct situation){.has_backup = true}), 1);
     struct situation secured = {.has_backup = true, .has_secret = true};
     cr_expect_eq(count_amended_records(secured), 2);
-    secured.cluster_version = nk_version_parse("0.10.0");
-    cr_expect_eq(count_amended_records(secured), 1);
 }

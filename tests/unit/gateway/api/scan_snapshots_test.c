@@ -255,7 +255,8 @@ Test(gateway_scan_snapshots, a_later_page_that_ignores_the_snapshot_is_not_retur
     deliver(FOLLOWER, NULL);
     start_second_page();
     reply_with_page(FOLLOWER, "", false);
-    expect_snapshot_lost();
+    cr_assert(completed);
+    cr_expect_eq(request.err, NK_CORRUPT);
 }
 
 Test(gateway_scan_snapshots, a_scan_that_began_without_a_snapshot_continues_without_one)

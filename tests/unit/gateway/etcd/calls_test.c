@@ -10,7 +10,7 @@ static struct etcd_rig_call call;
 
 static void open_rig(void)
 {
-    etcd_rig_open(&rig, NK_VERSION_0_11);
+    etcd_rig_open(&rig);
     call.request.charge = test_connection_charge(&rig.connection, 0);
 }
 
@@ -219,12 +219,4 @@ Test(etcd_calls, reports_a_response_without_results_as_an_internal_error)
     etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
     etcd_rig_reply(&rig, 0, NK_OK, &(keyspace_response)KEYSPACE_PB(RESPONSE__INIT));
     expect_error(NK_CORRUPT, "internal error");
-}
-
-Test(etcd_calls, sends_nothing_before_the_cluster_version_allows_it)
-{
-    close_rig();
-    etcd_rig_open(&rig, NK_VERSION_0_11 - 1);
-    start_deletion();
-    expect_error(NK_UNSUPPORTED, "complete the upgrade first");
 }

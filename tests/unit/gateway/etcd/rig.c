@@ -130,17 +130,14 @@ static void close_stream(void *ctx, struct gateway_watch *stream, enum nk_err er
     stream->closed(stream, err);
 }
 
-static void announce_cluster(struct etcd_rig *rig, uint32_t version)
+static void announce_cluster(struct etcd_rig *rig)
 {
     struct nk_cluster *cluster = nodes_single(1);
-    struct nk_cluster_member member = *nk_cluster_member(cluster, "n1", "shardhost");
-    member.cluster_version = version;
-    cr_assert_eq(nk_cluster_put_member(cluster, &member), NK_OK);
     gateway_dispatcher_update_cluster(rig->dispatcher, cluster, rig->fake.now_us);
     nk_cluster_free(&cluster);
 }
 
-void etcd_rig_open(struct etcd_rig *rig, uint32_t cluster_version)
+void etcd_rig_open(struct etcd_rig *rig)
 {
     static const uint8_t cluster_id[NK_CLUSTER_ID_BYTES] = {1};
     *rig = (struct etcd_rig){0};
@@ -180,7 +177,7 @@ void etcd_rig_open(struct etcd_rig *rig, uint32_t cluster_version)
         .failed = close_stream,
     };
     etcd_watches_open(&watches, &rig->watches);
-    announce_cluster(rig, cluster_version);
+    announce_cluster(rig);
     etcd_rig_settle(rig);
     etcd_rig_set_term(rig, 3);
 }

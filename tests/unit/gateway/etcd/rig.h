@@ -45,7 +45,7 @@ struct etcd_rig_call {
 };
 
 /* Closing checks that the whole budget has been released. */
-void etcd_rig_open(struct etcd_rig *rig, uint32_t cluster_version);
+void etcd_rig_open(struct etcd_rig *rig);
 void etcd_rig_close(struct etcd_rig *rig);
 
 /* Runs the gateway until it has nothing to do, and receives its requests. */

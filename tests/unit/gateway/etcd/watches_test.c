@@ -283,7 +283,7 @@ static void open_rig(void)
     history_size = value_bytes = 0;
     revision = 1;
     compacted_revision = collected_revision = -1;
-    etcd_rig_open(&rig, NK_VERSION_0_11);
+    etcd_rig_open(&rig);
     memset(clients, 0, sizeof clients);
     for (struct client *client = clients; client < clients + NK_COUNT_OF(clients); client++) {
         client->stream.changed = receive_response;

@@ -631,44 +631,6 @@ Test(gateway_dispatcher, resends_a_transaction_only_if_it_is_read_only_or_has_an
     }
 }
 
-static void announce_cluster_version(struct fixture *fixture, uint32_t version)
-{
-    struct nk_cluster *cluster = nodes_single(SHARDS);
-    nodes_put(cluster, "n1", 7, NK_MEMBER_ALIVE, "g1:7447");
-    struct nk_cluster_member member = *nk_cluster_member(cluster, "n1", "shardhost");
-    member.cluster_version = version;
-    cr_assert_eq(nk_cluster_put_member(cluster, &member), NK_OK);
-    update_cluster(fixture, cluster);
-    nk_cluster_free(&cluster);
-    tick(fixture);
-}
-
-Test(gateway_dispatcher, a_touch_waits_for_the_cluster_version_and_requires_0_11)
-{
-    for (size_t i = 0; i < 4; i++) {
-        bool is_txn = i % 2 == 1;
-        bool is_upgraded = i >= 2;
-        struct fixture fixture;
-        open_single(&fixture);
-        struct test_request touch = {
-            .request = {.op = is_txn ? GATEWAY_OP_TXN : GATEWAY_OP_TOUCH,
-                        .message =
-                            nk_bytes_of_string(is_txn ? "\x0a\x05\x32\x03\x0a\x01k" : "\x0a\x01k"),
-                        .deadline_us = UINT64_MAX}};
-        dispatch(&fixture, &touch);
-        cr_expect_eq(batches(&fixture) + touch.completions, 0, "case %zu", i);
-        announce_cluster_version(&fixture,
-                                 is_upgraded ? NK_VERSION_0_11 : nk_version_parse("0.10.0"));
-        cr_expect_eq(batches(&fixture), is_upgraded, "case %zu", i);
-        if (!is_upgraded) {
-            expect_completion(&touch, NK_UNSUPPORTED,
-                              "the operation requires cluster version 0.11.0, but the cluster has "
-                              "version 0.10.0; complete the upgrade first");
-        }
-        close_dispatcher(&fixture);
-    }
-}
-
 Test(gateway_dispatcher, write_outcome_stays_unknown_after_a_lost_attempt)
 {
     static const enum nk_err errs[] = {NK_BUSY, NK_NO_SPACE, NK_NO_QUORUM, NK_EXPIRED};

@@ -3,7 +3,6 @@
 
 #include <criterion/criterion.h>
 
-#include "common/service/version.h"
 #include "services/shardhost/engine/kv/kv.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/maintenance/keyspace_review.h"
@@ -374,20 +373,6 @@ Test(shardhost_keyspace, a_follower_serves_only_the_revisions_that_it_has)
     cr_expect_eq(test_host_err(follower, ids[1]), NK_NOT_LEADER);
     cr_expect_eq(test_host_err(follower, ids[2]), NK_NOT_LEADER);
     test_cluster_close(&cluster);
-}
-
-Test(shardhost_keyspace, proposes_nothing_that_version_0_10_cannot_apply)
-{
-    struct test_host node;
-    test_host_open(&node);
-    struct nk_gossip_client *gossip = ((struct host *)node.role)->gossip_client;
-    struct nk_cluster_member self = *nk_gossip_client_self(gossip);
-    self.cluster_version = nk_version_parse("0.10.0");
-    nk_gossip_client_set_self(gossip, &self);
-    uint64_t id = send_write(&node, WRITE({.put = "a", .value = "1"}));
-    test_host_settle(&node);
-    cr_expect_eq(test_host_err(&node, id), NK_UNAVAILABLE);
-    test_host_close(&node);
 }
 
 static write_message *delete_or_put(void)

@@ -3,11 +3,9 @@
 
 #include <criterion/criterion.h>
 
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
 #include "services/shardhost/engine/kv/keyspace/keyspace.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 #include "tests/unit/shardhost/test_cluster.h"
@@ -58,24 +56,15 @@ static int64_t lose_write(void)
     return revision;
 }
 
-static void select_release_0_11(struct nk_cluster_registry *registry)
-{
-    registry->cluster_version = NK_VERSION_0_11;
-}
-
-/* Promotes the survivor while it assumes version 0.10.0, and returns the keyspace's revision. */
-static int64_t recover_at_version_0_10(void)
+/* Promotes the survivor, and returns the keyspace's revision. */
+static int64_t recover(void)
 {
     struct test_host *node = &cluster.hosts[SURVIVOR];
     const struct host *host = node->role;
-    struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
-    self.cluster_version = nk_version_parse("0.10.0");
-    nk_gossip_client_set_self(host->gossip_client, &self);
     struct nk_cluster_registry registry;
     nk_cluster_registry_copy(membership_registry(host), &registry);
     registry.version = (struct nk_registry_version){.recovery = 1};
     registry.recovery_term = 2 * NK_RECOVERY_TERM_MARGIN;
-    registry.cluster_version = self.cluster_version;
     struct nk_buf encoded = {0};
     nk_cluster_registry_encode(&registry, NK_REGISTRY_COMPLETE, &encoded);
     nk_cluster_registry_deinit(&registry);
@@ -96,10 +85,8 @@ static int64_t recover_at_version_0_10(void)
     steps.n_steps = 1;
     (void)test_host_send_message(node, OP(RECOVERY_STEPS), &steps.base);
     nk_buf_deinit(&encoded);
-    cr_assert_lt(cluster_version_current(host), NK_VERSION_0_11);
     cr_assert_eq(test_cluster_leader(&cluster, 5000), SURVIVOR);
 
-    test_cluster_change_registry(&cluster, select_release_0_11);
     read_message *request = test_read_status();
     request->keyspace = test_host_key(node, "default");
     return await_revision(SURVIVOR,
@@ -110,7 +97,7 @@ Test(shardhost_recovery, an_applied_keyspace_makes_a_recovery_raise_the_revision
 {
     (void)write_key();
     int64_t lost_revision = lose_write();
-    cr_expect_gt(recover_at_version_0_10(), lost_revision);
+    cr_expect_gt(recover(), lost_revision);
 }
 
 Test(shardhost_recovery, a_keyspace_in_the_log_makes_a_recovery_raise_the_revision)
@@ -122,5 +109,5 @@ Test(shardhost_recovery, a_keyspace_in_the_log_makes_a_recovery_raise_the_revisi
     test_cluster_run(&cluster, 500);
     const struct host *host = cluster.hosts[SURVIVOR].role;
     cr_assert_not(kv_has_revisions(host->by_shard[TEST_HOST_SHARD]->kv));
-    cr_expect_gt(recover_at_version_0_10(), lost_revision);
+    cr_expect_gt(recover(), lost_revision);
 }

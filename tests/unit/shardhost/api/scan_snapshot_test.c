@@ -4,7 +4,6 @@
 #include <stdio.h>
 
 #include "common/base/codec.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
@@ -298,17 +297,6 @@ Test(shardhost_scan_snapshot, a_forged_point_reveals_no_other_state)
     truncated.snapshot_size--;
     cr_expect_str_eq(next_page(&truncated), "lost");
     cr_expect_str_eq(next_page(&listing), "b=1");
-}
-
-Test(shardhost_scan_snapshot, an_earlier_cluster_version_has_no_snapshots)
-{
-    const struct host *host = node.role;
-    struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
-    self.cluster_version = nk_version_parse("0.10.0");
-    nk_gossip_client_set_self(host->gossip_client, &self);
-    struct listing listing = {.shard = TEST_HOST_SHARD};
-    cr_expect_str_eq(next_page(&listing), "a=1");
-    cr_expect(!listing.is_snapshot && listing.snapshot_size == 0);
 }
 
 /* ---- Expiration ---- */

@@ -5,7 +5,6 @@
 #include <stdio.h>
 
 #include "common/registry/registry_file.h"
-#include "common/service/version.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/shard_condition.h"
@@ -133,13 +132,6 @@ static void kill_and_edit_registry(struct test_host *node,
     nk_cluster_registry_deinit(&registry);
 }
 
-static void hold_previous_version(struct nk_cluster_registry *registry)
-{
-    registry->cluster_version = nk_version_parse("0.10.0");
-    registry->version_held = true;
-    registry->version.recovery++;
-}
-
 static void add_other_store(struct nk_cluster_registry *registry)
 {
     cr_assert_eq(nk_cluster_registry_join(registry, OTHER_STORE, "other"), NK_OK);
@@ -186,14 +178,10 @@ Test(shardhost_salvage, does_not_rebuild_tables_without_a_skipped_entry)
 /* ---- Known faults ---- */
 
 /* Opens a node whose log no longer has the entries of the table, and lets a read find a fault. */
-static void open_with_known_fault(struct test_host *node, bool version_held)
+static void open_with_known_fault(struct test_host *node)
 {
     open_with_keys(node);
-    if (version_held) {
-        kill_and_edit_registry(node, hold_previous_version);
-    } else {
-        test_host_kill(node);
-    }
+    test_host_kill(node);
     corrupt_text(node, SEGMENT, "in a table");
     corrupt_table(node);
     start(node);
@@ -205,10 +193,10 @@ static void open_with_known_fault(struct test_host *node, bool version_held)
     test_host_kill(node);
 }
 
-static void check_fault_is_remembered(bool version_held)
+Test(shardhost_salvage, remembers_a_fault_until_the_table_is_intact)
 {
     struct test_host node;
-    open_with_known_fault(&node, version_held);
+    open_with_known_fault(&node);
     for (int i = 0; i < 2; i++) {
         const char *reason;
         cr_assert_eq(test_host_try_start(&node, &reason), NK_OK);
@@ -222,16 +210,6 @@ static void check_fault_is_remembered(bool version_held)
     start(&node);
     expect_all_keys(&node);
     test_host_close(&node);
-}
-
-Test(shardhost_salvage, remembers_a_fault_until_the_table_is_intact)
-{
-    check_fault_is_remembered(false);
-}
-
-Test(shardhost_salvage, remembers_a_fault_while_the_cluster_version_is_held)
-{
-    check_fault_is_remembered(true);
 }
 
 /* ---- Salvage ---- */
@@ -343,7 +321,7 @@ Test(shardhost_salvage, loses_nothing_if_only_the_metadata_and_rebuildable_table
 Test(shardhost_salvage, changes_nothing_if_only_a_table_is_corrupt)
 {
     struct test_host node;
-    open_with_known_fault(&node, false);
+    open_with_known_fault(&node);
     cr_assert_eq(salvage(&node), NK_OK, "%s", report);
     cr_expect_not_null(strstr(report, "how to repair the corrupt tables"), "%s", report);
     cr_expect_not(sim_fs_exists(node.fake.fs, "salvaged"));
@@ -358,7 +336,7 @@ Test(shardhost_salvage, changes_nothing_if_only_a_table_is_corrupt)
 Test(shardhost_salvage, sets_corrupt_tables_aside)
 {
     struct test_host node;
-    open_with_known_fault(&node, false);
+    open_with_known_fault(&node);
     sim_meta_clear(&node.fake.meta);
     cr_assert_eq(salvage(&node), NK_OK, "%s", report);
     cr_expect(sim_fs_exists(node.fake.fs, "salvaged/1/" TABLE));
@@ -534,19 +512,5 @@ Test(shardhost_salvage, records_its_registry_even_if_the_file_predates_an_earlie
         cr_expect_gt(membership_version(host_of(&node)).index, 0, "salvage %d: %s", i, report);
     }
     nk_buf_deinit(&old_file);
-    test_host_close(&node);
-}
-
-/* A release of 0.10 must find the files that it would have written itself. */
-Test(shardhost_salvage, writes_no_checkpoint_while_the_cluster_version_is_held)
-{
-    struct test_host node;
-    test_host_open(&node);
-    kill_and_edit_registry(&node, hold_previous_version);
-    start(&node);
-    put(&node, 3, "a", "in a table");
-    lsm_request_flush(host_of(&node)->by_shard[3]->db);
-    run_for_seconds(&node, 3);
-    cr_expect(raftlog_checkpoint_is_outdated(host_of(&node)->log));
     test_host_close(&node);
 }

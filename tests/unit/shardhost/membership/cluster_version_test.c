@@ -4,7 +4,6 @@
 
 #include "common/service/version.h"
 #include "services/shardhost/host/host.h"
-#include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 #include "services/shardhost/membership/cluster_version.h"
 
@@ -47,41 +46,19 @@ Test(shardhost_versions, a_running_host_exits_when_it_receives_a_newer_cluster_v
     test_cluster_close(&cluster);
 }
 
-static void hold_release_0_10(struct nk_cluster_registry *registry)
+static void select_unsupported_version(struct nk_cluster_registry *registry)
 {
-    registry->cluster_version = nk_version_parse("0.10.0");
+    registry->cluster_version = nk_version_oldest() - 1;
     registry->version_held = true;
 }
 
-static void select_release_0_11(struct nk_cluster_registry *registry)
+Test(shardhost_versions, a_running_host_exits_when_it_receives_an_unsupported_cluster_version)
 {
-    registry->cluster_version = NK_VERSION_0_11;
-}
-
-/* Writes a table on the first host, and returns whether any of its tables has a prefix filter. */
-static bool writes_prefix_filters(struct test_cluster *cluster)
-{
-    const struct host *host = cluster->hosts[0].role;
-    cr_assert_eq(test_cluster_put(cluster, test_cluster_leader(cluster, 5000), "a", "1"), NK_OK);
-    test_cluster_run(cluster, 1000);
-    lsm_request_flush(host->by_shard[TEST_HOST_SHARD]->db);
-    test_cluster_run(cluster, 1000);
-    cr_assert_not(lsm_has_unflushed_records(host->by_shard[TEST_HOST_SHARD]->db));
-    cr_assert_gt(fake_env_metric(&cluster->hosts[0].fake, "lsm_index_bytes"), 0);
-    return fake_env_metric(&cluster->hosts[0].fake, "lsm_prefix_filter_bytes") > 0;
-}
-
-Test(shardhost_versions, the_table_format_follows_the_cluster_version)
-{
-    static struct test_cluster cluster;
+    struct test_cluster cluster;
+    const char *reason;
     test_cluster_open_bootstrapped(&cluster);
-    test_cluster_change_registry(&cluster, hold_release_0_10);
-    test_cluster_run(&cluster, 2000);
-    test_cluster_kill(&cluster, 0);
-    test_cluster_start(&cluster, 0);
-    test_cluster_run(&cluster, 3000);
-    cr_expect_not(writes_prefix_filters(&cluster));
-    test_cluster_change_registry(&cluster, select_release_0_11);
-    cr_expect(writes_prefix_filters(&cluster));
+    test_cluster_change_registry(&cluster, select_unsupported_version);
+    cr_assert_eq(test_host_fault(&cluster.hosts[0], &reason), NK_INVALID);
+    cr_expect_not_null(strstr(reason, "every minor release"), "%s", reason);
     test_cluster_close(&cluster);
 }

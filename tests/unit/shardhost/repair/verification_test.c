@@ -1196,28 +1196,6 @@ Test(shardhost_verification, periodic_round_outlasts_its_timeout_and_obeys_the_r
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, member_of_the_previous_release_ends_a_round_but_proves_nothing)
-{
-    open_cluster_between_data_rounds();
-    struct replica *leader = replica_at(0);
-    comparison_start_data_round(leader, true);
-    Norikv__Internal__V1__PeerDigest old = NORIKV__INTERNAL__V1__PEER_DIGEST__INIT;
-    old.shard = TEST_HOST_SHARD;
-    old.from = replica_at(2)->replica_id;
-    old.index = replica_applied(leader).index;
-    old.index_term = replica_applied(leader).term;
-    old.first_index = kv_digest(leader->kv).first;
-    old.hash = kv_digest(leader->kv).hash;
-    test_cluster_isolate(&cluster, 2, true);
-    verification_receive(host_at(0), host_at(2)->identity.store, &old);
-    test_cluster_run(&cluster, 50);
-    cr_expect(comparison_is_complete(leader, COMPARISON_DATA));
-    cr_expect_not(comparison_samples_match(comparison_data_sample(leader, leader->replica_id),
-                                           comparison_data_sample(leader, old.from)));
-    expect_mismatches("", "", "");
-    test_cluster_close(&cluster);
-}
-
 Test(shardhost_verification, copy_is_compared_with_a_witness_that_returns)
 {
     open_cluster_between_data_rounds();
@@ -1248,18 +1226,14 @@ Test(shardhost_verification, operator_is_not_asked_to_choose_before_the_data_is_
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_verification, state_in_the_format_of_the_previous_release_counts_as_a_copy)
+Test(shardhost_verification, independence_survives_a_restart)
 {
     open_cluster_between_data_rounds();
-    replica_at(1)->kv->persists_independence = false;
-    kv_persist_independence(replica_at(2)->kv);
     cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
     run_rounds();
-    for (size_t at = 1; at <= 2; at++) {
-        lsm_request_flush(replica_at(at)->db);
-        run_rounds();
-        restart_host(at);
-        cr_expect_eq(kv_is_independent(replica_at(at)->kv), at == 2);
-    }
+    lsm_request_flush(replica_at(2)->db);
+    run_rounds();
+    restart_host(2);
+    cr_expect(kv_is_independent(replica_at(2)->kv));
     test_cluster_close(&cluster);
 }

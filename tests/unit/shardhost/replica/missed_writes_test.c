@@ -2,7 +2,6 @@
 
 #include <criterion/criterion.h>
 
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
@@ -31,19 +30,10 @@ static uint64_t reported_index(struct test_cluster *cluster, size_t at)
     return index;
 }
 
-static void hold_previous_version(struct nk_cluster_registry *registry)
-{
-    registry->cluster_version = nk_version_parse("0.10.0");
-    registry->version_held = true;
-}
-
-static void check_position_survives_power_failure(bool version_held)
+Test(shardhost_missed_writes, a_position_survives_a_power_failure)
 {
     struct test_cluster cluster;
     test_cluster_open_bootstrapped(&cluster);
-    if (version_held) {
-        test_cluster_change_registry(&cluster, hold_previous_version);
-    }
     test_cluster_kill(&cluster, 2);
     test_cluster_run(&cluster, 3000);
     size_t leader = test_cluster_leader(&cluster, 5000);
@@ -60,14 +50,4 @@ static void check_position_survives_power_failure(bool version_held)
     test_cluster_start(&cluster, follower);
     cr_expect_eq(reported_index(&cluster, follower), index);
     test_cluster_close(&cluster);
-}
-
-Test(shardhost_missed_writes, a_position_survives_a_power_failure)
-{
-    check_position_survives_power_failure(false);
-}
-
-Test(shardhost_missed_writes, a_position_is_saved_while_the_cluster_version_is_held)
-{
-    check_position_survives_power_failure(true);
 }

@@ -44,7 +44,7 @@ struct kv_keyspaces {
 bool kv_has_keyspaces(const struct kv *kv);
 
 /* Returns whether the shard has a revision floor, or has had a keyspace since a restore last
- * cleared it. Release 0.10.0 cannot read such a shard. */
+ * cleared it. */
 bool kv_has_revisions(const struct kv *kv);
 
 /* Returns the index of the last entry that has raised the revision of any keyspace, or 0 if there

@@ -122,24 +122,14 @@ Test(admin_archive, a_manifest_must_account_for_every_shard)
     nk_buf_deinit(&bytes);
 }
 
-Test(admin_archive, only_a_manifest_that_requires_0_11_has_a_newer_version)
+/* Release 0.10.0 would accept an earlier version, and then fail to read the tables. */
+Test(admin_archive, writes_version_3)
 {
     char id[] = "20261226-023000-1a2b3c4d-7";
     struct nk_buf bytes = {0};
-    struct nk_buf newer = {0};
-    struct nk_arena arena;
-    Norikv__Internal__V1__Manifest *manifest;
-    nk_arena_init(&arena, 4096, 0);
     encode(id, (struct archive_object){0}, NULL, &bytes);
-    cr_expect_eq(nk_get_u32(bytes.data + 8), 1);
-    cr_assert_eq(archive_manifest_decode(nk_buf_bytes(&bytes), NULL, &arena, &manifest), NK_OK);
-    manifest->requires_0_11 = true;
-    archive_manifest_encode(manifest, NULL, &newer);
-    cr_expect_eq(nk_get_u32(newer.data + 8), 3);
-    cr_expect_eq(archive_manifest_decode(nk_buf_bytes(&newer), NULL, &arena, &manifest), NK_OK);
-    nk_arena_deinit(&arena);
+    cr_expect_eq(nk_get_u32(bytes.data + 8), 3);
     nk_buf_deinit(&bytes);
-    nk_buf_deinit(&newer);
 }
 
 Test(admin_archive, rejects_bit_flips_and_truncation_of_a_manifest)

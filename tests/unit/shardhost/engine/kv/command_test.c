@@ -17,7 +17,7 @@ TestSuite(kv_command, .timeout = 10);
  * 500 ms. */
 /* clang-format off */
 static const uint8_t golden[] = {
-    3,    KV_OP_PUT, 0xe8, 3,    0, 0,   0, 0, 0, 0,
+    4,    KV_OP_PUT, 0xe8, 3,    0, 0,   0, 0, 0, 0,
     0xd0, 7,         0,    0,    0, 0,   0, 0,
     0xf4, 1,         0,    0,    0, 0,   0, 0,
     0x0a, 1,         'a',  0x12, 1, '1',
@@ -38,6 +38,18 @@ Test(kv_command, encoding_matches_format)
     kv_command_encode(KV_OP_PUT, &stamp, nk_bytes_of(request, sizeof request), &out);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&out), nk_bytes_of(golden, sizeof golden)));
     nk_buf_deinit(&out);
+}
+
+Test(kv_command, version_3_has_the_same_layout)
+{
+    uint8_t payload[sizeof golden];
+    memcpy(payload, golden, sizeof payload);
+    payload[0] = 3;
+    struct store store;
+    store_start(&store);
+    cr_expect_eq(store_try(&store, nk_bytes_of(payload, sizeof payload)), NK_OK);
+    cr_expect_str_eq(store_get(&store, "a"), "1");
+    store_stop(&store);
 }
 
 Test(kv_command, encoding_appends)

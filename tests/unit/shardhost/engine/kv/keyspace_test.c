@@ -27,7 +27,6 @@ static size_t slice_count;
 static void start_stores(void)
 {
     store_start(&store);
-    store.stamp.uses_0_11_format = true;
     store.stamp.time.wall_ms = 1800000000000;
     store_start(&follower);
     store_close(&follower);
@@ -602,7 +601,7 @@ KEYSPACE_TEST(the_first_keyspace_after_a_recovery_at_version_0_10_starts_at_a_fl
 KEYSPACE_TEST(a_shard_with_a_floor_raises_it_at_any_cluster_version)
 {
     apply_restore(STEP(RAISE_FLOOR), 0, NULL);
-    store.stamp.uses_0_11_format = false;
+    store.stamp.uses_0_10_format = true;
     restore_backup(&(struct backup){0}, true);
     EXPECT_READ(READ_ALL(0), "22216320100000: []");
 }
@@ -639,7 +638,7 @@ KEYSPACE_TEST(a_recovery_invalidates_the_revisions_of_all_keys)
 
 KEYSPACE_TEST(the_state_image_of_0_10_is_used_until_a_keyspace_needs_more)
 {
-    store.stamp.uses_0_11_format = false;
+    store.stamp.uses_0_10_format = true;
     restore_backup(&(struct backup){0}, true);
     struct lsm_sequence applied;
     struct nk_bytes image;

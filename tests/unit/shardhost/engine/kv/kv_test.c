@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/base/codec.h"
 #include "common/base/limits.h"
 
 #include "store.h"
@@ -102,8 +103,10 @@ static enum nk_err open_with_image(struct nk_bytes image, uint32_t shard, uint64
     return err;
 }
 
-/* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500 and a
- * digest that starts at index 1. The remaining fields are 0. */
+#define ORIGIN_OFFSET 95
+
+/* The state image of the independent replica 0, with log time 1000, wall clock time 2000, a highest
+ * expiry time of 1500 and a digest that starts at index 1. The remaining fields are 0. */
 /* clang-format off */
 static const uint8_t golden[120] = {
     7,
@@ -113,6 +116,7 @@ static const uint8_t golden[120] = {
     0xdc, 5, 0, 0, 0, 0, 0, 0,
     1, 0, 0, 0, 0, 0, 0, 0,
     0xd0, 0x44, 0xae, 0xe5, 0x6c, 0xc7, 0x57, 0x67,
+    [ORIGIN_OFFSET] = 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
 };
 /* clang-format on */
 
@@ -155,10 +159,12 @@ Test(kv, rejects_image_with_earlier_time_than_tree)
     cr_expect_eq(open_with_image(image, STORE_SHARD, 1001), NK_CORRUPT);
 }
 
+/* The golden digest also shows that commands in the format of 0.10.0 keep their digests. */
 Test(kv, state_image_matches_format)
 {
     struct store store;
     store_start(&store);
+    store.stamp.uses_0_10_format = true;
     for (char name[] = "a"; name[0] <= 'e'; name[0]++) {
         struct request request = {
             .op = KV_OP_PUT, .key = "k", .value = "v", .idempotency_key = name};
@@ -172,6 +178,27 @@ Test(kv, state_image_matches_format)
         cr_expect_eq(image.data[i], golden[i], "byte %zu is %#x", i, image.data[i]);
     }
     store_stop(&store);
+}
+
+/* Version 0.10.0 stored the replica ID itself, without having compared any data. */
+Test(kv, only_the_complement_of_the_replica_id_proves_independence)
+{
+    const uint64_t id = 5;
+    const uint64_t origins[] = {id, ~id};
+    for (size_t i = 0; i < NK_COUNT_OF(origins); i++) {
+        uint8_t image[sizeof golden];
+        memcpy(image, golden, sizeof golden);
+        nk_put_u64(image + ORIGIN_OFFSET, origins[i]);
+        struct store store;
+        store_start(&store);
+        lsm_commit(store.db, (struct lsm_sequence){1, 1}, 0, nk_bytes_of(image, sizeof image));
+        struct kv_options options = {.shard = STORE_SHARD, .replica = id, .arena = &store.arena};
+        struct kv *kv;
+        cr_assert_eq(kv_open(store.db, &options, &kv), NK_OK);
+        cr_expect_eq(kv_is_independent(kv), origins[i] != id);
+        kv_close(&kv);
+        store_stop(&store);
+    }
 }
 
 /* ---- Corrupt records ---- */

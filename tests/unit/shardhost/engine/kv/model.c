@@ -61,7 +61,7 @@ static struct model_key *find_key(struct model *model, const char *name)
 
 static bool lacks_key_to_update(const struct model *model, const struct request *op, bool is_live)
 {
-    return model->uses_0_11_format && op->keep_ttl && op->ttl_ms == 0 && !op->has_if_match &&
+    return !model->uses_0_10_format && op->keep_ttl && op->ttl_ms == 0 && !op->has_if_match &&
            !is_live;
 }
 
@@ -195,7 +195,7 @@ static struct kv_result execute(struct model *model, const struct request *reque
 struct kv_result model_apply(struct model *model, const struct request *request,
                              const struct kv_stamp *stamp, struct lsm_sequence version)
 {
-    model->uses_0_11_format = stamp->uses_0_11_format;
+    model->uses_0_10_format = stamp->uses_0_10_format;
     if (stamp->time.log_ms > model->time_ms) {
         model->time_ms = stamp->time.log_ms;
     }

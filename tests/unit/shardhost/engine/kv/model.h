@@ -27,7 +27,7 @@ struct model_session {
 
 struct model {
     uint64_t time_ms;
-    bool uses_0_11_format;
+    bool uses_0_10_format;
     struct model_key keys[MODEL_KEYS];
 
     /* The sessions in order of creation. */

@@ -28,7 +28,7 @@ static struct request random_op(struct nk_prng *prng, const struct model *model,
                                        KV_OP_TOUCH};
     struct request op = {.key = model_key_names[key], .is_check = is_check};
     if (!is_check) {
-        op.op = kinds[nk_prng_below(prng, NK_COUNT_OF(kinds) - !model->uses_0_11_format)];
+        op.op = kinds[nk_prng_below(prng, NK_COUNT_OF(kinds) - model->uses_0_10_format)];
     }
     if (op.op == KV_OP_PUT || op.op == KV_OP_INCREMENT || op.op == KV_OP_TOUCH) {
         op.ttl_ms = nk_prng_chance(prng, 400000) ? nk_prng_between(prng, 1, 300) : 0;
@@ -96,7 +96,7 @@ static void advance_stamp(struct nk_prng *prng, struct kv_stamp *stamp)
     }
 
     /* Most sequences include an upgrade of the cluster version. */
-    stamp->uses_0_11_format |= nk_prng_chance(prng, 10000);
+    stamp->uses_0_10_format &= !nk_prng_chance(prng, 10000);
     if (nk_prng_chance(prng, 30000)) {
         stamp->session_ttl_ms = nk_prng_between(prng, 1, 2000);
     }
@@ -147,6 +147,7 @@ static void run_against_model(uint64_t seed)
     nk_prng_init(&prng, seed);
     struct store store;
     store_start(&store);
+    store.stamp.uses_0_10_format = true;
     struct model *model = nk_alloc_zero(1, sizeof *model);
     for (size_t step = 0; step < STEPS; step++) {
         advance_stamp(&prng, &store.stamp);
@@ -189,6 +190,7 @@ Test(kv_model, crashes_do_not_change_records)
         struct store crashing;
         store_start(&stable);
         store_start(&crashing);
+        stable.stamp.uses_0_10_format = true;
         for (size_t step = 0; step < STEPS; step++) {
             advance_stamp(&prng, &stable.stamp);
             crashing.stamp = stable.stamp;

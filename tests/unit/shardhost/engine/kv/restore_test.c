@@ -387,8 +387,7 @@ Test(kv_restore, restores_a_touch_but_its_outcome_only_in_the_format_of_0_11)
         struct store target;
         store_start(&source);
         store_start(&target);
-        source.stamp.uses_0_11_format = true;
-        target.stamp.uses_0_11_format = upgraded;
+        target.stamp.uses_0_10_format = !upgraded;
         (void)store_put(&source, "a", "1");
         (void)store_apply(&source, &txn);
         struct kv_export *export;

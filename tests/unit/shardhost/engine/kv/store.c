@@ -10,7 +10,6 @@
 static void open_all(struct store *store)
 {
     lsm_engine_open(&store->handle, &store->options, &store->engine);
-    lsm_engine_upgrade_format(store->engine);
     struct lsm_fault fault = {0};
     enum nk_err err = lsm_open(store->engine, STORE_DIRECTORY, &store->db, &fault);
     cr_assert_eq(err, NK_OK, "lsm_open: %s %s", nk_err_name(err), fault.file);

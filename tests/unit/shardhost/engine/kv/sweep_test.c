@@ -515,7 +515,6 @@ Test(kv_sweep, a_copy_built_from_changes_equals_the_live_keys)
 
 static void touch_with_ttl(struct store *store, const char *key, uint64_t ttl_ms)
 {
-    store->stamp.uses_0_11_format = true;
     struct request touch = {.op = KV_OP_TOUCH, .key = key, .ttl_ms = ttl_ms};
     cr_assert_neq(store_apply(store, &touch).version.index, 0);
 }

@@ -21,7 +21,6 @@ static const struct request touches[] = {
 static void start_with_large_values(struct store *store, bool is_cold)
 {
     store_start(store);
-    store->stamp.uses_0_11_format = true;
     char *value = nk_alloc_zero(NK_VALUE_BYTES_MAX + 1, 1);
     for (char key[] = "a"; key[0] <= 'd'; key[0]++) {
         memset(value, key[0], NK_VALUE_BYTES_MAX);
@@ -145,9 +144,10 @@ Test(kv_touch, keep_ttl_creates_a_key_without_a_ttl_only_in_the_format_of_0_10)
 {
     struct store store;
     store_start(&store);
+    store.stamp.uses_0_10_format = true;
     struct request put = {.op = KV_OP_PUT, .key = "a", .value = "1", .keep_ttl = true};
     cr_expect_eq(store_apply(&store, &put).err, NK_OK);
-    store.stamp.uses_0_11_format = true;
+    store.stamp.uses_0_10_format = false;
     put.key = "b";
     cr_expect_eq(store_apply(&store, &put).err, NK_CONFLICT);
     cr_expect_str_eq(store_get(&store, "b"), "");

@@ -191,14 +191,14 @@ Test(lsm_copy, resumes_after_crash, .init = setup, .fini = teardown)
 }
 
 enum interruption {
-    /* Version 0.10.0, which wrote a table under its final name, is killed before the sync. */
-    OLD_VERSION_KILLED,
+    /* The process is killed right after the sync. */
+    KILLED,
     SYNC_FAILS,
     /* The sync and all later operations fail until the process is killed. */
     DISK_FAILS,
 };
 
-/* Copies a database with one table to copies/1, but does not complete the sync of that table. */
+/* Copies a database with one table to copies/1, and is interrupted at the sync of that table. */
 static struct lsm_copy *copy_until_sync(enum interruption interruption)
 {
     struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(rig.db);
@@ -214,15 +214,8 @@ static struct lsm_copy *copy_until_sync(enum interruption interruption)
     struct nk_buf data = {0};
     cr_assert_eq(lsm_checkpoint_read(checkpoint, file, offset, CHUNK_BYTES, &data, &size), NK_OK);
     lsm_checkpoint_end(&checkpoint);
-    if (interruption == OLD_VERSION_KILLED) {
-        char path[NK_PATH_BYTES_MAX];
-        lsm_path("copies/1", file, path);
-        struct nk_fs fs = sim_fs_handle(rig.sim);
-        cr_assert_eq(nk_fs_rename(&fs, "copies/1/0000000000.sst", path), NK_OK);
-        struct nk_file *table;
-        cr_assert_eq(nk_fs_open(&fs, path, NK_FS_WRITE, &table), NK_OK);
-        cr_assert_eq(nk_fs_pwrite(&fs, table, offset, nk_buf_bytes(&data)), NK_OK);
-        nk_fs_close(&fs, &table);
+    if (interruption == KILLED) {
+        cr_assert_eq(lsm_copy_add(copy, size, nk_buf_bytes(&data)), NK_OK);
     } else {
         /* The operations are the open, the write and the sync. */
         sim_fs_fail_at(rig.sim, 3, NK_IO);
@@ -278,7 +271,7 @@ Test(lsm_copy, reused_table_survives_power_loss)
     for (uint64_t seed = 1; seed <= 10; seed++) {
         setup();
         flush_keys(1, 50);
-        struct lsm_copy *copy = copy_until_sync(OLD_VERSION_KILLED);
+        struct lsm_copy *copy = copy_until_sync(KILLED);
         lsm_copy_free(&copy);
         check_resumed_copy_is_durable("copies/1", seed);
         teardown();
@@ -311,11 +304,11 @@ Test(lsm_copy, does_not_reuse_table_after_failed_sync_and_restart)
     }
 }
 
-/* Returns a copy in copies/2 that is about to reuse the unsynced table in copies/1. */
+/* Returns a copy in copies/2 that is about to reuse the table in copies/1. */
 static struct lsm_copy *copy_until_reuse(void)
 {
     flush_keys(1, 50);
-    struct lsm_copy *copy = copy_until_sync(OLD_VERSION_KILLED);
+    struct lsm_copy *copy = copy_until_sync(KILLED);
     lsm_copy_free(&copy);
     copy = resume_copy("copies/1", "copies/2");
     struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(rig.db);
@@ -326,7 +319,7 @@ static struct lsm_copy *copy_until_reuse(void)
     return copy;
 }
 
-/* Fails one operation while an unsynced table is reused, and then kills the process again. Returns
+/* Fails one operation while a table is reused, and then kills the process again. Returns
  * false if the reuse has fewer operations. */
 static bool check_fault_during_reuse(uint64_t operation, uint64_t seed)
 {
@@ -348,19 +341,6 @@ Test(lsm_copy, reused_table_survives_fault_and_power_loss)
         for (uint64_t operation = 1; check_fault_during_reuse(operation, seed); operation++) {
         }
     }
-}
-
-Test(lsm_copy, reports_failed_sync_of_reused_table, .init = setup, .fini = teardown)
-{
-    struct lsm_copy *copy = copy_until_reuse();
-
-    /* The operations are two calls of mkdir, the open and the sync. */
-    sim_fs_fail_at(rig.sim, 4, NK_IO);
-    cr_assert_eq(lsm_copy_link(copy), NK_IO);
-    cr_expect_str_eq(lsm_copy_fault(copy)->what, "cannot sync table of previous copy");
-    cr_assert_eq(lsm_copy_link(copy), NK_OK);
-    cr_expect_gt(lsm_copy_missing_bytes(copy), 0);
-    lsm_copy_free(&copy);
 }
 
 Test(lsm_copy, reuses_table_after_descriptor_shortage)

@@ -12,15 +12,14 @@ static uint64_t hash_of(uint64_t number)
     return lsm_filter_hash(nk_bytes_of(&number, sizeof number));
 }
 
-static struct lsm_filter_shape build_filter(size_t count, uint32_t bits, bool partitioned,
-                                            struct nk_buf *out)
+static struct lsm_filter_shape build_filter(size_t count, uint32_t bits, struct nk_buf *out)
 {
     uint64_t *hashes = malloc((count + 1) * sizeof *hashes);
     cr_assert_not_null(hashes);
     for (size_t i = 0; i < count; i++) {
         hashes[i] = hash_of(i);
     }
-    struct lsm_filter_shape shape = lsm_filter_build(hashes, count, bits, partitioned, out);
+    struct lsm_filter_shape shape = lsm_filter_build(hashes, count, bits, out);
     cr_assert_eq(out->size, (size_t)shape.partition_count * shape.partition_bytes);
     free(hashes);
     return shape;
@@ -36,11 +35,11 @@ static bool matches(const struct nk_buf *filter, struct lsm_filter_shape shape, 
 Test(lsm_filter, has_no_false_negatives)
 {
     static const size_t counts[] = {1, 2, 50, 51, 52, 1000, 3276, 3277, 100000};
-    for (size_t c = 0; c < 2 * NK_COUNT_OF(counts); c++) {
+    for (size_t c = 0; c < NK_COUNT_OF(counts); c++) {
         for (uint32_t bits = 1; bits <= 30; bits += 9) {
             struct nk_buf filter = {0};
-            size_t count = counts[c / 2];
-            struct lsm_filter_shape shape = build_filter(count, bits, c % 2 == 1, &filter);
+            size_t count = counts[c];
+            struct lsm_filter_shape shape = build_filter(count, bits, &filter);
             for (size_t i = 0; i < count; i++) {
                 cr_assert(matches(&filter, shape, hash_of(i)), "%zu keys, %u bits: key %zu", count,
                           bits, i);
@@ -52,24 +51,22 @@ Test(lsm_filter, has_no_false_negatives)
 
 Test(lsm_filter, false_positive_rate_is_about_one_percent)
 {
-    for (int partitioned = 0; partitioned <= 1; partitioned++) {
-        struct nk_buf filter = {0};
-        struct lsm_filter_shape shape = build_filter(100000, 10, partitioned, &filter);
-        cr_expect_leq(filter.size, 100000 * 10 / 8 + 65 * shape.partition_count);
-        size_t passed = 0;
-        for (uint64_t i = 0; i < 100000; i++) {
-            passed += matches(&filter, shape, hash_of(1000000 + i));
-        }
-        cr_expect_leq(passed, 1500, "%zu passed", passed);
-        cr_expect_geq(passed, 100, "only %zu false positives, which is implausible", passed);
-        nk_buf_deinit(&filter);
+    struct nk_buf filter = {0};
+    struct lsm_filter_shape shape = build_filter(100000, 10, &filter);
+    cr_expect_leq(filter.size, 100000 * 10 / 8 + 65 * shape.partition_count);
+    size_t passed = 0;
+    for (uint64_t i = 0; i < 100000; i++) {
+        passed += matches(&filter, shape, hash_of(1000000 + i));
     }
+    cr_expect_leq(passed, 1500, "%zu passed", passed);
+    cr_expect_geq(passed, 100, "only %zu false positives, which is implausible", passed);
+    nk_buf_deinit(&filter);
 }
 
 Test(lsm_filter, empty_filter_matches_no_key)
 {
     struct nk_buf filter = {0};
-    cr_expect_not(matches(&filter, build_filter(0, 10, true, &filter), hash_of(1)));
+    cr_expect_not(matches(&filter, build_filter(0, 10, &filter), hash_of(1)));
     nk_buf_deinit(&filter);
 }
 

@@ -1,8 +1,7 @@
 /* Tests the golden databases in tests/golden/lsm, which exist for each supported format version and
  * compression type. They must always remain readable. Writing the uncompressed database again must
- * reproduce version 4 byte for byte, or version 3 if the format has not been upgraded and no record
- * has an origin. Compressed output is not compared, because it may change between versions of LZ4
- * and zstd. */
+ * reproduce version 4 byte for byte. Compressed output is not compared, because it may change
+ * between versions of LZ4 and zstd. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -99,7 +98,7 @@ static void rig_of(struct rig *rig, const struct variant *variant)
     options.filter_bits_per_key = variant->filter_bits_per_key;
     options.memtable_bytes = NK_MIB;
     options.write_buffer_total_bytes = NK_MIB;
-    rig_init_before_upgrade(rig, 1, &options);
+    rig_init(rig, 1, &options);
 }
 
 static void write_database(struct rig *rig)
@@ -186,6 +185,7 @@ static void check_gets(struct rig *rig)
     nk_buf_deinit(&value);
 }
 
+/* Scans the prefix of all golden keys, for which the older versions have no filter. */
 static void check_scan(struct rig *rig)
 {
     struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig->db);
@@ -194,7 +194,7 @@ static void check_scan(struct rig *rig)
     struct lsm_entry entry;
     struct nk_bytes value;
     size_t count = 0;
-    lsm_iter_open(snapshot, nk_bytes_of(NULL, 0), nk_bytes_of(NULL, 0), &iter);
+    lsm_iter_open(snapshot, nk_bytes_of_string("golden/"), nk_bytes_of_string("golden0"), &iter);
     while (lsm_iter_next(iter, &key, &entry, &value) == NK_OK) {
         check_record(last_of(key.data, key.size), &entry, value);
         count++;
@@ -253,12 +253,14 @@ Test(lsm_golden, golden_database_accepts_writes)
     rig_reopen(&rig);
     cr_expect_str_eq(rig_get(&rig, "new"), "value");
     check_gets(&rig);
+    check_scan(&rig);
     rig_deinit(&rig);
 }
 
-static void check_output(const char *version)
+Test(lsm_golden, output_matches_newest_version)
 {
-    has_origins = strcmp(version, NEWEST) == 0;
+    cr_assert_eq(LSM_TABLE_VERSION, 4);
+    has_origins = true;
     struct rig rig;
     struct nk_buf golden = {0};
     struct nk_buf written = {0};
@@ -267,24 +269,13 @@ static void check_output(const char *version)
     for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
         char path[128];
         path_of(names[i], path);
-        read_golden(version, variants[0].name, names[i], &golden);
+        read_golden(NEWEST, variants[0].name, names[i], &golden);
         sim_fs_read(rig.sim, path, &written);
         cr_expect(nk_bytes_equal(nk_buf_bytes(&golden), nk_buf_bytes(&written)), "%s", names[i]);
     }
     nk_buf_deinit(&golden);
     nk_buf_deinit(&written);
     rig_deinit(&rig);
-}
-
-Test(lsm_golden, output_matches_newest_version)
-{
-    cr_assert_eq(LSM_TABLE_VERSION, 4);
-    check_output(NEWEST);
-}
-
-Test(lsm_golden, output_without_origins_matches_release_0_10)
-{
-    check_output("v3");
 }
 
 Test(lsm_golden, compaction_preserves_origins)
@@ -318,7 +309,6 @@ Test(lsm_golden, partitioned_filters_match_newest_version)
     struct nk_buf golden = {0};
     struct nk_buf written = {0};
     rig_of(&rig, &partitioned);
-    lsm_engine_upgrade_format(rig.engine);
     rig_must_open(&rig);
     for (unsigned i = 1; i <= PARTITIONED_KEYS; i++) {
         char key[16];

@@ -239,7 +239,6 @@ static void replay_log(struct history *history)
 static void open_and_replay(struct history *history)
 {
     lsm_engine_open(&history->fs, &history->options, &history->engine);
-    lsm_engine_upgrade_format(history->engine);
     history->now_us = 0;
     MUST(history, lsm_remove(history->engine, CHECKPOINT) == NK_OK);
     MUST(history, lsm_open(history->engine, DIRECTORY, &history->db, NULL) == NK_OK);

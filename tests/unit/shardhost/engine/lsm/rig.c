@@ -20,7 +20,7 @@ struct lsm_options rig_options(void)
     return options;
 }
 
-static void open_engine(struct rig *rig, struct sim_fs *sim, const struct lsm_options *options)
+void rig_init_on(struct rig *rig, struct sim_fs *sim, const struct lsm_options *options)
 {
     memset(rig, 0, sizeof *rig);
     rig->fs = sim_fs_handle(sim);
@@ -28,23 +28,11 @@ static void open_engine(struct rig *rig, struct sim_fs *sim, const struct lsm_op
     lsm_engine_open(&rig->fs, options, &rig->engine);
 }
 
-void rig_init_on(struct rig *rig, struct sim_fs *sim, const struct lsm_options *options)
-{
-    open_engine(rig, sim, options);
-    lsm_engine_upgrade_format(rig->engine);
-}
-
-void rig_init_before_upgrade(struct rig *rig, uint64_t seed, const struct lsm_options *options)
-{
-    struct sim_fs *sim = sim_fs_new(seed);
-    open_engine(rig, sim, options);
-    rig->sim = sim;
-}
-
 void rig_init(struct rig *rig, uint64_t seed, const struct lsm_options *options)
 {
-    rig_init_before_upgrade(rig, seed, options);
-    lsm_engine_upgrade_format(rig->engine);
+    struct sim_fs *sim = sim_fs_new(seed);
+    rig_init_on(rig, sim, options);
+    rig->sim = sim;
 }
 
 void rig_deinit(struct rig *rig)

@@ -28,9 +28,6 @@ struct lsm_options rig_options(void);
 void rig_init(struct rig *rig, uint64_t seed, const struct lsm_options *options);
 void rig_deinit(struct rig *rig);
 
-/* Initializes the fixture like rig_init, but does not call lsm_engine_upgrade_format. */
-void rig_init_before_upgrade(struct rig *rig, uint64_t seed, const struct lsm_options *options);
-
 /* Initializes the fixture on a file system that the caller owns and must free. */
 void rig_init_on(struct rig *rig, struct sim_fs *sim, const struct lsm_options *options);
 

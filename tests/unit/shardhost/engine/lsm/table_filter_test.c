@@ -117,7 +117,6 @@ static void write_random_record(struct nk_prng *prng, struct rig rigs[2], uint64
     }
 }
 
-/* The database with filters starts with tables of release 0.10.0, and then has both formats. */
 static void compare_history(uint64_t seed)
 {
     struct nk_prng prng;
@@ -128,17 +127,13 @@ static void compare_history(uint64_t seed)
     options.block_cache_bytes = seed % 3 == 0 ? 0 : seed * seed * 4 * NK_KIB;
     struct rig rigs[2];
     options.filter_bits_per_key = seed % 2 == 0 ? 10 : LSM_FILTER_BITS_MAX;
-    rig_init_before_upgrade(&rigs[0], seed, &options);
+    rig_init(&rigs[0], seed, &options);
     options.filter_bits_per_key = 0;
-    rig_init_before_upgrade(&rigs[1], seed, &options);
+    rig_init(&rigs[1], seed, &options);
     rig_must_open(&rigs[0]);
     rig_must_open(&rigs[1]);
     uint64_t index = 0;
     for (size_t round = 0; round < 10; round++) {
-        if (round == 3) {
-            cr_assert_eq(nk_gauge_get(&lsm_engine_stats(rigs[0].engine)->prefix_filter_bytes), 0);
-            lsm_engine_upgrade_format(rigs[0].engine);
-        }
         for (uint64_t left = nk_prng_between(&prng, 1, 1500); left > 0; left--) {
             write_random_record(&prng, rigs, ++index);
         }

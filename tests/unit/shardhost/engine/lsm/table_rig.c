@@ -8,7 +8,6 @@ void table_rig_init(struct table_rig *rig, const char *directory, size_t cache_b
     rig->sim = sim_fs_new(1);
     rig->fs = sim_fs_handle(rig->sim);
     rig->io = (struct lsm_io){.fs = &rig->fs, .files = &rig->files, .stats = &rig->stats};
-    atomic_init(&rig->io.format_upgraded, true);
     lsm_files_init(&rig->files, &rig->fs, 2);
     lsm_cache_open(cache_bytes, 0, &rig->stats, &rig->io.cache);
     lsm_fault_init(&rig->faults);
