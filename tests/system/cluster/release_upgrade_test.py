@@ -1,7 +1,8 @@
 """Upgrades a cluster of the last release to this build under load. The first upgrade holds the
 cluster version and is rolled back, and the second one is final.
 
-No data request may fail, because every node is taken out of the load balancer before it stops.
+No native or etcd request may fail, because every node is taken out of the load balancer before
+it stops.
 
 A node that cannot read a file or a command could be repaired by its peers without any effect on the
 clients. The test therefore also rejects every sign of a repair, and lets the old norikvctl read the
@@ -10,12 +11,16 @@ files that the new programs have written."""
 import collections
 import contextlib
 import itertools
+import json
 import random
+import subprocess
+import sys
 import threading
+import unittest
 
 import grpc
 
-from support import clients, faults, harness, keys, releases
+from support import clients, etcd, faults, harness, keys, releases, sharding
 from support.bank import Bank
 from support.cluster import Cluster
 from support.records import Records
@@ -40,6 +45,25 @@ FAULT_METRICS = (("shardhost_digest_mismatches_total", {}), ("shardhost_diverged
 # The values of a log line's `error` field which mean that a process could not read some data.
 UNREADABLE_ERRORS = ("corrupt", "format_too_new", "unsupported")
 
+# Uses each kind of call of a Python client. The argument is the address of a gateway.
+PYTHON_PROGRAM = """
+import sys
+from norikv_client import Client, Put
+
+with Client(sys.argv[1]) as kv:
+    with kv.watch("python/{a}key", initial_state=False) as updates:
+        version = kv.put("python/{a}key", "one")
+        assert next(updates).events[0].value == b"one"
+    assert kv.touch("python/{a}key", 3600) and kv.get("python/{a}key").version == version
+    kv.txn([Put("python/{a}key", "two"), Put("python/{a}other", "three")])
+    assert kv.increment("python/{a}sum", 4).value == 4
+    assert [each.value for each in kv.scan("python/{a}", page_size=1)] == [b"two", b"three", b"4"]
+    with kv.lock("python/lock", wait=10) as lock:
+        assert lock.held
+    kv.delete("python/{a}key")
+    assert kv.get("python/{a}key") is None
+"""
+
 
 class MixedCluster(Cluster):
     """A cluster in which each node has a `release`, whose norikvctl is used for that node."""
@@ -58,7 +82,10 @@ class LoadBalancer(clients.Client):
         super().__init__(None)
         self.gateways = [self]
         self._clients = {node: clients.connect(case, node.endpoint) for node in nodes}
+        self._etcd_clients = {node: etcd.Client(case, client.channel, connect=lambda same: same)
+                              for node, client in self._clients.items()}
         self._in_service = list(nodes)
+        self._drain_counts = collections.Counter()
         self._in_flight = collections.Counter()
         self._lock = threading.Lock()
 
@@ -71,6 +98,7 @@ class LoadBalancer(clients.Client):
         with self._lock:
             self._in_service.remove(node)
         harness.wait_for(lambda: self._in_flight[node] == 0, f"{node.node_id} to be drained")
+        self._drain_counts[node] += 1
         yield
         # The channel must have reconnected before it receives requests that may not fail.
         grpc.channel_ready_future(self._clients[node].channel).result(harness.TIMEOUT_S)
@@ -92,6 +120,19 @@ class LoadBalancer(clients.Client):
         with self._choose() as node:
             return self._clients[node].watch(*arguments, **fields)
 
+    def call_etcd(self, method, **fields):
+        with self._choose() as node:
+            return self._etcd_clients[node].call(method, **fields)
+
+    def watch_etcd(self, **fields):
+        """Returns the stream of a new watch, and a function that returns whether the stream's node
+        has been taken out of service since."""
+        with self._choose() as node:
+            stream, count = self._etcd_clients[node].open("Watch"), self._drain_counts[node]
+            stream.send(create_request=fields)
+            assert stream.receive().created
+        return stream, lambda: self._drain_counts[node] > count
+
     def _call(self, service, method, fields, timeout):
         # The timeout is replaced, because the workloads choose short ones to provoke retries.
         with self._choose() as node:
@@ -105,6 +146,60 @@ class LoadBalancer(clients.Client):
                 raise
         assert method != "Batch" or response.failed_count == 0, f"{description}: {response}"
         return response
+
+
+class EtcdLoad:
+    """A single writer, which therefore knows the revision of each write and every event."""
+
+    LEASE_TTL_S = 20
+    KEYS = etcd.prefix(b"etcd")
+
+    def __init__(self, case, balancer):
+        self._case = case
+        self._balancer = balancer
+        self._lease = balancer.call_etcd("LeaseGrant", TTL=self.LEASE_TTL_S).ID
+        self._revision = balancer.call_etcd("Put", key=b"etcd/leased",
+                                            lease=self._lease).header.revision
+        self._counter_revision = 0
+        self._open_watch(self._revision + 1)
+
+    def _open_watch(self, revision):
+        self._stream, self._was_drained = self._balancer.watch_etcd(**self.KEYS,
+                                                                    start_revision=revision)
+
+    def _expect_write(self, response, key, value):
+        self._revision += 1
+        self._case.assertEqual(response.header.revision, self._revision)
+        while True:
+            try:
+                event, = self._stream.receive_events(1)
+                break
+            except grpc.RpcError as error:
+                assert error.code() == grpc.StatusCode.UNAVAILABLE and self._was_drained(), error
+                self._open_watch(self._revision)
+        self._case.assertEqual((event.kv.key, event.kv.value, event.kv.mod_revision),
+                               (key, value, self._revision))
+
+    def step(self):
+        call, value = self._balancer.call_etcd, b"%d" % self._revision
+        self._expect_write(call("Put", key=b"etcd/put", value=value), b"etcd/put", value)
+        response = call("Txn", compare=[{"key": b"etcd/txn", "target": "MOD",
+                                         "mod_revision": self._counter_revision}],
+                        success=[{"request_put": {"key": b"etcd/txn", "value": value}}])
+        self._case.assertTrue(response.succeeded)
+        self._expect_write(response, b"etcd/txn", value)
+        self._counter_revision = self._revision
+        self._case.assertEqual(call("LeaseKeepAlive", ID=self._lease).TTL, self.LEASE_TTL_S)
+        self._case.assertEqual(
+            [(each.key, each.value, each.lease) for each in call("Range", **self.KEYS).kvs],
+            [(b"etcd/leased", b"", self._lease), (b"etcd/put", value, 0), (b"etcd/txn", value, 0)])
+
+
+@harness.long_only("upgrade")
+class SkippedRelease(unittest.TestCase):
+    def test_a_new_process_exits_until_the_previous_upgrade_is_finalized(self):
+        releases.expect_to_be_too_old(self, releases.versions()[-2], releases.last(),
+                                      releases.current())
 
 
 @harness.long_only("upgrade")
@@ -202,6 +297,30 @@ class ReleaseUpgrade(WatchWorkload):
             self.cluster.json("restore", backup_id, "--prefix", "marker/", "--to-prefix",
                               f"{prefix}marker/")
             self.expect_markers(markers, prefix.encode())
+
+    def check_old_clients(self):
+        """Uses the Python client and the norikvctl of the last release. The load must have stopped,
+        because a restore closes its shard."""
+        address = self.nodes[0].endpoint
+        subprocess.run([sys.executable, "-B", "-c", PYTHON_PROGRAM, address], check=True,
+                       cwd=releases.last_sources() / "proto/clients/python",
+                       timeout=harness.TIMEOUT_S)
+
+        def ctl(*words):
+            result = harness.ctl(address, *words, path=self.old.ctl)
+            self.assertEqual(result.returncode, 0, result)
+            return result.stdout
+        ctl("put", "ctl/key", "value")
+        ctl("touch", "--ttl", "1h", "ctl/key")
+        ctl("lock", "ctl/lock", "--", "true")
+        self.assertIn("ctl/key", ctl("scan", "ctl/"))
+        self.assertIn(f"version {self.new.version}\n", ctl("status"))
+        self.assertIn("default", ctl("keyspace", "list"))
+        backup_id = json.loads(ctl("backup", "create", "--json"))["backup_id"]
+        ctl("delete", "ctl/key")
+        ctl("restore", backup_id, "--shards", str(sharding.shard_of(b"ctl/key", SHARDS)),
+            "--replace", "--yes")
+        self.assertEqual(ctl("get", "ctl/key").strip(), "value")
 
     # ---- Operator actions ----
 
@@ -306,7 +425,8 @@ class ReleaseUpgrade(WatchWorkload):
         watchers = [Watcher(self, self.driver.gateways, b"data/", reconnects=reconnects)
                     for reconnects in (False, True)]
         self.workers = faults.Workers(*bank.workers(), records.step, self.increment,
-                                      self.write_other_keys, interval_s=0.05)
+                                      self.write_other_keys, EtcdLoad(self, self.driver).step,
+                                      interval_s=0.05)
         with self.workers:
             self.check_data()
             self.upgrade_with_held_version()
@@ -318,6 +438,7 @@ class ReleaseUpgrade(WatchWorkload):
         self.expect_copies_to_converge(watchers)
         for node in self.nodes:
             self.expect_no_fault(node)
+        self.check_old_clients()
 
         node = self.nodes[0]
         self.cluster.stop(node)
