@@ -1,6 +1,6 @@
 /* Splits the input into log entries with two-byte length prefixes and applies them to a new state
  * machine. kv_apply must either produce a result or reject the entry as corrupt or too new. It must
- * never reject a request that kv_request_check accepts.
+ * never reject a request that kv_request_decode accepts.
  *
  * At the end, the expiration index is swept. Every planned sweep must be a valid request. */
 
@@ -25,15 +25,21 @@ static bool validate_request(struct kv *kv, struct nk_bytes payload)
     enum kv_op op = (enum kv_op)payload.data[1];
     struct nk_bytes request =
         nk_bytes_of(payload.data + header_bytes[version], payload.size - header_bytes[version]);
-    struct kv_stamp stamp = {.time = kv_time(kv)};
-    struct nk_buf cold = {0};
-    enum nk_err prefetched = kv_prefetch(kv, op, &stamp, request, &cold);
-    nk_buf_deinit(&cold);
-    enum nk_err checked = kv_request_check(kv, op, request);
+    struct kv_request decoded;
+    if (kv_request_decode(kv, op, request, &decoded) != NK_OK) {
+        return false;
+    }
+    for (size_t i = 0; i < decoded.key_count; i++) {
+        NK_ASSERT(decoded.keys[i].size >= 1 && decoded.keys[i].size <= NK_KEY_BYTES_MAX);
+    }
+    NK_ASSERT(kv_rewrite_bytes(kv, &decoded) <= KV_TOUCHED_BYTES_MAX);
 
     /* All data is in the memtable, so the prefetch cannot block. */
-    NK_ASSERT(prefetched == checked);
-    return checked == NK_OK;
+    struct nk_buf cold = {0};
+    enum nk_err err = kv_prefetch(kv, &decoded, kv_time(kv).log_ms, &cold);
+    NK_ASSERT(err == NK_OK);
+    nk_buf_deinit(&cold);
+    return true;
 }
 
 /* Applies an entry. Returns false if the entry is rejected, which stops the replica. */

@@ -52,7 +52,7 @@ static void check_write(enum gateway_op op, struct nk_bytes message, struct nk_a
 {
     struct kv_command command = {0};
     enum kv_op kv_op = op == GATEWAY_OP_PUT ? KV_OP_PUT : KV_OP_DELETE;
-    bool decodes = kv_request_decode(kv_op, message, arena, &command);
+    bool decodes = kv_command_decode_request(kv_op, message, arena, &command);
     NK_ASSERT(decodes);
     NK_ASSERT(kv_request_within_limits(&command));
     NK_ASSERT(nk_bytes_equal(command.ops[0].key, checked->key));

@@ -40,7 +40,7 @@ static void check_writes(struct nk_bytes message, const struct gateway_txn *txn,
         [KV_KEY_TOUCH] = GATEWAY_OP_TOUCH,
     };
     struct kv_command command = {.op = KV_OP_TXN};
-    bool decodes = kv_request_decode(KV_OP_TXN, message, arena, &command);
+    bool decodes = kv_command_decode_request(KV_OP_TXN, message, arena, &command);
     NK_ASSERT(decodes && kv_request_within_limits(&command));
     NK_ASSERT(command.op_count == txn->count);
     NK_ASSERT(nk_bytes_equal(command.idempotency_key, idempotency_key));

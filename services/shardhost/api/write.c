@@ -5,14 +5,15 @@
  * for two reasons. The first is backpressure, which write.h describes. The second is that applying
  * the write may need records that are only on disk, for example to check a precondition or an
  * idempotency key. Entries are applied on the event loop thread, where a disk read would block all
- * shards, so a worker prefetches those blocks into the cache first. */
+ * shards, so a worker prefetches those blocks into the cache first.
+ *
+ * A waiting write holds only its bytes. It is decoded after backpressure has admitted it, because
+ * the decoded form (struct kv_request) lives in an arena that all shards share. */
 
 #include "services/shardhost/api/write.h"
 
 #include "common/base/limits.h"
 #include "common/base/round_trip.h"
-#include "proto/norikv/v1/kv.pb-c.h"
-#include "proto/wire.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/maintenance/keyspace_review.h"
@@ -23,19 +24,15 @@
 
 /* How far writes may run ahead of the LSM rate limit. Throttled writes resume at half of this
  * distance, so that a group commit batches many of them. */
-#define WRITE_AHEAD_US        (20 * NK_US_PER_MS)
+#define WRITE_AHEAD_US     (20 * NK_US_PER_MS)
 
 /* New writes are rejected once a proposal has waited this long for a quorum or a disk. */
-#define COMMIT_TIMEOUT_US     (5 * NK_US_PER_SEC)
+#define COMMIT_TIMEOUT_US  (5 * NK_US_PER_SEC)
 
 /* COMMIT_TIMEOUT_US is extended by this many round trips, because the send window needs that long
  * to grow to the size of a large entry. Only the round-trip time in excess of a LAN's is
  * counted. */
-#define COMMIT_ROUND_TRIPS    16
-
-/* The field numbers of RestoreCommand.records and TxnRequest.ops. */
-#define RESTORE_RECORDS_FIELD 5
-#define TXN_OPS_FIELD         1
+#define COMMIT_ROUND_TRIPS 16
 
 struct write {
     /* Whether writes are waiting for the log or the LSM engine, so that new writes wait too. */
@@ -57,8 +54,7 @@ static bool shard_accepts_write(const struct replica *replica);
 static enum nk_err defer_write(const struct request *write, const char **out_message);
 static void reject_deferred_writes(struct host *host);
 static void propose_write(const struct request *write);
-static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes keys,
-                                   const char **out_message);
+static void prefetch_blocks(const struct request *write, struct nk_bytes keys);
 
 /* Returns whether a new write need not wait for the host. Each resumed write lets new writes of
  * half its size overtake the deferred ones, so that small writes, such as lock renewals, do not
@@ -170,54 +166,25 @@ static bool commit_is_overdue(const struct replica *replica)
     return now_us >= lan_deadline_us + COMMIT_ROUND_TRIPS * round_trip_us;
 }
 
-static bool has_field(struct nk_bytes message, uint32_t number)
+/* Returns NK_OK, or the error with which a lack of disk space rejects the write. Writes that add no
+ * data are accepted on a full disk, because they are the means of freeing space. So are the writes
+ * to the system shard, because a repair may depend on them, and the writes to a keyspace, whose
+ * puts keyspace.c has already disabled. */
+static enum nk_err check_disk_space(const struct request *write, const char **out_message)
 {
-    size_t position = 0;
-    struct wire_field field;
-    while (wire_next(message, &position, &field) == NK_OK) {
-        if (field.number == number) {
-            return true;
-        }
-    }
-    return false;
-}
+    struct replica *replica = write->replica;
+    enum kv_op op = op_of(write);
+    bool may_add_data = op != KV_OP_DELETE && op != KV_OP_KEYSPACE &&
+                        replica->shard_id != replica->host->total_shards;
+    enum nk_err err = disk_pressure_check_write(replica, may_add_data, out_message);
 
-static bool txn_has_op(struct nk_bytes txn, Norikv__V1__Op__OpCase op)
-{
-    size_t position = 0;
-    struct wire_field field;
-    while (wire_next(txn, &position, &field) == NK_OK) {
-        if (field.number == TXN_OPS_FIELD && field.type == WIRE_BYTES &&
-            has_field(field.bytes, op)) {
-            return true;
-        }
+    /* The write is decoded only as a last resort, because every tick checks all deferred writes. */
+    struct kv_request decoded;
+    if (err != NK_OK && may_add_data &&
+        kv_request_decode(replica->kv, op, write->bytes, &decoded) == NK_OK && !decoded.adds_data) {
+        err = disk_pressure_check_write(replica, false, out_message);
     }
-    return false;
-}
-
-/* Returns whether the write can store a value, which a touch does too. All other writes are
- * accepted on a full disk, because they are the means of freeing space. So are the writes to the
- * system shard, because a repair may depend on them. */
-static bool adds_data(const struct request *write)
-{
-    if (write->replica->shard_id == write->replica->host->total_shards) {
-        return false;
-    }
-    switch (op_of(write)) {
-    case KV_OP_DELETE:
-        return false;
-    case KV_OP_KEYSPACE:
-        /* keyspace.c has already disabled its puts if the disks are full. */
-        return false;
-    case KV_OP_TXN:
-        return txn_has_op(write->bytes, NORIKV__V1__OP__OP_PUT) ||
-               txn_has_op(write->bytes, NORIKV__V1__OP__OP_INCREMENT) ||
-               txn_has_op(write->bytes, NORIKV__V1__OP__OP_TOUCH);
-    case KV_OP_RESTORE:
-        return has_field(write->bytes, RESTORE_RECORDS_FIELD);
-    default:
-        return true;
-    }
+    return err;
 }
 
 /* Returns NK_OK, or the error with which the write must be rejected immediately. */
@@ -240,9 +207,7 @@ static enum nk_err check_write_admission(const struct request *write, const char
     if (err != NK_OK && op_of(write) != KV_OP_RESTORE) {
         return err;
     }
-    err = disk_pressure_is_restricted(host)
-              ? disk_pressure_check_write(write->replica, adds_data(write), out_message)
-              : NK_OK;
+    err = disk_pressure_is_restricted(host) ? check_disk_space(write, out_message) : NK_OK;
     if (err == NK_OK) {
         err = group_commit_check_writable(host->group_commit, out_message);
     }
@@ -339,39 +304,34 @@ static void reject_deferred_writes(struct host *host)
 static void propose_write(const struct request *write)
 {
     struct replica *replica = write->replica;
-    struct host *host = replica->host;
-    enum kv_op op = op_of(write);
-    struct kv_stamp stamp = replica_stamp(replica);
-    const char *message = "NOT_LEADER";
-    /* On NK_WOULD_BLOCK, host->prefetch_keys lists the keys whose blocks must be prefetched. */
-    enum nk_err err = write->blocks_prefetched ? kv_request_check(replica->kv, op, write->bytes)
-                                               : kv_prefetch(replica->kv, op, &stamp, write->bytes,
-                                                             &host->prefetch_keys);
-    struct nk_bytes keys[NK_TXN_OPS_MAX];
-    if (err != NK_INVALID &&
-        !ownership_require_keys(write, keys, kv_checked_keys(replica->kv, keys))) {
+    struct kv_request decoded;
+    if (kv_request_decode(replica->kv, op_of(write), write->bytes, &decoded) != NK_OK) {
+        /* The state machine validates requests more strictly than the gateway does. */
+        reject_write(write, NK_INVALID, "the request is malformed or exceeds a size limit");
         return;
     }
+    if (!ownership_require_keys(write, decoded.keys, decoded.key_count)) {
+        return;
+    }
+    struct kv_stamp stamp = replica_stamp(replica);
+    struct nk_buf *uncached_keys = &replica->host->prefetch_keys;
+    if (!write->blocks_prefetched &&
+        kv_prefetch(replica->kv, &decoded, stamp.time.log_ms, uncached_keys) == NK_WOULD_BLOCK) {
+        prefetch_blocks(write, nk_buf_bytes(uncached_keys));
+        return;
+    }
+    if (!retry_window_admit(write, decoded.retry_until_ms, &stamp) ||
+        !turn_await(write, decoded.costly_bit)) {
+        return;
+    }
+    raft_index index;
+    enum nk_err err = replica_propose(write, &decoded, &stamp, &index);
     if (err == NK_OK) {
-        uint64_t costly_bit = kv_checked_costly_bit(replica->kv);
-        if (!retry_window_admit(write, kv_checked_retry_until_ms(replica->kv), &stamp) ||
-            !turn_await(write, costly_bit)) {
-            return;
-        }
-        raft_index index = 0;
-        err = replica_propose(write, op, &stamp, &index);
-        turn_take_for_write(replica, err == NK_OK ? costly_bit : 0, index);
-
+        turn_take_for_write(replica, decoded.costly_bit, index);
+    } else {
         /* The caller has already checked that the shard has capacity for the entry. */
         NK_ASSERT(err != NK_BUSY);
-    } else if (err == NK_WOULD_BLOCK) {
-        err = prefetch_blocks(write, nk_buf_bytes(&host->prefetch_keys), &message);
-    } else {
-        /* The state machine validates requests more strictly than the gateway does. */
-        message = "the request is malformed or exceeds a size limit";
-    }
-    if (err != NK_OK) {
-        reject_write(write, err, message);
+        reject_write(write, err, "NOT_LEADER");
     }
 }
 
@@ -405,11 +365,12 @@ static void write_prefetch_done(struct nk_job *job)
     table_read_end(read);
 }
 
-static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes keys,
-                                   const char **out_message)
+static void prefetch_blocks(const struct request *write, struct nk_bytes keys)
 {
-    *out_message = "OVERLOADED: too many pending disk reads";
-    return table_read_begin(write, keys, write_prefetch_run, write_prefetch_done);
+    enum nk_err err = table_read_begin(write, keys, write_prefetch_run, write_prefetch_done);
+    if (err != NK_OK) {
+        reject_write(write, err, "OVERLOADED: too many pending disk reads");
+    }
 }
 
 void write_open(struct host *host)

@@ -10,14 +10,14 @@ static enum nk_err propose_command(struct replica *replica, enum kv_op op,
                                    const struct kv_stamp *stamp, struct nk_bytes request,
                                    raft_index *out_index);
 
-enum nk_err replica_propose(const struct request *write, enum kv_op op,
+enum nk_err replica_propose(const struct request *write, const struct kv_request *decoded,
                             const struct kv_stamp *stamp, raft_index *out_index)
 {
     struct host *host = write->replica->host;
     struct replica_log *log = &write->replica->log;
-    size_t rewrite_bytes = kv_checked_rewrite_bytes(write->replica->kv);
+    size_t rewrite_bytes = decoded->has_touch ? kv_rewrite_bytes(write->replica->kv, decoded) : 0;
     raft_index index;
-    enum nk_err err = propose_command(write->replica, op, stamp, write->bytes, &index);
+    enum nk_err err = propose_command(write->replica, decoded->op, stamp, write->bytes, &index);
     if (err == NK_OK && rewrite_bytes > 0) {
         /* A touch is subject to the backpressure that a put of its value would be. */
         log->rewrite_bytes += rewrite_bytes;

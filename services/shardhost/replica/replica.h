@@ -632,10 +632,11 @@ uint32_t replica_replication_factor(const struct replica *replica);
 
 /* ---- Proposals (propose.c) ---- */
 
-/* Proposes a write that kv_request_check or kv_prefetch has just accepted. The response is sent
- * when the entry has been applied. Returns NK_NOT_LEADER, or NK_BUSY if the shard has too many
- * unapplied entries. A failed call has no effect. */
-NK_MUST_CHECK enum nk_err replica_propose(const struct request *write, enum kv_op op,
+/* Proposes a write, which `decoded` describes. The response is sent when the entry has been
+ * applied. Returns NK_NOT_LEADER, or NK_BUSY if the shard has too many unapplied entries. A failed
+ * call has no effect. */
+NK_MUST_CHECK enum nk_err replica_propose(const struct request *write,
+                                          const struct kv_request *decoded,
                                           const struct kv_stamp *stamp, raft_index *out_index);
 
 /* Proposes a command for which no client is waiting. Fails like replica_propose. */

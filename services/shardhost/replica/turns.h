@@ -1,6 +1,6 @@
 #pragma once
 
-/* Admission counts bytes, but a small request to a keyspace can be costly (kv_checked_costly_bit).
+/* Admission counts bytes, but a small request to a keyspace can be costly (struct kv_request).
  * Such requests therefore take *turns*. A keyspace has at most one that is proposed but not
  * applied, and one that is on a worker. The others wait in replica->requests.awaiting_turn, where
  * they can expire and delay no other keyspace. api/keyspace.c serves them again.

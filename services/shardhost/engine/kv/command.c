@@ -58,7 +58,7 @@ enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_arena *arena,
     if (err != NK_OK) {
         return err;
     }
-    if (!kv_request_decode(command.op, request, arena, &command)) {
+    if (!kv_command_decode_request(command.op, request, arena, &command)) {
         return NK_CORRUPT;
     }
     *out_command = command;
@@ -163,9 +163,9 @@ static struct kv_key_op txn_op(const Norikv__V1__Op *op)
 static bool allocate_ops(struct kv_command *command, size_t count, struct nk_arena *arena)
 {
     command->op_count = count;
-    command->ops = nk_arena_try(arena, count * sizeof *command->ops);
-    command->results = nk_arena_try(arena, count * sizeof *command->results);
-    return command->ops != NULL && command->results != NULL;
+    command->ops = nk_arena_try(arena, count * (sizeof *command->ops + sizeof *command->results));
+    command->results = command->ops != NULL ? (void *)(command->ops + count) : NULL;
+    return command->ops != NULL;
 }
 
 static void set_op(struct kv_command *command, size_t i, struct kv_key_op op)
@@ -327,8 +327,8 @@ static bool decode_restore(struct nk_bytes request, struct nk_arena *arena,
     return restore != NULL;
 }
 
-bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
-                       struct kv_command *command)
+bool kv_command_decode_request(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
+                               struct kv_command *command)
 {
     switch (op) {
     case KV_OP_PUT:
@@ -399,14 +399,6 @@ static bool writes_key_again(const struct kv_key_op *ops, size_t i)
     return false;
 }
 
-void kv_remember_checked(struct kv *kv, const struct kv_command *command)
-{
-    kv->checked_ops = command->ops;
-    kv->checked_op_count = command->op_count;
-    kv->checked_retry_until_ms = command->retry_until_ms;
-    kv->checked_keyspace = command->keyspace;
-}
-
 bool kv_request_within_limits(const struct kv_command *command)
 {
     if (command->op == KV_OP_SWEEP || command->op == KV_OP_DIVERGENCE) {
@@ -430,4 +422,50 @@ bool kv_request_within_limits(const struct kv_command *command)
                  op->value.size <= NK_VALUE_BYTES_MAX && !writes_key_again(command->ops, i);
     }
     return within;
+}
+
+static void describe_request(const struct kv_command *command, struct kv_request *out_request)
+{
+    out_request->op = command->op;
+    out_request->adds_data = command->restore != NULL && command->restore->n_records > 0;
+    out_request->has_touch = false;
+    out_request->retry_until_ms = command->retry_until_ms;
+    out_request->costly_bit = 0;
+    out_request->command = command;
+    out_request->key_count = command->op_count;
+    NK_ASSERT(command->op_count <= NK_TXN_OPS_MAX);
+    for (size_t i = 0; i < command->op_count; i++) {
+        const struct kv_key_op *op = &command->ops[i];
+        out_request->keys[i] = op->key;
+        out_request->adds_data |= op->type != KV_KEY_DELETE && op->type != KV_KEY_CHECK;
+        out_request->has_touch |= op->type == KV_KEY_TOUCH;
+    }
+    const write_message *write = command->keyspace;
+    if (write != NULL) {
+        out_request->key_count = 1;
+        out_request->keys[0] = nk_bytes_of_binary(write->keyspace);
+        if (write->command_case == KEYSPACE_COMMAND(TXN) && keyspace_txn_is_costly(write->txn)) {
+            out_request->costly_bit = kv_keyspace_bit(out_request->keys[0]);
+        }
+    }
+}
+
+enum nk_err kv_request_decode(struct kv *kv, enum kv_op op, struct nk_bytes packed,
+                              struct kv_request *out_request)
+{
+    nk_arena_reset(kv->arena);
+    struct kv_command *command = nk_arena_alloc(kv->arena, sizeof *command);
+    *command = (struct kv_command){.op = op};
+    if (!kv_command_decode_request(op, packed, kv->arena, command) ||
+        (kv_op_has_request(op) && !kv_request_within_limits(command))) {
+        return NK_INVALID;
+    }
+    describe_request(command, out_request);
+    return NK_OK;
+}
+
+enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes packed)
+{
+    struct kv_request request;
+    return kv_request_decode(kv, op, packed, &request);
 }

@@ -73,8 +73,8 @@ NK_MUST_CHECK enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_a
 
 /* Decodes a client request into the request fields of *command. Returns false if it is
  * malformed. The fields may point into `request`. */
-bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
-                       struct kv_command *command);
+bool kv_command_decode_request(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
+                               struct kv_command *command);
 
 /* Returns whether the result of an operation depends on the key's current record. */
 static inline bool kv_depends_on_record(const struct kv_key_op *op)
@@ -91,9 +91,6 @@ static inline bool kv_has_op_results(const struct kv_command *command)
 /* Returns whether the request is within the size limits of common/base/limits.h and writes no key
  * twice. */
 bool kv_request_within_limits(const struct kv_command *command);
-
-/* Records the fields that kv_checked_keys and the related functions return. */
-void kv_remember_checked(struct kv *kv, const struct kv_command *command);
 
 /* Returns whether a request follows the header in commands of this type. */
 static inline bool kv_op_has_request(enum kv_op op)

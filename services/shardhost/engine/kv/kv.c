@@ -113,36 +113,6 @@ void kv_set_observer(struct kv *kv, struct kv_observer observer)
     kv->observer = observer;
 }
 
-enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request)
-{
-    struct kv_command command = {.op = op};
-    nk_arena_reset(kv->arena);
-    if (!kv_request_decode(op, request, kv->arena, &command)) {
-        return NK_INVALID;
-    }
-    kv_remember_checked(kv, &command);
-    return !kv_op_has_request(op) || kv_request_within_limits(&command) ? NK_OK : NK_INVALID;
-}
-
-size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX])
-{
-    if (kv->checked_keyspace != NULL) {
-        out_keys[0] =
-            nk_bytes_of(kv->checked_keyspace->keyspace.data, kv->checked_keyspace->keyspace.len);
-        return 1;
-    }
-    NK_ASSERT(kv->checked_op_count <= NK_TXN_OPS_MAX);
-    for (size_t i = 0; i < kv->checked_op_count; i++) {
-        out_keys[i] = kv->checked_ops[i].key;
-    }
-    return kv->checked_op_count;
-}
-
-uint64_t kv_checked_retry_until_ms(const struct kv *kv)
-{
-    return kv->checked_retry_until_ms;
-}
-
 /* ---- Reading ---- */
 
 bool kv_is_written(const struct kv *kv)

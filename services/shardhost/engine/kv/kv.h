@@ -156,35 +156,59 @@ bool kv_is_written(const struct kv *kv);
  * no entry up to `position` is a command. */
 void kv_skip_to(struct kv *kv, struct lsm_sequence position);
 
-/* Validates a request. This check must pass before the request is proposed, because a command that
- * cannot be decoded stops the shard on every replica. Returns NK_INVALID if the request is
- * malformed or exceeds the limits in common/base/limits.h, or if a transaction writes a key
- * twice. */
-NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request);
+/* Describes a valid request to the leader that is about to propose it. It points into the packed
+ * request and the shared arena, so it is valid only until a state machine decodes another request
+ * or command. */
+struct kv_request {
+    enum kv_op op;
 
-/* Validates a request like kv_request_check, and checks whether the records that kv_apply will read
- * are in memory. These are the records of its keys and its session.
+    /* Whether the request has a put, an increment, a touch or records to restore. Always false for
+     * KV_OP_KEYSPACE, because only applying a transaction shows whether it selects a put. */
+    bool adds_data;
+
+    /* Whether the request has a touch. Otherwise, kv_rewrite_bytes returns 0. */
+    bool has_touch;
+
+    /* The request's `retry_until_ms` field, or 0. The state machine ignores the field, because the
+     * leader enforces it and derives the stamp from it. */
+    uint64_t retry_until_ms;
+
+    /* The keyspace's bit (kv_keyspace_bit) for a *costly* transaction, which can take far longer
+     * than its size suggests. Otherwise 0. */
+    uint64_t costly_bit;
+
+    /* The decoded fields, which are private to the state machine. */
+    const struct kv_command *command;
+
+    /* The key of each operation, or the name of the keyspace that the request writes or imports. */
+    size_t key_count;
+    struct nk_bytes keys[NK_TXN_OPS_MAX];
+};
+
+/* Decodes and validates a request. This must succeed before the request is proposed, because a
+ * command that cannot be decoded stops the shard on every replica. Returns NK_INVALID if the
+ * request is malformed or exceeds the limits in common/base/limits.h, or if a transaction writes a
+ * key twice. */
+NK_MUST_CHECK enum nk_err kv_request_decode(struct kv *kv, enum kv_op op, struct nk_bytes packed,
+                                            struct kv_request *out_request);
+
+/* Validates a request like kv_request_decode, for a caller that needs no description. */
+NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes packed);
+
+/* Checks whether the records that kv_apply will read at log time `time_ms` are in memory. These are
+ * the records of the request's keys and of its session.
  *
  * Returns NK_WOULD_BLOCK if some records are not in memory, and replaces the contents of *out_keys
  * with their keys. The caller should then run kv_reader_fetch on a worker before proposing the
  * request, because otherwise this command and all later ones would wait for the read during
  * apply. */
-NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *stamp,
-                                      struct nk_bytes request, struct nk_buf *out_keys);
+NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, const struct kv_request *request,
+                                      uint64_t time_ms, struct nk_buf *out_keys);
 
-/* Lists the keys of the request that kv_request_check or kv_prefetch has just accepted, and returns
- * their number. The only key of a KV_OP_KEYSPACE request is the name of its keyspace. The keys are
- * valid until the request is freed or the shared arena is reset. */
-size_t kv_checked_keys(const struct kv *kv, struct nk_bytes out_keys[NK_TXN_OPS_MAX]);
-
-/* Returns the `retry_until_ms` field of the same request, or 0. The state machine ignores the
- * field, because the leader enforces it and derives the stamp from it. */
-uint64_t kv_checked_retry_until_ms(const struct kv *kv);
-
-/* Estimates the size of the values that the touches of the same request will rewrite, without
- * reading from disk. A value that is not in memory counts with the maximum size. Commands that have
- * not been applied are ignored. */
-size_t kv_checked_rewrite_bytes(struct kv *kv);
+/* Estimates the size of the values that the request's touches will rewrite, without reading from
+ * disk. A value that is not in memory counts with the maximum size. Commands that have not been
+ * applied are ignored. */
+size_t kv_rewrite_bytes(struct kv *kv, const struct kv_request *request);
 
 /* The operations on a single key. The values are stored in sessions. */
 enum kv_key_op_type {

@@ -16,41 +16,31 @@
 #include "restore.h"
 #include "state.h"
 
-static void check_command(struct kv *kv, const struct kv_command *command, struct nk_buf *out_keys);
+static void check_command(struct kv *kv, const struct kv_command *command, uint64_t time_ms,
+                          struct nk_buf *out_keys);
 static enum nk_err check_record(struct kv *kv, const struct kv_key *key,
                                 struct lsm_entry *out_entry, struct nk_buf *out_keys);
 
-enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *stamp,
-                        struct nk_bytes request, struct nk_buf *out_keys)
+enum nk_err kv_prefetch(struct kv *kv, const struct kv_request *request, uint64_t time_ms,
+                        struct nk_buf *out_keys)
 {
     nk_buf_clear(out_keys);
-    struct kv_command command = {.op = op, .stamp = *stamp};
-    nk_arena_reset(kv->arena);
-    if (!kv_request_decode(op, request, kv->arena, &command)) {
-        return NK_INVALID;
-    }
-    kv_remember_checked(kv, &command);
-    if (!kv_op_has_request(op)) {
-        return NK_OK;
-    }
-    if (!kv_request_within_limits(&command)) {
-        return NK_INVALID;
-    }
-    check_command(kv, &command, out_keys);
+    check_command(kv, request->command, time_ms, out_keys);
     return out_keys->size > 0 ? NK_WOULD_BLOCK : NK_OK;
 }
 
-size_t kv_checked_rewrite_bytes(struct kv *kv)
+size_t kv_rewrite_bytes(struct kv *kv, const struct kv_request *request)
 {
+    const struct kv_command *command = request->command;
     size_t bytes = 0;
     struct nk_buf value = {0};
-    for (size_t i = 0; i < kv->checked_op_count && bytes < KV_TOUCHED_BYTES_MAX; i++) {
-        if (kv->checked_ops[i].type != KV_KEY_TOUCH) {
+    for (size_t i = 0; i < command->op_count && bytes < KV_TOUCHED_BYTES_MAX; i++) {
+        if (command->ops[i].type != KV_KEY_TOUCH) {
             continue;
         }
         struct kv_key key;
         struct lsm_entry entry;
-        kv_key_make(&key, KV_SPACE_USER, kv->checked_ops[i].key);
+        kv_key_make(&key, KV_SPACE_USER, command->ops[i].key);
         enum nk_err err = lsm_get(kv->db, kv_key_bytes(&key), LSM_MEMORY, &entry, &value);
         bytes += err == NK_OK ? value.size : err == NK_NOT_FOUND ? 0 : NK_VALUE_BYTES_MAX;
     }
@@ -64,11 +54,12 @@ void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *
     nk_arena_reset(kv->arena);
     if (kv_command_decode(payload, kv->arena, &command) == NK_OK && kv_op_has_request(command.op) &&
         kv_request_within_limits(&command)) {
-        check_command(kv, &command, out_keys);
+        check_command(kv, &command, command.stamp.time.log_ms, out_keys);
     }
 }
 
-static void check_command(struct kv *kv, const struct kv_command *command, struct nk_buf *out_keys)
+static void check_command(struct kv *kv, const struct kv_command *command, uint64_t time_ms,
+                          struct nk_buf *out_keys)
 {
     if (command->keyspace != NULL) {
         keyspace_prefetch(kv, command->keyspace, out_keys);
@@ -94,8 +85,7 @@ static void check_command(struct kv *kv, const struct kv_command *command, struc
     /* If no other record is missing, it is irrelevant whether the session exists. */
     kv_key_make(&key, KV_SPACE_SESSION, command->idempotency_key);
     if ((out_keys->size > size_before || lsm_tables_need_read(kv->db, kv_key_bytes(&key))) &&
-        check_record(kv, &key, &entry, out_keys) == NK_OK &&
-        kv_entry_is_live(&entry, command->stamp.time.log_ms)) {
+        check_record(kv, &key, &entry, out_keys) == NK_OK && kv_entry_is_live(&entry, time_ms)) {
         /* The request is a retry, so applying it reads only the stored session. */
         out_keys->size = size_before;
     }

@@ -54,13 +54,6 @@ struct kv {
     /* The shared arena that holds the decoded request during apply. */
     struct nk_arena *arena;
 
-    /* The fields of the request that was validated last. The operations point into the arena
-     * and into that request. */
-    const struct kv_key_op *checked_ops;
-    size_t checked_op_count;
-    uint64_t checked_retry_until_ms;
-    const Norikv__Internal__V1__KeyspaceWrite *checked_keyspace;
-
     /* A buffer for the record that is being read or encoded. */
     struct nk_buf scratch;
 

@@ -240,20 +240,6 @@ uint64_t kv_keyspace_change_index(const struct kv *kv)
     return kv->keyspace_change_index;
 }
 
-uint64_t kv_keyspace_bit(struct nk_bytes name)
-{
-    /* The seed differs from that of the routing hash, which is similar within one shard. */
-    return (uint64_t)1 << (nk_xxh64(name, 1) % 64);
-}
-
-uint64_t kv_checked_costly_bit(const struct kv *kv)
-{
-    const write_message *request = kv->checked_keyspace;
-    bool is_costly = request != NULL && request->command_case == KEYSPACE_COMMAND(TXN) &&
-                     keyspace_txn_is_costly(request->txn);
-    return is_costly ? kv_keyspace_bit(nk_bytes_of_binary(request->keyspace)) : 0;
-}
-
 uint64_t kv_take_changed_keyspaces(struct kv *kv)
 {
     uint64_t bits = kv->changed_keyspaces;

@@ -57,10 +57,6 @@ uint64_t kv_keyspace_bit(struct nk_bytes name);
 /* Returns the bits of the keyspaces whose revision has risen since the previous call. */
 uint64_t kv_take_changed_keyspaces(struct kv *kv);
 
-/* Returns the keyspace's bit if the request that was checked last (kv_request_check) is a *costly*
- * transaction, and otherwise 0. Such a request can take far longer than its size suggests. */
-uint64_t kv_checked_costly_bit(const struct kv *kv);
-
 /* Returns the earliest deadline of the leases that have been written since the previous call, or
  * UINT64_MAX. */
 uint64_t kv_take_lease_deadline_ms(struct kv *kv);
@@ -81,7 +77,7 @@ void kv_query_close(struct kv_query **query);
 
 const Norikv__Internal__V1__KeyspaceRead *kv_query_request(const struct kv_query *query);
 
-/* Works like kv_checked_costly_bit for a query, which then has a step that cannot be sliced. */
+/* Returns the keyspace's bit if the query has a step that cannot be sliced, and otherwise 0. */
 uint64_t kv_query_costly_bit(const struct kv_query *query);
 
 /* Performs a few milliseconds of work at most, unless a single step takes longer. Returns NK_OK if

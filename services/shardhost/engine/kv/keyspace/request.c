@@ -1,7 +1,9 @@
 #include "request.h"
 
+#include "common/base/hash.h"
 #include "proto/frame.h"
 
+#include "keyspace.h"
 #include "records.h"
 
 const write_message *keyspace_request_decode(struct nk_bytes packed, struct nk_arena *arena)
@@ -134,6 +136,12 @@ bool keyspace_read_is_valid(const read_message *request, size_t packed_size)
            packed_size <= NK_KEYSPACE_PACKED_BYTES_MAX &&
            (request->query_case != KEYSPACE_QUERY(TXN) || txn_is_valid(request->txn, false)) &&
            (request->query_case != KEYSPACE_QUERY(EVENTS) || request->events->start != NULL);
+}
+
+uint64_t kv_keyspace_bit(struct nk_bytes name)
+{
+    /* The seed differs from that of the routing hash, which is similar within one shard. */
+    return (uint64_t)1 << (nk_xxh64(name, 1) % 64);
 }
 
 /* Returns whether a comparison scans a range or orders values. A test for equality is cheap,

@@ -114,6 +114,9 @@ Test(kv_command, request_check_rejects_malformed_requests)
     struct nk_bytes bad = nk_bytes_of(cut, sizeof cut);
     cr_expect_eq(kv_request_check(store.kv, KV_OP_PUT, bad), NK_INVALID);
     cr_expect_eq(kv_request_check(store.kv, KV_OP_DELETE, bad), NK_INVALID);
+    struct nk_bytes empty_key = nk_bytes_of_string("\x12\x01v");
+    cr_expect_eq(kv_request_check(store.kv, KV_OP_PUT, empty_key), NK_INVALID);
+    cr_expect_eq(kv_request_check(store.kv, KV_OP_DELETE, nk_bytes_of(NULL, 0)), NK_INVALID);
     cr_expect_eq(kv_request_check(store.kv, KV_OP_CLOCK, bad), NK_INVALID);
     cr_expect_eq(kv_request_check(store.kv, (enum kv_op)9, bad), NK_INVALID);
     cr_expect_eq(kv_request_check(store.kv, KV_OP_CLOCK, nk_bytes_of(NULL, 0)), NK_OK);

@@ -111,6 +111,35 @@ Test(kv_txn, rejects_invalid_transactions_before_they_are_proposed)
     store_stop(&store);
 }
 
+Test(kv_txn, description_covers_every_operation)
+{
+    static const struct {
+        struct request last_op;
+        bool adds_data;
+    } cases[] = {
+        {{.op = KV_OP_PUT, .key = "b"}, true},   {{.op = KV_OP_INCREMENT, .key = "b"}, true},
+        {{.op = KV_OP_TOUCH, .key = "b"}, true}, {{.op = KV_OP_DELETE, .key = "b"}, false},
+        {{.is_check = true, .key = "b"}, false},
+    };
+    struct store store;
+    store_start(&store);
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct request ops[] = {{.op = KV_OP_DELETE, .key = "a"}, cases[i].last_op};
+        struct nk_buf packed = {0};
+        request_pack(&(struct request){.op = KV_OP_TXN, .ops = ops, .op_count = 2}, &packed);
+        struct kv_request decoded;
+        cr_assert_eq(kv_request_decode(store.kv, KV_OP_TXN, nk_buf_bytes(&packed), &decoded),
+                     NK_OK);
+        cr_expect_eq(decoded.adds_data, cases[i].adds_data, "case %zu", i);
+        cr_expect_eq(decoded.has_touch, cases[i].last_op.op == KV_OP_TOUCH, "case %zu", i);
+        cr_assert_eq(decoded.key_count, 2);
+        cr_expect(nk_bytes_equal(decoded.keys[0], nk_bytes_of_string("a")));
+        cr_expect(nk_bytes_equal(decoded.keys[1], nk_bytes_of_string("b")));
+        nk_buf_deinit(&packed);
+    }
+    store_stop(&store);
+}
+
 Test(kv_txn, transaction_of_one_operation_differs_from_the_single_request)
 {
     struct store store;
