@@ -221,8 +221,12 @@ static void find_registry_problems(const struct problem_facts *facts, struct nk_
         }
 
         /* The node may be missing from facts->nodes, whose size is limited. */
-        if (!facts->health->stores[i].reporting) {
+        const struct store_health *store = &facts->health->stores[i];
+        if (!store->reporting) {
             (void)add_node(list, NK_PROBLEM(NODE_DOWN), record->node_id);
+        }
+        if (store->links_down > 0 && nk_problem_find(list, NK_PROBLEM(LINK_DOWN)) == NULL) {
+            add_node(list, NK_PROBLEM(LINK_DOWN), record->node_id)->count = store->links_down;
         }
         if (missing_nodes > 0) {
             add_node(list, NK_PROBLEM(TOO_FEW_NODES), record->node_id)->count = missing_nodes;

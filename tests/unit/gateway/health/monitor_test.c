@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 #include <ctype.h>
+#include <stdio.h>
 
 #include "common/service/node_condition.h"
 #include "services/gateway/health/advice.h"
@@ -806,6 +807,34 @@ Test(health_monitor, reports_the_certificates_of_all_gateways)
     update_routes(&fixture, cluster);
     poll(&fixture);
     expect_problems(&fixture, &idle_placement, "CERTIFICATE_EXPIRED n2\nCERTIFICATE_EXPIRING n2\n");
+    nk_cluster_free(&cluster);
+    close_monitor(&fixture);
+}
+
+Test(health_monitor, a_broken_link_between_unlisted_nodes_degrades_the_status)
+{
+    struct fixture fixture;
+    open_monitor(&fixture, 1);
+    reports_deinit(&fixture.reports);
+    reports_init(&fixture.reports, 3, 3, "VVV", "VVV");
+
+    /* Failed nodes that have never joined fill the list, so that it omits n2 and n3. */
+    struct nk_cluster *cluster = nodes_single(SHARDS);
+    for (size_t i = 1; i < NK_HEALTH_NODES_MAX; i++) {
+        char node_id[16];
+        (void)snprintf(node_id, sizeof node_id, "other%zu", i);
+        nodes_put(cluster, node_id, 7, NK_MEMBER_FAILED, NULL);
+    }
+    update_routes(&fixture, cluster);
+    poll(&fixture);
+    expect_health(&fixture, "\"n2\"", false);
+    cr_expect_str_eq(nk_health_reason(fixture.health), "");
+    fixture.reports.link_down[1][2] = true;
+
+    /* A list of this size is evaluated every two seconds. */
+    poll(&fixture);
+    poll(&fixture);
+    cr_expect_str_eq(nk_health_reason(fixture.health), "link-down");
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
 }
