@@ -66,7 +66,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the replication state of {{ $value }} shards is unknown"
-          action: "Finish the upgrade if one is in progress. Otherwise, see `norikvctl status`."
+          action: "Run `norikvctl status` to find the node that is not reporting."
           runbook: deploy/docs/troubleshooting.md#the-replication-state-is-unknown
 
       - alert: NorikvLinkDown

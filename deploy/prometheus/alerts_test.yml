@@ -98,7 +98,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "the replication state of 5 shards is unknown"
-              action: "Finish the upgrade if one is in progress. Otherwise, see `norikvctl status`."
+              action: "Run `norikvctl status` to find the node that is not reporting."
               runbook: deploy/docs/troubleshooting.md#the-replication-state-is-unknown
 
   - interval: 1m
