@@ -47,8 +47,8 @@ struct nk_health_node {
     char id[65];
     char addr[256];
 
-    /* The address of the node's own gateway if the node is not up, because `addr` may belong to
-     * another gateway. It is empty if the node is up or no gateway of the node is known. */
+    /* The address of the node's own gateway if the node or that gateway is not up, because `addr`
+     * may belong to another gateway. It is otherwise empty, and also if the gateway is unknown. */
     char own_addr[256];
 
     /* One of "leader", "follower", "suspect" or "failed". */

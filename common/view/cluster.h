@@ -261,8 +261,8 @@ void nk_cluster_http_address(const struct nk_cluster_member *gateway,
 /* Writes one entry per storage node, sorted by node ID, and returns the number written. Each entry
  * has the node's ID, role (leader, follower, suspect or failed) and gRPC address. The address is
  * that of the node's own gateway if it is available, and otherwise that of the first live gateway.
- * It is empty if there is no gateway. For a suspect or failed node, `own_addr` is the address of
- * its own gateway, if that gateway is known. */
+ * It is empty if there is no gateway. If the node or its own gateway is not up, `own_addr` is the
+ * address of that gateway, if it is known. */
 size_t nk_cluster_nodes(const struct nk_cluster *cluster,
                         const struct nk_cluster_view_client *client,
                         struct nk_health_node *out_nodes, size_t capacity);

@@ -258,8 +258,8 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster,
                 write_address_for_client(cluster, gateway, client, node->addr);
             }
             const struct nk_cluster_member *own =
-                is_alive(member) ? NULL : nk_cluster_member(cluster, member->node_id, "gateway");
-            if (own != NULL) {
+                nk_cluster_member(cluster, member->node_id, "gateway");
+            if (own != NULL && (own != gateway || !is_alive(member))) {
                 nk_cluster_rpc_address(own, node->own_addr);
             }
             nk_copy_string(node->role, sizeof node->role, node_role(cluster, member));

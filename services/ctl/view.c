@@ -332,7 +332,7 @@ bool ctl_view_all_nodes_up(const Norikv__V1__ClusterView *cluster)
 const char *ctl_view_address(const struct ctl_health *health, const Norikv__V1__ClusterNode *node)
 {
     const char *own_address = ctl_health_node(health, node->id)->own_address;
-    return is_node_up(node) ? node->addr : own_address != NULL ? own_address : "-";
+    return own_address != NULL ? own_address : is_node_up(node) ? node->addr : "-";
 }
 
 uint32_t ctl_view_total_shards(const struct ctl_view *view)

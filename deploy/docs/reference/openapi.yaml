@@ -897,8 +897,8 @@ components:
         own_addr:
           type: string
           description: >-
-            The address of a suspect or failed node's own gateway, if it is known. The addr of such
-            a node may belong to another gateway.
+            The address of the node's own gateway, while the node or that gateway is not up. The
+            addr of such a node may belong to another gateway.
         role:
           description: A node is a leader if it leads at least one shard.
           enum: [leader, follower, suspect, failed]

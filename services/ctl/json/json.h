@@ -14,7 +14,7 @@
 struct ctl_health_node {
     const char *id;
 
-    /* The address of a node that is not up, or NULL. */
+    /* The address of the node's own gateway if the node or that gateway is not up, or NULL. */
     const char *own_address;
 
     /* Whether the gateway has received details from the node's shardhost. If not, the following

@@ -164,6 +164,13 @@ Test(ctl_view, nodes_reports_a_suspect_node_in_json, .init = cr_redirect_stdout)
     expect_nodes_output("--json", CTL_BAD, "\"state\":\"suspect\"");
 }
 
+Test(ctl_view, nodes_lists_a_stopping_node_under_its_own_address, .init = cr_redirect_stdout)
+{
+    cluster.health[0] =
+        "{\"status\":\"healthy\",\"nodes\":[{\"id\":\"n2\",\"own_addr\":\"n2:7002\"}]}";
+    expect_nodes_output("--timeout=1h", CTL_OK, "n2    n2:7002  up");
+}
+
 Test(ctl_view, nodes_lists_a_failed_node_under_its_own_address, .init = cr_redirect_stdout)
 {
     cluster.last_role = "failed";

@@ -100,7 +100,7 @@ Test(cluster_view, substitutes_a_failed_gateway)
         cr_assert_eq(nk_cluster_nodes(cluster, &unknown_client, &node, 1), 1);
         cr_expect_str_eq(node.id, "n1");
         cr_expect_str_eq(node.addr, "g3:7447", "case %zu", i);
-        cr_expect_str_eq(node.own_addr, shardhosts[i] == NK_MEMBER_FAILED ? "g1:7447" : "");
+        cr_expect_str_eq(node.own_addr, "g1:7447", "case %zu", i);
         nk_cluster_free(&cluster);
     }
 }

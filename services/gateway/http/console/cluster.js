@@ -154,7 +154,7 @@ subscribe([feeds.health, feeds.cluster], () => {
     const hasLag = state !== "down" && node.replicas_following + node.replicas_not_following > 0;
     return row(node.id,
       cell(html("span", {class: `badge ${NODE_STATES[state]}`}, state)),
-      cell(addresses.get(node.id) ?? node.own_addr ?? MISSING, "muted wide"),
+      cell(node.own_addr ?? addresses.get(node.id) ?? MISSING, "muted wide"),
       numberCell(view ? formatCount(leaders.get(node.id) ?? 0) : MISSING),
       numberCell(view ? formatCount(replicas.get(node.id) ?? 0) : MISSING, "wide"),
       numberCell(hasLag ? formatCount(node.lag_entries) : MISSING,
