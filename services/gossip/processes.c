@@ -186,9 +186,15 @@ enum nk_err gossip_processes_register(struct gossip_processes *processes,
 enum nk_err gossip_processes_restore(struct gossip_processes *processes,
                                      const struct nk_cluster_member *member, uint64_t now_us)
 {
-    enum nk_err err = gossip_process_table_restore(&processes->table, member, now_us);
+    /* An unsupported cluster version is dropped, because the version may have advanced while this
+     * process was down, and every process that sees it in the view exits. */
+    struct nk_cluster_member restored = *member;
+    if (restored.cluster_version < nk_version_oldest()) {
+        restored.cluster_version = NK_VERSION_UNKNOWN;
+    }
+    enum nk_err err = gossip_process_table_restore(&processes->table, &restored, now_us);
     if (err == NK_OK) {
-        err = gossip_view_put_member(processes->all, member);
+        err = gossip_view_put_member(processes->all, &restored);
     }
     return err;
 }

@@ -811,3 +811,56 @@ Test(gossip_nodes, reports_of_a_banned_node_are_ignored_with_either_packet_forma
         close_cluster(cluster);
     }
 }
+
+static enum nk_err fault_of(const struct node *node)
+{
+    char memory[512];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    return ops->fault(node->role, &reason);
+}
+
+/* Node 0 has no shardhost. It saves the registrations at an unsupported cluster version, and
+ * restarts behind a partition after the other nodes have reached `cluster_version`. */
+static struct cluster *open_cluster_with_outdated_registrations(uint32_t cluster_version)
+{
+    struct cluster *cluster = open_cluster();
+    cluster->nodes[0].shardhost = 0;
+    for (size_t i = 1; i < NODES; i++) {
+        cluster->nodes[i].cluster_id[0] = 'A';
+        cluster->nodes[i].cluster_version = nk_version_oldest() - 1;
+    }
+    advance(cluster, 5000);
+    stop(&cluster->nodes[0]);
+    for (size_t i = 1; i < NODES; i++) {
+        cluster->nodes[i].cluster_version = cluster_version;
+    }
+    cluster->partitioned = true;
+    start(&cluster->nodes[0]);
+    advance(cluster, 5000);
+    return cluster;
+}
+
+Test(gossip_nodes, saved_registrations_do_not_prove_an_unsupported_cluster_version)
+{
+    struct cluster *cluster = open_cluster_with_outdated_registrations(nk_version_oldest());
+    struct node *node = &cluster->nodes[0];
+    cr_expect_eq(fault_of(node), NK_OK);
+
+    /* The gateway of the node would exit if the view had the saved version. */
+    cr_expect_eq(shardhost_in(node, "n2")->cluster_version, NK_VERSION_UNKNOWN);
+    cluster->partitioned = false;
+    advance(cluster, 10000);
+    cr_expect_eq(fault_of(node), NK_OK);
+    cr_expect_eq(shardhost_in(node, "n2")->cluster_version, nk_version_oldest());
+    close_cluster(cluster);
+}
+
+Test(gossip_nodes, fails_once_a_peer_confirms_an_unsupported_cluster_version)
+{
+    struct cluster *cluster = open_cluster_with_outdated_registrations(nk_version_oldest() - 1);
+    cluster->partitioned = false;
+    advance(cluster, 10000);
+    cr_expect_eq(fault_of(&cluster->nodes[0]), NK_INVALID);
+    close_cluster(cluster);
+}
