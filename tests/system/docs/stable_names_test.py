@@ -105,11 +105,12 @@ def grpc_fields(_node, _candidates):
     return {name.removeprefix("norikv.v1.") for name in names}
 
 
-def error_prefixes(_node, candidates):
+def strings_in_programs(_node, candidates):
+    """Returns the candidates that are string constants, or precede a colon in one."""
     programs = b"".join(pathlib.Path(harness.program(role)).read_bytes()
                         for role in ("gateway", "shardhost"))
-    return {prefix for prefix in candidates
-            if re.search(b"\0" + re.escape(prefix.encode()) + b"[\0:]", programs)}
+    return {text for text in candidates
+            if re.search(b"\0" + re.escape(text.encode()) + b"[\0:]", programs)}
 
 
 # ---- HTTP ----
@@ -125,15 +126,27 @@ def http_routes(node, candidates):
     return {line for line in candidates if is_routed(*line.split())}
 
 
+def read_openapi():
+    """Returns the OpenAPI document, which openapi_test.py compares with the server."""
+    return yaml.safe_load((REFERENCE / "openapi.yaml").read_text("utf-8"))
+
+
 def http_parameters(_node, _candidates):
-    """openapi_test.py compares the OpenAPI document with the server."""
-    document = yaml.safe_load((REFERENCE / "openapi.yaml").read_text("utf-8"))
+    document = read_openapi()
     shared = document["components"]["parameters"]
     return {f"{method.upper()} {path} "
             + (shared[each["$ref"].rpartition("/")[2]] if "$ref" in each else each)["name"]
             for path, operations in document["paths"].items()
             for method, operation in operations.items() if method != "parameters"
             for each in operation.get("parameters", ())}
+
+
+def http_fields(_node, _candidates):
+    """Returns the response headers of a get, and the fields of all JSON bodies."""
+    document = read_openapi()
+    return {*document["paths"]["/kv/{key}"]["get"]["responses"]["200"]["headers"],
+            *(f"{name}.{field}" for name, schema in document["components"]["schemas"].items()
+              for field in schema.get("properties", ()))}
 
 
 def health_fields(node, _candidates):
@@ -252,8 +265,9 @@ def typescript_client(_node, _candidates):
 
 
 PROVIDERS = {function.__name__.replace("_", "-"): function for function in (
-    grpc_methods, grpc_fields, error_prefixes, http_routes, http_parameters, health_fields, metrics,
+    grpc_methods, grpc_fields, http_routes, http_parameters, http_fields, health_fields, metrics,
     log_fields, settings, server_flags, norikvctl, go_client, python_client, typescript_client)}
+PROVIDERS |= dict.fromkeys(("error-prefixes", "health-reasons"), strings_in_programs)
 
 
 class StableNames(harness.NodeTest):
@@ -270,7 +284,7 @@ class StableNames(harness.NodeTest):
                                (grpc_methods, "norikv.v1.Kv/Put (GetRequest) (PutResponse)"),
                                (http_routes, "GET /missing"), (http_routes, "PUT /health"),
                                (http_routes, "POST /v3/cluster/member/add"),
-                               (error_prefixes, "LEADER")):
+                               (strings_in_programs, "LEADER")):
             self.assertEqual(provider(self.node, {name}), set())
 
     def test_the_key_value_api_is_listed_completely(self):
