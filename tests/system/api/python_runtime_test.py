@@ -338,6 +338,16 @@ class Cancellation(harness.NodeTest, unittest.IsolatedAsyncioTestCase):
                 await self.expect_timeout(lock.txn([Put("{t}a", "1")]))
             await lock.txn([Put("{t}a", "2")])
 
+    async def test_a_key_whose_renewals_are_canceled_is_not_held_and_is_still_deleted(self):
+        async with self.kv.keep_alive("orphan", "1", ttl=60) as alive:
+            await self.kv.get("orphan")
+            task, = (each for each in asyncio.all_tasks() if each.get_name() == "norikv-keep-alive")
+            task.cancel()
+            await asyncio.wait([task])
+            self.assertFalse(alive.held)
+            self.assertTrue(await alive.wait_lost())
+        self.assertIsNone(await self.kv.get("orphan"))
+
     async def test_closing_the_client_fails_its_calls_without_canceling_their_tasks(self):
         watch = await self.kv.watch("closed", initial_state=False)
         await self.kv.keep_alive("kept", "1", ttl=60)

@@ -139,7 +139,7 @@ class KeepAlive(_RenewedKey, Resource):
     def held(self) -> bool:
         """Whether the key is still being renewed. This is false after `close`, and once a renewal
         has found that another client has written the key. Sends no request."""
-        return self._is_active() and not self._transport.closed
+        return self._is_active() and not self._lost.is_set() and not self._transport.closed
 
     async def close(self) -> None:
         """Ends the renewals and deletes the key, unless another client has written it since."""
