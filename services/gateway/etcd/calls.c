@@ -210,18 +210,16 @@ static bool authorize_lease_keys(struct call *call, enum gateway_permission perm
 
 /* ---- Requests to the shardhost ---- */
 
-/* A stale read uses another replica only while there is no leader, because clients expect to read
- * their own writes. */
-static void send_read(struct call *call, keyspace_read *read, bool may_be_stale)
+/* The leader serves every read, including a serializable one. A client such as Patroni acts on the
+ * absence of a key, so it must not see the state of a replica that has restarted or is behind. */
+static void send_read(struct call *call, keyspace_read *read)
 {
-    read->any_replica =
-        may_be_stale && !keyspace_client_has_leader(call->calls->client, call->tenant.keyspace);
     keyspace_client_read(call->calls->client, &call->shard, read);
 }
 
-static void read_status(struct call *call, bool may_be_stale)
+static void read_status(struct call *call)
 {
-    send_read(call, &(keyspace_read)KEYSPACE_PB(READ__INIT), may_be_stale);
+    send_read(call, &(keyspace_read)KEYSPACE_PB(READ__INIT));
 }
 
 static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase command)
@@ -250,7 +248,7 @@ static void read_txn(struct call *call, keyspace_txn *txn)
     keyspace_read read = KEYSPACE_PB(READ__INIT);
     read.query_case = KEYSPACE_PB(READ__QUERY_TXN);
     read.txn = txn;
-    send_read(call, &read, call->txn.is_serializable);
+    send_read(call, &read);
 }
 
 static void start_txn(struct call *call)
@@ -328,7 +326,7 @@ static void respond_with_header(struct call *call, const keyspace_response *unus
 static void start_watch_request(struct call *call)
 {
     call->shard.is_persistent = true;
-    read_status(call, false);
+    read_status(call);
 }
 
 static void finish_watch_request(struct call *call, const keyspace_response *status)
@@ -378,7 +376,7 @@ static void read_lease(struct call *call, int64_t id, bool with_keys, ProtobufCB
     keyspace_read read = KEYSPACE_PB(READ__INIT);
     read.query_case = KEYSPACE_PB(READ__QUERY_LEASE);
     read.lease = &query;
-    send_read(call, &read, false);
+    send_read(call, &read);
 }
 
 static void send_revocation(struct call *call)
@@ -477,7 +475,7 @@ static void start_leases(struct call *call)
 {
     keyspace_read read = KEYSPACE_PB(READ__INIT);
     read.query_case = KEYSPACE_PB(READ__QUERY_LIST_LEASES);
-    send_read(call, &read, false);
+    send_read(call, &read);
 }
 
 static void finish_leases(struct call *call, const keyspace_response *result)
@@ -508,11 +506,6 @@ static void list_members(struct call *call)
     etcd_pack_members(nk_gossip_client_cluster(call->calls->gossip_client), call->request->is_http,
                       &header, &call->response);
     complete_call(call);
-}
-
-static void start_status(struct call *call)
-{
-    read_status(call, true);
 }
 
 static void finish_status(struct call *call, const keyspace_response *result)
@@ -546,7 +539,7 @@ static void start_alarm(struct call *call)
 {
     const Etcdserverpb__AlarmRequest *request = call->message;
     if (request->action == ETCD_PB(ALARM_REQUEST__ALARM_ACTION__GET)) {
-        read_status(call, false);
+        read_status(call);
     } else {
         fail_call(call,
                   ETCD_ERROR(NK_UNSUPPORTED, "alarms cannot be changed; use norikvctl status"));
@@ -622,7 +615,7 @@ static const struct method methods[GATEWAY_OP_END] = {
     METHOD(LEASE_TIME_TO_LIVE, lease_time_to_live, start_time_to_live, continue_time_to_live, true),
     METHOD(LEASE_LEASES, lease_leases, start_leases, finish_leases),
     METHOD(MEMBER_LIST, member_list, list_members),
-    METHOD(STATUS, status, start_status, finish_status),
+    METHOD(STATUS, status, read_status, finish_status),
     METHOD(ALARM, alarm, start_alarm, respond_with_header),
     METHOD(DEFRAGMENT, defragment, complete_call),
     METHOD(AUTHENTICATE, authenticate, authenticate),

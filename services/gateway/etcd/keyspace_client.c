@@ -73,7 +73,6 @@ void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *
     bool is_poll = read->query_case == KEYSPACE_PB(READ__QUERY_EVENTS);
     read->keyspace = nk_binary_of(nk_bytes_of_string(call->keyspace));
     call->wait_us = is_poll ? read->events->wait_ms * NK_US_PER_MS : 0;
-    call->internal.any_replica = read->any_replica;
     bool is_listing = read->query_case == KEYSPACE_PB(READ__QUERY_LIST_KEYSPACES);
     start_call(client, call,
                is_poll || is_listing ? GATEWAY_OP_KEYSPACE_POLL : GATEWAY_OP_KEYSPACE_READ,

@@ -132,7 +132,6 @@ static struct etcd_error add_range(struct etcd_txn *txn, const etcd_range_reques
     struct etcd_txn_op *op = append_op(txn, guard, KEYSPACE_PB(OP__OP_RANGE));
     op->message.range = copy;
     op->range = range;
-    txn->is_serializable &= range->serializable != 0;
     return ETCD_OK;
 }
 
@@ -261,10 +260,8 @@ static struct etcd_error add_request(struct etcd_txn *txn, ProtobufCMessage *req
 struct etcd_error etcd_txn_init(struct etcd_txn *txn, ProtobufCMessage *request,
                                 struct nk_arena *request_arena, struct nk_arena *arena)
 {
-    *txn =
-        (struct etcd_txn){.is_serializable = true, .request_arena = request_arena, .arena = arena};
+    *txn = (struct etcd_txn){.request_arena = request_arena, .arena = arena};
     struct etcd_error error = add_request(txn, request);
-    txn->is_serializable &= !txn->has_writes;
 
     /* A duplicate key is reported only if all operations are valid, as in etcd. */
     return error.err == NK_OK && txn->has_duplicate_key

@@ -43,9 +43,6 @@ struct etcd_txn_op {
 struct etcd_txn {
     bool has_writes;
 
-    /* Set if the transaction consists of serializable ranges. */
-    bool is_serializable;
-
     /* The remaining fields are private. */
     struct nk_arena *request_arena;
     struct nk_arena *arena;

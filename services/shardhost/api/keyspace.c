@@ -217,14 +217,8 @@ static void complete_query(const struct request *read, struct kv_query *query, r
                            enum nk_err err)
 {
     NK_ASSERT(err != NK_WOULD_BLOCK);
-    struct replica *replica = read->replica;
     if (err != NK_OK) {
         read_fail(read, err);
-    } else if (!replica->is_leader &&
-               kv_query_response(query)->error ==
-                   NORIKV__INTERNAL__V1__KEYSPACE_ERROR__KEYSPACE_ERROR_FUTURE_REVISION) {
-        /* The leader may already have that revision. */
-        replies_not_leader(replica->host->replies, read->caller, replica_leader_node(replica));
     } else if (!hold_poll(read, query, index)) {
         write_response_send_query(read, query);
     }
@@ -290,12 +284,11 @@ void keyspace_api_serve_read(const struct request *read)
         return;
     }
     const read_message *request = kv_query_request(query);
-    enum nk_consistency mode = request->any_replica ? NK_CONSISTENCY_STALE : NK_CONSISTENCY_LEASE;
     bool is_listing =
         request->query_case == NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_LIST_KEYSPACES;
     if (admit_request(read) &&
         (is_listing || ownership_require_key(read, nk_bytes_of_binary(request->keyspace))) &&
-        read_ensure_consistent(read, mode) && read_ensure_open(read)) {
+        read_ensure_consistent(read, NK_CONSISTENCY_LEASE) && read_ensure_open(read)) {
         run_query(read, &query);
     }
     kv_query_close(&query);

@@ -174,18 +174,16 @@ class Failures(clients.Assertions):
         for stream in (patient, strict):
             self.expect_value(stream, b"1")
 
-        # This entry informs a follower that the previous one has been committed.
-        clients.retry(lambda: client.call("Put", key=b"other"))
         other.kill()
         with self.assertRaises(grpc.RpcError) as raised:
             self.expect_value(strict, b"never")
         self.assertEqual(raised.exception.details(), "etcdserver: no leader")
         self.assertEqual(json.loads(strict_json.readlines()[-1])["error"]["message"],
                          "etcdserver: no leader")
-        self.assertEqual(client.call("Range", key=b"k", serializable=True).count, 1)
-        self.assertEqual(client.call("Status").errors, ["etcdserver: no leader"])
-        self.expect_status("UNAVAILABLE", "etcdserver: no leader", client.call, method="Put",
-                           key=b"k")
+        for method, fields in (("Range", {"key": b"k", "serializable": True}), ("Status", {}),
+                               ("Put", {"key": b"k"})):
+            self.expect_status("UNAVAILABLE", "etcdserver: no leader", client.call, method=method,
+                               **fields)
 
         other.start()
         self.put(client, b"2")

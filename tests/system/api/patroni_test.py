@@ -10,6 +10,7 @@ import contextlib
 import json
 import re
 import subprocess
+import time
 import unittest
 import urllib.request
 
@@ -25,6 +26,9 @@ PACKAGES = ("patroni", "postgresql-17", "python3-etcd", "python3-testtools", "py
 
 # Patroni accepts no shorter TTL, and requires loop_wait + 2 * retry_timeout <= ttl.
 TIMEOUTS = {"ttl": 20, "loop_wait": 1, "retry_timeout": 9}
+
+# The second node restores the quorum, so one interval must be well within retry_timeout.
+RESTART_INTERVAL_S = 4
 
 # This test of tooz fails with any server, because its mock calls a Boolean value.
 BROKEN_TOOZ_TEST = "TestAPI.test_lock_context_manager_acquire_argument"
@@ -112,28 +116,47 @@ class Member:
         """Returns how often the member has renewed the leader lock."""
         return self.log.read_text("utf-8").count("the leader with the lock")
 
+    def outlast_retry_timeout(self):
+        """Waits until the member has kept the leader lock for longer than retry_timeout, after
+        which Patroni would have demoted it."""
+        count = self.renewals() + TIMEOUTS["retry_timeout"] + 1
+        harness.wait_for(lambda: self.renewals() > count, "the primary to renew its lock")
+
 
 @harness.long_only("patroni")
 class Patroni(unittest.TestCase):
-    def kill_each_node(self, cluster, primary, replica):
-        """Kills the leader of the keyspace first, and then each other node. Patroni leaves a
-        gateway only when it fails, so it also loses the gateway that it uses."""
+    @contextlib.contextmanager
+    def keeping_primary(self, primary, replica):
         before = primary.status()
         log_offset = primary.log.stat().st_size
-        leader = cluster.leaders()[0]
-        for node in sorted(cluster.nodes, key=lambda node: node.node_id != leader):
-            cluster.wait_ok_to_stop(node)
-            node.kill()
-            # The wait is longer than retry_timeout, after which Patroni would demote the primary.
-            count = primary.renewals() + TIMEOUTS["retry_timeout"] + 1
-            harness.wait_for(lambda: primary.renewals() > count, "the primary to renew its lock")
-            primary.sql(f"INSERT INTO events VALUES ('killed {node.node_id}')")
-            cluster.start(node)
+        yield
         after = primary.status("/primary")
         for field in ("timeline", "postmaster_start_time"):
             self.assertEqual(after.get(field), before[field])
         self.assertNotRegex(primary.log.read_bytes()[log_offset:], rb"(?i)demot")
         self.assertEqual(replica.status()["role"], "replica")
+
+    def kill_each_node(self, cluster, primary):
+        """Kills the leader of the keyspace first, and then each other node. Patroni leaves a
+        gateway only when it fails, so it also loses the gateway that it uses."""
+        leader = cluster.leaders()[0]
+        for node in sorted(cluster.nodes, key=lambda node: node.node_id != leader):
+            cluster.wait_ok_to_stop(node)
+            node.kill()
+            primary.outlast_retry_timeout()
+            primary.sql(f"INSERT INTO events VALUES ('killed {node.node_id}')")
+            cluster.start(node)
+
+    def kill_all_nodes(self, cluster, primary):
+        """Kills all nodes, and starts them several seconds apart. Patroni thus sends requests to a
+        node that has restarted and has no quorum."""
+        cluster.wait_healthy()
+        cluster.kill()
+        for node in cluster.nodes:
+            node.start(wait=False)
+            time.sleep(RESTART_INTERVAL_S)
+        primary.outlast_retry_timeout()
+        cluster.wait_healthy()
 
     def test_bootstrap_switchover_node_failures_and_failover(self):
         keys = Keys()
@@ -164,7 +187,10 @@ class Patroni(unittest.TestCase):
         second.wait_until_primary(2)
         first.wait_until_streaming()
 
-        self.kill_each_node(cluster, second, first)
+        with self.keeping_primary(second, first):
+            self.kill_each_node(cluster, second)
+        with self.keeping_primary(second, first):
+            self.kill_all_nodes(cluster, second)
 
         harness.wait_for(lambda: first.sql("SELECT count(*) FROM events") == "3", "replication")
         second.kill()

@@ -166,6 +166,7 @@ static void send_keyspace_request(struct keyspace *keyspace, struct keyspace_cli
     } else if (choice < 90) {
         Etcdserverpb__RangeRequest range = range_of_all_keys();
         range.revision = client->revision = choice < 80 ? draw_recent_revision(keyspace) : 0;
+        range.serializable = choice % 2 == 0;
         submit(keyspace, client, GATEWAY_OP_ETCD_RANGE, &range.base);
     } else if (choice < 99) {
         Etcdserverpb__StatusRequest status = ETCDSERVERPB__STATUS_REQUEST__INIT;
@@ -211,12 +212,11 @@ static void check_txn(struct keyspace *keyspace, struct keyspace_client *client,
 }
 
 /* Only a collection or a replacement reduces the size, and only a floor lets a collection start
- * without a delay. Status is not linearizable, so the response may be outdated. */
+ * without a delay. */
 static void check_size(struct keyspace *keyspace, const struct keyspace_client *client,
                        const Etcdserverpb__StatusResponse *status)
 {
     if (keyspace->is_replaced || status->header->revision >= FLOOR_MIN ||
-        status->header->revision < client->sent.revision ||
         world_of(keyspace)->now_us >= keyspace->started_us + COLLECTION_DELAY_US) {
         return;
     }
@@ -224,7 +224,6 @@ static void check_size(struct keyspace *keyspace, const struct keyspace_client *
         sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE, "history was collected without a delay");
     } else if (status->dbsize > keyspace->seen.size_bytes) {
         keyspace->seen.size_bytes = status->dbsize;
-        keyspace_observe(keyspace, client->sent, status->header->revision);
     }
 }
 
@@ -255,8 +254,10 @@ static void handle_response(struct keyspace *keyspace, struct keyspace_client *c
         keyspace_check_range(
             keyspace, client->revision != 0 ? client->revision : range->header->revision, range);
     } else if (client->op == GATEWAY_OP_ETCD_STATUS) {
-        check_size(keyspace, client,
-                   call_unpack(call, &etcdserverpb__status_response__descriptor, arena));
+        const Etcdserverpb__StatusResponse *status =
+            call_unpack(call, &etcdserverpb__status_response__descriptor, arena);
+        keyspace_observe(keyspace, client->sent, status->header->revision);
+        check_size(keyspace, client, status);
     } else if (client->op == GATEWAY_OP_ETCD_LEASE_GRANT) {
         const Etcdserverpb__LeaseGrantResponse *grant =
             call_unpack(call, &etcdserverpb__lease_grant_response__descriptor, arena);

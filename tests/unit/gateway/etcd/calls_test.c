@@ -199,18 +199,6 @@ Test(etcd_calls, resends_a_renewal_whose_outcome_is_unknown)
     cr_expect_eq(rig.request_count, 1);
 }
 
-Test(etcd_calls, reads_from_any_replica_only_without_a_leader)
-{
-    etcd_range_request request = range_request();
-    request.serializable = true;
-    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
-    cr_expect_not(rig.requests[0].read->any_replica);
-    etcd_rig_end(&call);
-    etcd_rig_set_term(&rig, 0);
-    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
-    cr_expect(rig.requests[rig.request_count - 1].read->any_replica);
-}
-
 Test(etcd_calls, reports_a_response_without_results_as_an_internal_error)
 {
     start_deletion();

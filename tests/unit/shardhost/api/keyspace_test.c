@@ -356,7 +356,7 @@ Test(shardhost_keyspace, costly_reads_occupy_one_worker)
     test_host_close(&node);
 }
 
-Test(shardhost_keyspace, a_follower_serves_only_the_revisions_that_it_has)
+Test(shardhost_keyspace, a_follower_redirects_the_stale_reads_of_version_0_11)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
@@ -364,14 +364,18 @@ Test(shardhost_keyspace, a_follower_serves_only_the_revisions_that_it_has)
                            send_write(&cluster.hosts[0], WRITE({.put = "a", .value = "1"})));
     test_cluster_run(&cluster, 500);
     struct test_host *follower = &cluster.hosts[1];
-    read_message *reads[] = {READ({.get = "a"}), READ({.get = "a", .revision = 3})};
-    reads[0]->any_replica = reads[1]->any_replica = true;
-    uint64_t ids[] = {send_read(follower, reads[0]), send_read(follower, reads[1]),
-                      send_read(follower, READ({.get = "a"}))};
+    read_message *request = READ({.get = "a"});
+    request->keyspace = test_host_key(follower, "default");
+    struct nk_buf bytes = {0};
+    nk_pack(&request->base, &bytes);
+    static const uint8_t any_replica[] = {2 << 3, true};
+    nk_buf_append(&bytes, nk_bytes_of(any_replica, sizeof any_replica));
+    uint64_t ids[] = {test_host_send(&cluster.hosts[0], OP(READ), nk_buf_bytes(&bytes)),
+                      test_host_send(follower, OP(READ), nk_buf_bytes(&bytes))};
     test_cluster_run(&cluster, 100);
-    cr_expect_str_eq(result_of(follower, ids[0]), "2: [a=1@2]");
+    cr_expect_str_eq(result_of(&cluster.hosts[0], ids[0]), "2: [a=1@2]");
     cr_expect_eq(test_host_err(follower, ids[1]), NK_NOT_LEADER);
-    cr_expect_eq(test_host_err(follower, ids[2]), NK_NOT_LEADER);
+    nk_buf_deinit(&bytes);
     test_cluster_close(&cluster);
 }
 
