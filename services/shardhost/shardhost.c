@@ -53,6 +53,7 @@
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/change_history.h"
+#include "services/shardhost/replica/commit_records.h"
 #include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/control/bootstrap/bootstrap.h"
@@ -206,6 +207,7 @@ static uint64_t advance_replicas(struct host *host)
         dispatch_resume(host);
         scan_resume(host);
         (void)write_resume(host);
+        commit_records_tick(host);
         group_commit_begin(host->group_commit);
 
         /* Starting a group commit frees capacity for deferred writes. */
@@ -394,6 +396,9 @@ static const struct module modules[] = {
      * create work for the others. */
     {.open = replica_id_writer_open, .close = replica_id_writer_close},
     {.open = apply_open, .deadline = apply_next_us, .close = apply_close},
+    {.open = commit_records_open,
+     .deadline = commit_records_next_us,
+     .close = commit_records_close},
     {.open = registry_leader_open, .close = registry_leader_close},
     {.open = scan_open, .deadline = scan_next_us, .close = scan_close},
     {.open = write_open, .deadline = write_next_us, .close = write_close},

@@ -6,6 +6,7 @@
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/replica/clock_anchors.h"
+#include "services/shardhost/replica/commit_records.h"
 #include "services/shardhost/replica/replica.h"
 
 /* How long a graceful shutdown starts flushes and waits for proposed writes, and how long it waits
@@ -146,12 +147,13 @@ static void continue_flushing(struct host *host)
     compaction_begin_flushes(host);
 }
 
-/* Ends the log with a checkpoint. It waits until all other disk work has completed, so that an
- * unresponsive disk does not turn this optional write into a failed shutdown. */
+/* Ends the log with the commit indexes and a checkpoint. It waits until all other disk work has
+ * completed, so that an unresponsive disk does not turn this optional write into a failed
+ * shutdown. */
 static void write_final_checkpoint(struct host *host)
 {
-    if (!host->shutdown->checkpointed && host->jobs.running == 0 &&
-        group_commit_idle(host->group_commit)) {
+    if ((!host->shutdown->checkpointed || commit_records_are_scheduled(host)) &&
+        host->jobs.running == 0 && group_commit_idle(host->group_commit)) {
         host->shutdown->checkpointed = true;
         log_truncation_checkpoint(host);
         group_commit_begin(host->group_commit);

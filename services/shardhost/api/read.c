@@ -37,6 +37,17 @@ static bool is_fresh(const struct replica *replica)
            host_now_us(host) / NK_US_PER_MS - fresh_ms <= host->config->limits.max_staleness_ms;
 }
 
+/* Returns whether the applied state may be served as "stale_ok". A new replica is incomplete until
+ * its log reaches the entry that added it to the group, and a restarted replica is back at its last
+ * flush until it has replayed the committed entries. Neither condition depends on a quorum. */
+static bool may_serve_stale(const struct replica *replica, const struct raft_status *status)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    bool is_new = (status->applied == 0 && status->persisted == 0) ||
+                  raft_member_position(members, replica->replica_id) == members->count;
+    return !is_new && !raft_is_replaying(replica->raft);
+}
+
 static struct raft_status status_of(const struct replica *replica)
 {
     struct raft_status status;
@@ -49,10 +60,7 @@ enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency m
 {
     struct raft_status status;
     raft_get_status(replica->raft, now_us / NK_US_PER_MS, &status);
-
-    /* A new replica has no data yet, so it cannot serve even stale reads. */
-    bool is_new = status.applied == 0 && status.persisted == 0;
-    if ((mode == NK_CONSISTENCY_STALE && !is_new) ||
+    if ((mode == NK_CONSISTENCY_STALE && may_serve_stale(replica, &status)) ||
         (mode == NK_CONSISTENCY_BOUNDED_STALENESS && !replica->is_leader && is_fresh(replica))) {
         return READ_WAIT_NONE;
     }

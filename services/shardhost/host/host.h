@@ -143,6 +143,7 @@ struct host {
     struct bootstrap *bootstrap;
     struct clock_anchors *clock_anchors;
     struct clock_offsets *clock_offsets;
+    struct commit_records *commit_records;
     struct data_hashes *data_hashes;
     struct destroy *destroy;
     struct fencing *fencing;

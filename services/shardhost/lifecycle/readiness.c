@@ -106,7 +106,7 @@ static bool is_caught_up(const struct replica *replica)
     raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
 
     /* A leader may have replaced the end of the recovered log with fewer entries. */
-    if (status.applied < nk_min_u64(replica->apply.recovered_index, status.last)) {
+    if (status.applied < nk_min_u64(status.recovered, status.last)) {
         return false;
     }
     if (!replica_has_peers(replica)) {

@@ -55,6 +55,9 @@ void replay_add(struct replay *replay, const struct raftlog_record *record)
     case RAFTLOG_ENTRY:
         add_entry(replay, record);
         break;
+    case RAFTLOG_COMMIT:
+        replay->commit = (struct raftlog_position){record->index, record->term};
+        break;
     case RAFTLOG_FORGET: {
         struct lsm_sequence applied = replay->applied;
         bool tables_lost = replay->tables_lost;
@@ -173,6 +176,16 @@ static void truncate_entries(struct replay *replay, size_t count)
 raft_index replay_last_contiguous(const struct replay *replay)
 {
     return replay->applied.index + replay->count;
+}
+
+/* A term and an index identify an entry and all its predecessors (the Log Matching Property), so a
+ * record cannot commit the wrong entries, whatever has happened to the log since it was written. */
+raft_index replay_commit(const struct replay *replay)
+{
+    struct raftlog_position commit = replay->commit;
+    bool is_recovered =
+        commit.index > replay->applied.index && commit.index <= replay_last_contiguous(replay);
+    return is_recovered && term_at(replay, commit.index) == commit.term ? commit.index : 0;
 }
 
 /* A gap in the log means that the log continues after a snapshot, so the tables must contain that

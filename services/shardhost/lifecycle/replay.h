@@ -54,6 +54,9 @@ struct replay {
      * log. */
     bool had_base;
 
+    /* The position in the last COMMIT record, or zeros. */
+    struct raftlog_position commit;
+
     /* The highest index in the log, or 0. */
     raft_index last;
 
@@ -97,6 +100,9 @@ bool replay_is_complete(const struct replay *replay);
 
 /* Returns the highest index up to which the tables and the log together contain every entry. */
 raft_index replay_last_contiguous(const struct replay *replay);
+
+/* Returns the last recovered entry that is known to be committed, or 0. */
+raft_index replay_commit(const struct replay *replay);
 
 /* Returns the entries that follow the tables. The caller must free the array. The payloads are
  * borrowed from `replay`. */

@@ -3,7 +3,8 @@
  * The log is read from its beginning. It always contains the term and vote of every replica, so it
  * also serves as the list of shards. When the first record of a shard is read, the shard's LSM tree
  * is opened to find the last entry in its tables. Later entries are collected (replay.c) and passed
- * to Raft, which commits them again.
+ * to Raft. Those up to the last recorded commit index (commit_records.h) are applied at once, and
+ * the others when a leader has committed them.
  *
  * The log also records the index up to which each shard's entries have been released for
  * truncation. Tables that end before that index are outdated or lost, for example after a crash
@@ -479,7 +480,6 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
         enum nk_err err = open_shard(host, id, recovered);
         if (err == NK_OK) {
             struct lsm_sequence applied = replay->applied;
-            host->by_shard[id]->apply.recovered_index = replay_last_contiguous(replay);
             if (has_tables) {
                 raftlog_release(host->log, id, applied.index, applied.term);
             } else {
@@ -551,6 +551,7 @@ static struct raft_entry *build_raft_restore(const struct replay *replay,
     restore->applied_term = replay->applied.term;
     restore->entries = entries;
     restore->entry_count = replay->count;
+    restore->commit = replay_commit(replay);
     return entries;
 }
 

@@ -3,6 +3,7 @@
 #include "common/base/assert.h"
 #include "common/placement/placement.h"
 #include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/replica/commit_records.h"
 #include "services/shardhost/replica/replica.h"
 #include "common/base/alloc.h"
 
@@ -313,6 +314,7 @@ void log_truncation_checkpoint(struct host *host)
     const char *message;
     if (!host->disk.full && !disk_stalled(&host->disk) &&
         group_commit_check_writable(host->group_commit, &message) == NK_OK) {
+        commit_records_stage(host);
         raftlog_stage_checkpoint(host->log);
     }
 }

@@ -10,6 +10,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "services/shardhost/replica/commit_records.h"
 #include "services/shardhost/replica/warming.h"
 #include "services/shardhost/replica/write_response.h"
 
@@ -173,6 +174,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     }
     if (err == NK_OK) {
         log_configuration_change(replica, entry);
+        commit_records_observe(replica, entry);
         complete_waiting_requests(replica, entry, &result);
         replica->host->hooks->entry_applied(replica, entry->index);
     }

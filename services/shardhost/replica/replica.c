@@ -54,6 +54,7 @@ void replica_open_raft(struct replica *replica, raft_id replica_id,
                    replica->kv != NULL ? kv_time(replica->kv) : (struct kv_time){0}, state);
     replica->log.term_staged = state->term;
     replica->log.vote_staged = state->voted_for;
+    replica->log.commit_staged = state->commit;
 }
 
 void replica_free(struct replica *replica)

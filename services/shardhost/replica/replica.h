@@ -71,9 +71,10 @@ struct replica_last_step {
 
 /* The progress of the log. */
 struct replica_log {
-    /* The term and vote that were last staged for the disk. */
+    /* The term, vote and commit index that were last staged for the disk. */
     raft_term term_staged;
     raft_id vote_staged;
+    raft_index commit_staged;
 
     /* This replica's share of host->totals. */
     size_t entry_bytes;
@@ -127,9 +128,6 @@ struct replica_apply {
 
     /* Whether the touches of the last batch have rewritten much data. */
     bool rewrote_values;
-
-    /* The last entry that was recovered from the log at startup, or 0. */
-    raft_index recovered_index;
 
     /* The last entry that has changed a user key, or zeros. Until the first such change after the
      * tables were opened, it is their last entry of any kind. */

@@ -27,6 +27,9 @@ enum work_queue {
     /* Replicas with entries that are committed but not applied (apply_run). */
     WORK_APPLY,
 
+    /* Replicas whose commit index has yet to be recorded in the log (commit_records_stage). */
+    WORK_COMMIT_RECORD,
+
     /* Leaders whose followers need entries that are only in the log on disk (log_sender_run). */
     WORK_CATCHUP,
 

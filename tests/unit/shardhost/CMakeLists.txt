@@ -27,7 +27,7 @@ nk_unit_test(shardhost_replicas
     replica/copy_space_test.c replica/disk_pressure_test.c replica/log_clock_test.c
       replica/missed_writes_test.c replica/never_written_test.c
       replica/replica_test.c replica/replication_test.c replica/ttl_test.c
-      replica/wrong_clock_test.c replica/change_history_test.c
+      replica/wrong_clock_test.c replica/change_history_test.c replica/commit_records_test.c
     repair/verification_test.c
   DEPS shardhost unit_fake_env
   EXHAUSTIVE shardhost_disk_pressure/*)

@@ -188,6 +188,16 @@ void test_host_restart(struct test_host *node)
     start_role(node);
 }
 
+uint64_t test_host_count_entries(const struct test_host *node)
+{
+    uint64_t count = 0;
+    for (uint32_t id = 0; id <= node->fake.context.config->cluster.total_shards; id++) {
+        struct shardhost_replica replica;
+        count += shardhost_inspect(node->role, id, &replica) ? replica.last : 0;
+    }
+    return count;
+}
+
 void test_host_deliver_registration(struct test_host *node)
 {
     nk_peer link = fake_env_link(&node->fake, "ipc://run/gossip.bus");

@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "common/base/units.h"
 #include "common/base/warm.h"
 
 static void check_options(const struct raft_options *options);
@@ -48,6 +49,9 @@ static void restore_log(struct raft_node *node, const struct raft_restore *resto
     raft_log_append_entries(&node->log, restore->entries, restore->entry_count);
     node->log.submitted = raft_log_last(&node->log);
     node->log.persisted = raft_log_last(&node->log);
+    node->recovered = raft_log_last(&node->log);
+    NK_ASSERT(restore->commit <= raft_log_last(&node->log));
+    node->log.commit = nk_max_u64(restore->applied, restore->commit);
     NK_ASSERT(raft_log_last_term(&node->log) <= node->term);
     raft_configuration_update(node, restore->applied + 1);
 }
@@ -103,6 +107,7 @@ void raft_get_status_without_lease(const struct raft_node *node, struct raft_sta
         .persisted = node->log.persisted,
         .commit = node->log.commit,
         .applied = node->log.applied,
+        .recovered = node->recovered,
         .established = raft_established(node),
         .transferring = leads && node->leading.successor != 0,
         .unapplied_bytes = node->log.unapplied_bytes,
@@ -136,6 +141,11 @@ size_t raft_unapplied_entries(const struct raft_node *node, const struct raft_en
     size_t count = (size_t)(raft_log_last(log) - log->applied);
     *out_entries = count > 0 ? raft_log_at(log, log->applied + 1) : NULL;
     return count;
+}
+
+bool raft_is_replaying(const struct raft_node *node)
+{
+    return node->log.applied < node->recovered && raft_has_backlog(node);
 }
 
 void raft_warm(const struct raft_node *node, unsigned depth)

@@ -112,6 +112,9 @@ struct raft_node {
     uint64_t hard_state_id;
     struct raft_log log;
 
+    /* The last entry when the replica was opened. */
+    raft_index recovered;
+
     /* Set if the state machine is corrupt. It must be replaced by a snapshot that ends at or
      * after `snapshot_min_index`. */
     bool corrupt;
@@ -171,6 +174,12 @@ struct raft_node {
 static inline bool raft_awaits_repair(const struct raft_node *node)
 {
     return node->corrupt && node->snapshot_min_index != RAFT_SNAPSHOT_POSTPONED;
+}
+
+/* Returns whether an intact state machine has entries that are ready to be applied. */
+static inline bool raft_has_backlog(const struct raft_node *node)
+{
+    return !node->corrupt && node->log.applied < raft_log_appliable(&node->log);
 }
 
 /* ---- step.c ---- */

@@ -74,6 +74,10 @@ struct raft_restore {
     const struct raft_entry *entries;
     size_t entry_count;
 
+    /* The last of those entries that is known to be committed, or 0. The entries up to it can be
+     * applied without a leader. */
+    raft_index commit;
+
     /* If this process has closed the replica earlier, these fields hold the values that
      * raft_get_status returned at that time. The reopened replica continues to follow the same
      * leader, provided that this store has supported the leader's store without interruption. */
@@ -309,6 +313,10 @@ size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
  * uncommitted entries. The array and the payloads are valid until the next step. */
 size_t raft_unapplied_entries(const struct raft_node *node, const struct raft_entry **out_entries);
 
+/* Returns whether an entry that the replica had when it was opened is ready to be applied. The
+ * state machine may then be older than it was before the restart. */
+bool raft_is_replaying(const struct raft_node *node);
+
 /* Returns whether a fetched snapshot that ends at `index` may be installed. A delayed snapshot must
  * not roll back applied entries. */
 bool raft_may_install(const struct raft_node *node, raft_index index);
@@ -373,6 +381,9 @@ struct raft_status {
     raft_index persisted;
     raft_index commit;
     raft_index applied;
+
+    /* The last entry when the replica was opened. A leader may have replaced it since. */
+    raft_index recovered;
 
     /* Set on a leader that has committed an entry of its term. */
     bool established;

@@ -205,6 +205,7 @@ static bool is_valid_record(const struct raftlog_record *record)
 {
     switch (record->kind) {
     case RAFTLOG_ENTRY:
+    case RAFTLOG_COMMIT:
         return record->index > 0 && is_empty_state(&record->state);
     case RAFTLOG_STATE:
         return record->entry_kind == 0 && record->payload.size == 0 &&

@@ -318,6 +318,11 @@ static void add_record(struct inspector *inspector, const struct raftlog_record 
         begin_line(inspector, "forget");
         add_field(inspector, "shard", record->shard);
         break;
+    case RAFTLOG_COMMIT:
+        begin_line(inspector, "commit");
+        add_field(inspector, "shard", record->shard);
+        add_position(inspector, "version", (struct raftlog_position){record->index, record->term});
+        break;
     default:
         begin_line(inspector, "optional");
         add_field(inspector, "shard", record->shard);

@@ -49,6 +49,9 @@ enum raftlog_kind {
     RAFTLOG_STATE = 2,
     /* Deletes all earlier records of the shard. It is written by raftlog_forget. */
     RAFTLOG_FORGET = 3,
+    /* States that an earlier entry of the shard is committed. The record is a hint: the log does
+     * not preserve it when it drops a segment or skips a batch. */
+    RAFTLOG_COMMIT = 129,
 };
 
 /* The entry_kind of a Raft configuration entry. The log preserves the configuration in effect when
@@ -86,15 +89,16 @@ struct raftlog_state {
     bool never_written;
 };
 
-/* A log record. An ENTRY record uses `term`, `index`, `entry_kind` and `payload`, and a STATE
- * record uses `term`, `index` and `state`. Unused fields are zero. */
+/* A log record. An ENTRY record uses `term`, `index`, `entry_kind` and `payload`, a STATE record
+ * uses `term`, `index` and `state`, and a COMMIT record uses `term` and `index`. Unused fields are
+ * zero. */
 struct raftlog_record {
     enum raftlog_kind kind;
     uint32_t shard;
     uint64_t term;
 
-    /* In an ENTRY record, the positive index of the entry. In a STATE record, the ID of the replica
-     * that received the vote, or 0. */
+    /* In an ENTRY or COMMIT record, the index of the entry. In a STATE record, the ID of the
+     * replica that received the vote, or 0. */
     uint64_t index;
     uint8_t entry_kind;
     struct nk_bytes payload;

@@ -286,7 +286,16 @@ static enum nk_err read_batch(struct recovery *recovery, uint64_t sequence, uint
     return err == NK_OK ? NK_OK : recovery_fault(recovery, err, offset, "failed to read segment");
 }
 
-/* Passes the records of a batch to the visitor, skipping optional records. The batch's checksum is
+/* Returns false for an unknown optional record, and for a COMMIT record without an earlier record
+ * of its shard. Checkpoints do not cover the latter, so it must not imply that the shard exists. */
+static bool is_visited(const struct recovery *recovery, const struct raftlog_record *record)
+{
+    return record->kind == RAFTLOG_COMMIT
+               ? raftlog_index_has_shard(recovery->segment_index, record->shard)
+               : (int)record->kind < RAFTLOG_OPTIONAL_KIND;
+}
+
+/* Passes the records of a batch to the visitor, skipping unknown records. The batch's checksum is
  * correct, so a malformed record indicates corruption, not a torn write. */
 static enum nk_err visit_records(struct recovery *recovery, const struct raftlog_batch *batch)
 {
@@ -305,7 +314,7 @@ static enum nk_err visit_records(struct recovery *recovery, const struct raftlog
             if (recovery->first_gap.err != NK_OK) {
                 compare_checkpoint(recovery, record.payload);
             }
-        } else if ((int)record.kind < RAFTLOG_OPTIONAL_KIND) {
+        } else if (is_visited(recovery, &record)) {
             raftlog_index_add_record(recovery->segment_index, &record);
             recovery->visit(recovery->visitor, &record);
         }

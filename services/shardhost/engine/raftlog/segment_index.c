@@ -319,6 +319,11 @@ void raftlog_index_add_record(struct raftlog_segment_index *segment_index,
         segment_index->checkpoint_outdated = false;
         return;
     }
+    if (record->kind == RAFTLOG_COMMIT) {
+        /* The record holds no segment. Its entry is in the same or an earlier segment, so the
+         * tables contain that entry by the time the record is dropped. */
+        return;
+    }
     if (record->kind == RAFTLOG_FORGET) {
         struct raftlog_shard *shard = nk_map_remove(&segment_index->shards, key_of(&record->shard));
         if (shard != NULL) {

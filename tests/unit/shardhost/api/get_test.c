@@ -110,7 +110,7 @@ Test(shardhost_get, key_expiring_after_a_clock_entry_waits_for_the_next)
 {
     struct test_host node;
     open_with_expiring_keys(&node);
-    uint64_t before = fake_env_metric(&node.fake, "wal_records_total");
+    uint64_t before = test_host_count_entries(&node);
     uint64_t early = test_host_send_get(&node, "early", "");
 
     /* Start the group commit of the first CLOCK entry. */
@@ -122,9 +122,9 @@ Test(shardhost_get, key_expiring_after_a_clock_entry_waits_for_the_next)
     }
     test_host_tick(&node);
     (void)fake_env_run_jobs(&node.fake);
-    cr_expect_eq(fake_env_metric(&node.fake, "wal_records_total"), before + 1);
+    cr_expect_eq(test_host_count_entries(&node), before + 1);
     test_host_settle(&node);
-    cr_expect_eq(fake_env_metric(&node.fake, "wal_records_total"), before + 2);
+    cr_expect_eq(test_host_count_entries(&node), before + 2);
     cr_expect_str_eq(test_host_value(&node, early), "");
     for (size_t i = 0; i < NK_COUNT_OF(late); i++) {
         cr_expect_str_eq(test_host_value(&node, late[i]), "", "get %zu", i);

@@ -113,6 +113,33 @@ Test(shardhost_replica_move, each_request_causes_one_change)
     }
 }
 
+Test(shardhost_replica_move, new_replica_serves_no_stale_reads_from_the_start_of_the_log)
+{
+    struct test_cluster cluster;
+    open_group(&cluster, RAFT_VOTER);
+    test_cluster_isolate(&cluster, 2, true);
+    struct replica *learner;
+    cr_assert_eq(lifecycle_create_replica(cluster.hosts[2].role, SHARD, 3, NULL, &learner), NK_OK);
+    struct nk_buf first = {0};
+    raft_configuration_encode(raft_current_configuration(replica_at(&cluster, 0)->raft), &first);
+    const struct raft_entry entry = {1, 1, RAFT_ENTRY_CONFIGURATION, nk_buf_bytes(&first)};
+    const struct raft_message append = {.type = RAFT_MESSAGE_APPEND,
+                                        .from = 1,
+                                        .to = 3,
+                                        .from_store = STORE_0,
+                                        .term = 1,
+                                        .commit = 2,
+                                        .entries = &entry,
+                                        .entry_count = 1};
+    struct raft_event event = {.type = RAFT_EVENT_MESSAGE, .u.message = &append};
+    cr_assert_eq(replica_step(learner, &event, NULL), NK_OK);
+    test_cluster_run(&cluster, 10);
+    cr_assert_eq(replica_applied(learner).index, 1);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "a", "stale_ok"), "not_leader");
+    nk_buf_deinit(&first);
+    test_cluster_close(&cluster);
+}
+
 static uint32_t reported_copying(struct test_cluster *cluster)
 {
     struct nk_cluster_shard info;

@@ -3,7 +3,8 @@
  *
  * Logs are written as strings. "3.2" is entry 3 of term 2, and "t2" is a STATE of term 2. "t2r5" is
  * a STATE that has released the entries up to 5. "t2b9" is a STATE with a snapshot at index 9, and
- * "t2b9.1" also gives the snapshot's term. */
+ * "t2b9.1" also gives the snapshot's term. "c3.2" is a COMMIT record, and "f" is a FORGET
+ * record. */
 
 #include <criterion/criterion.h>
 #include <stdlib.h>
@@ -69,6 +70,14 @@ static void add_log(struct replay *replay, const char *log)
     while (*log != '\0') {
         if (*log == 't') {
             add_state(replay, &log);
+        } else if (*log == 'c') {
+            struct raftlog_position commit = position_after(&log);
+            replay_add(replay, &(struct raftlog_record){.kind = RAFTLOG_COMMIT,
+                                                        .term = commit.term,
+                                                        .index = commit.index});
+        } else if (*log == 'f') {
+            replay_add(replay, &(struct raftlog_record){.kind = RAFTLOG_FORGET});
+            log++;
         } else {
             add_entry(replay, &log);
         }
@@ -121,6 +130,32 @@ Test(shardhost_replay, accepts_valid_follower_logs)
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         expect_outcome(&cases[i]);
+    }
+}
+
+Test(shardhost_replay, commits_only_the_entry_that_a_record_names)
+{
+    static const struct {
+        const char *what;
+        struct lsm_sequence tables;
+        const char *log;
+        raft_index commit;
+    } cases[] = {
+        {"no record", {1, 1}, "t1 1.1 2.1 3.1", 0},
+        {"the last record", {0, 0}, "t1 1.1 c1.1 2.1 3.1 c2.1 4.1", 2},
+        {"an overwritten tail", {0, 0}, "t1 1.1 2.1 3.1 c2.1 t2 3.2", 2},
+        {"an entry in the tables", {1, 3}, "t1 1.1 2.1 c2.1 3.1 4.1", 0},
+        {"a later snapshot", {3, 9}, "t1 1.1 2.1 c2.1 t3b9 10.3", 0},
+        {"a snapshot that was not installed", {0, 0}, "t1 1.1 2.1 c2.1 t3b9", 2},
+        {"a missing entry", {0, 0}, "t1 1.1 2.1 c3.1", 0},
+        {"an entry of another term", {0, 0}, "t1 1.1 2.1 c2.1 t2 2.2", 0},
+        {"an earlier replica", {0, 0}, "t1 1.1 2.1 c2.1 f t1 1.1 2.1", 0},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct replay replay;
+        replay_log(&replay, cases[i].tables, cases[i].log);
+        cr_expect_eq(replay_commit(&replay), cases[i].commit, "%s", cases[i].what);
+        replay_deinit(&replay);
     }
 }
 

@@ -127,17 +127,17 @@ Test(shardhost_ttl, only_shards_with_ttls_log_a_clock_change)
     test_host_open(&node);
     (void)test_host_send_put(&node, "a", "1");
     test_host_settle(&node);
-    uint64_t before = fake_env_metric(&node.fake, "wal_records_total");
+    uint64_t before = test_host_count_entries(&node);
     node.fake.wall_ms += HOUR_MS;
     advance_clock(&node, 2 * SECOND_MS);
-    cr_expect_eq(fake_env_metric(&node.fake, "wal_records_total"), before);
+    cr_expect_eq(test_host_count_entries(&node), before);
     put_with_ttl(&node, "b", HOUR_MS);
     advance_clock(&node, 2 * SECOND_MS);
-    cr_expect_eq(fake_env_metric(&node.fake, "wal_records_total"), before + 1);
+    cr_expect_eq(test_host_count_entries(&node), before + 1);
     node.fake.wall_ms += HOUR_MS;
     advance_clock(&node, 2 * SECOND_MS);
     advance_clock(&node, 2 * SECOND_MS);
-    cr_expect_eq(fake_env_metric(&node.fake, "wal_records_total"), before + 2,
+    cr_expect_eq(test_host_count_entries(&node), before + 2,
                  "a clock change must be logged only once");
     test_host_close(&node);
 }

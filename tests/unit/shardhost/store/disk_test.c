@@ -531,6 +531,10 @@ static void stall_call(struct test_host *node)
     for (size_t i = 0; i < 8; i++) {
         fake_env_advance(&node->fake, 1000);
         test_host_tick(node);
+
+        /* The other workers keep running, for example to record the commit index. */
+        (void)fake_env_run_jobs(&node->fake);
+        node->fake.in_job = true;
         bool stalled = i >= 4;
         cr_expect_eq(nk_health_status(node->fake.context.health),
                      stalled ? NK_DEGRADED : NK_HEALTHY, "second %zu", i + 1);

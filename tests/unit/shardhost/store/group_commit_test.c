@@ -28,6 +28,10 @@ Test(shardhost_group_commit, stalled_disk_buffers_at_most_two_group_commits)
 {
     struct test_host node;
     test_host_open_leading(&node);
+
+    /* Let the host record its commit indexes. */
+    fake_env_advance(&node.fake, 1000);
+    test_host_settle(&node);
     (void)test_host_send_put(&node, "a", "1");
 
     /* Start a group commit that never completes. */

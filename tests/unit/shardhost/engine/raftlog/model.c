@@ -111,6 +111,8 @@ static void visit(void *ctx, const struct raftlog_record *record)
         operation.kind = MODEL_STATE;
         visitor->recovered->shards[record->shard].logged_released = record->state.released.index;
         break;
+    case RAFTLOG_COMMIT:
+        break;
     case RAFTLOG_FORGET:
         operation.kind = MODEL_FORGET;
         break;
