@@ -3,7 +3,9 @@
 /* Defines when a replica is caught up. Leaders, the placement loop and the health checks all use
  * this definition.
  *
- * The lag of a replica is the time since the leader last had no entry that the replica still lacks.
+ * The lag of a replica is the time since the leader last had no entry that the replica has yet to
+ * apply. Persisting an entry is not sufficient, because a new leader must first apply its backlog.
+ *
  * The lag is not measured in entries, because a replica that keeps up with a busy shard is always
  * behind by the entries of one round trip, which can be thousands. */
 

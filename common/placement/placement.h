@@ -45,7 +45,7 @@ struct placement_replica {
     /* True for a voter, and false for a learner. */
     bool voter;
 
-    /* Whether the replica's log has caught up with the leader's log (caught_up.h). */
+    /* Whether the replica has caught up with the leader (caught_up.h). */
     bool caught_up;
 
     /* Whether the replica is permanently gone, for example because its data was lost. */

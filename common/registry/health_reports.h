@@ -75,14 +75,14 @@ struct nk_reported_member {
     /* A set of NK_REPORTED_FLAG values. */
     uint8_t flags;
 
-    /* The number of the leader's entries that the member was not known to have persisted. */
+    /* The number of the leader's entries that the member was not known to have applied. */
     uint64_t lag_entries;
 
-    /* The last index that the member is known to have persisted. A new leader reports 0 for a
+    /* The last index that the member is known to have applied. A new leader reports 0 for a
      * member that has not responded to it, so the previous value is retained in that case. */
     uint64_t match_index;
 
-    /* The member has persisted every entry that the leader had at this time. */
+    /* The member has applied every entry that the leader had at this time. */
     uint64_t caught_up_us;
 
     /* Under load, a member is always slightly behind the leader, so its progress is measured

@@ -136,11 +136,11 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
                          (member->after == RAFT_VOTER ? MEMBER_FLAG(NEW_VOTER) : 0) |
                          (member->after == RAFT_LEARNER ? MEMBER_FLAG(LEARNER) : 0) |
                          (replicating ? MEMBER_FLAG(REPLICATING) : 0);
-        raft_index match = raft_match(replica->raft, member->id);
+        raft_index applied = raft_applied(replica->raft, member->id);
         append_u32(&arrays->member,
                    intern_store(arrays, member->store) * MEMBER_FLAG(LIMIT) + flags);
-        arrays->has_lag |= match < status.last;
-        append_u64(&arrays->member_lag, status.last - nk_min_u64(match, status.last));
+        arrays->has_lag |= applied < status.last;
+        append_u64(&arrays->member_lag, status.last - nk_min_u64(applied, status.last));
     }
 }
 

@@ -5,6 +5,7 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/api/manual_move.h"
 #include "services/shardhost/control/evacuation.h"
+#include "services/shardhost/control/group_plan.h"
 
 typedef Norikv__V1__ShardInfo shard_info;
 typedef Norikv__V1__ShardReplica shard_replica;
@@ -117,13 +118,22 @@ static const char *missing_store_message(const struct host *host, const char *no
                : "the cluster has no node with that ID";
 }
 
+/* Returns whether a transfer to the member has to wait. The transfer itself waits for entries that
+ * the member lacks, but not for entries that it has yet to apply. */
+static bool must_catch_up(const struct replica *replica, const struct raft_member *member)
+{
+    return raft_needs_snapshot(replica->raft, member->id) ||
+           (raft_applied(replica->raft, member->id) < raft_match(replica->raft, member->id) &&
+            !group_plan_is_caught_up(replica, member));
+}
+
 /* Transfers leadership to the voter `target_member` if the request calls for it. */
 static void transfer_leadership(const struct request *request, const struct transfer_target *target,
                                 const struct raft_member *target_member)
 {
     if (!target->becomes_leader || target_member->store == request->replica->host->identity.store) {
         reply_members(request);
-    } else if (raft_needs_snapshot(request->replica->raft, target_member->id)) {
+    } else if (must_catch_up(request->replica, target_member)) {
         /* The replica cannot lead until it has been repaired or has caught up. */
         redirect_transfer(request, request->replica->host->config->node_id);
     } else {

@@ -30,9 +30,9 @@ struct raft_configuration group_plan_initial(const struct placement_plan *plan, 
     return configuration;
 }
 
-static bool is_caught_up(const struct replica *replica, const struct raft_member *member,
-                         uint64_t now_ms)
+bool group_plan_is_caught_up(const struct replica *replica, const struct raft_member *member)
 {
+    uint64_t now_ms = host_now_us(replica->host) / NK_US_PER_MS;
     uint64_t lag_ms;
     return raft_lag(replica->raft, member->id, now_ms, &lag_ms) &&
            (lag_ms == 0 ||
@@ -43,7 +43,6 @@ static bool is_caught_up(const struct replica *replica, const struct raft_member
 bool group_plan_current(const struct replica *replica, struct placement_plan *out_plan)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    uint64_t now_ms = host_now_us(replica->host) / NK_US_PER_MS;
     *out_plan = (struct placement_plan){.count = members->count};
     if (members->count > PLACEMENT_REPLICAS_MAX) {
         return false;
@@ -57,7 +56,7 @@ bool group_plan_current(const struct replica *replica, struct placement_plan *ou
         out_plan->replicas[i] = (struct placement_replica){
             .store = member->store,
             .voter = member->after == RAFT_VOTER,
-            .caught_up = is_caught_up(replica, member, now_ms),
+            .caught_up = group_plan_is_caught_up(replica, member),
         };
     }
     return true;

@@ -18,6 +18,9 @@ struct raft_configuration group_plan_initial(const struct placement_plan *plan, 
  * configuration change is in progress, or if the group has more members than a plan can hold. */
 bool group_plan_current(const struct replica *replica, struct placement_plan *out_plan);
 
+/* Returns whether a member of a group that this host leads is caught up (caught_up.h). */
+bool group_plan_is_caught_up(const struct replica *replica, const struct raft_member *member);
+
 /* Returns whether the member is close enough to this leader for a leader transfer to finish in
  * time. Writes wait during a transfer, even if the transfer then times out. */
 bool group_plan_can_take_over_quickly(const struct replica *replica, raft_id id);

@@ -71,11 +71,11 @@ static void record_wait(struct replica_copy_progress *copy, uint64_t now_us)
 }
 
 /* Updates the time of the last activity. A copy that is queued behind other copies is active. */
-static void track_activity(struct replica *replica, raft_index match)
+static void track_activity(struct replica *replica, raft_index match, raft_index applied)
 {
     struct replica_copy_progress *copy = &replica->copy_progress;
     uint64_t now_us = host_now_us(replica->host);
-    if (match > copy->match) {
+    if (match > copy->match || applied > copy->applied) {
         copy->active_us = now_us;
     } else if (raft_needs_snapshot(replica->raft, copy->learner)) {
         if (replica->last_step.snapshot_wanted && raft_has_snapshot_waiter(replica->raft)) {
@@ -108,16 +108,18 @@ static void track_progress(struct replica *replica, const struct raft_member *le
     }
     copy->reviewed_us = now_us;
     raft_index match = raft_match(replica->raft, learner->id);
-    track_activity(replica, match);
+    raft_index applied = raft_applied(replica->raft, learner->id);
+    track_activity(replica, match, applied);
     copy->match = match;
+    copy->applied = applied;
     if (copy->first_missing_index == 0 && raft_needs_snapshot(replica->raft, learner->id)) {
         copy->first_missing_index = match + 1;
     }
     struct raft_status status;
     raft_get_status_without_lease(replica->raft, &status);
     bool measured = match != 0 && match + 1 != copy->first_missing_index;
-    if (!measured || status.last - match < copy->backlog) {
-        copy->backlog = measured ? status.last - match : UINT64_MAX;
+    if (!measured || status.last - applied < copy->backlog) {
+        copy->backlog = measured ? status.last - applied : UINT64_MAX;
         copy->backlog_reduced_us = now_us;
     }
 }

@@ -220,12 +220,13 @@ struct replica_copy_progress {
     raft_id learner;
     uint64_t store;
 
-    /* The learner's highest match index, and the first index that it lacked when it first needed a
-     * snapshot, or 0. */
+    /* The learner's match index and applied index at the last review, and the first index that it
+     * lacked when it first needed a snapshot, or 0. */
     raft_index match;
+    raft_index applied;
     raft_index first_missing_index;
 
-    /* The smallest number of entries that the learner has lacked. */
+    /* The smallest number of entries that the learner has had left to apply. */
     uint64_t backlog;
 
     /* The monotonic times of the first and the last review, of the last activity, and of the last

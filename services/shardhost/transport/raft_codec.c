@@ -38,6 +38,8 @@ enum field {
     FIELD_DIVERGENCE_INDEX = 28,
     FIELD_COPY_FOR_REPAIR = 29,
     FIELD_LOG_MS_TERM = 30,
+    FIELD_FIRST_UNAPPLIED = 31,
+    FIELD_REPLAYING = 32,
     FIELD_LIMIT,
 };
 
@@ -89,6 +91,8 @@ static void encode_numbers(struct raft_codec *codec, uint32_t shard,
         [FIELD_DIVERGENCE_INDEX] = message->divergence_index,
         [FIELD_COPY_FOR_REPAIR] = message->copy_for_repair,
         [FIELD_LOG_MS_TERM] = time.term,
+        [FIELD_FIRST_UNAPPLIED] = message->first_unapplied,
+        [FIELD_REPLAYING] = message->replaying,
     };
     uint8_t bytes[FIELD_LIMIT * FIELD_HEADER_BYTES_MAX];
     size_t size = 0;
@@ -254,6 +258,8 @@ static void store_numbers(struct raft_codec *codec, const uint64_t numbers[FIELD
     message->divergence_index = numbers[FIELD_DIVERGENCE_INDEX];
     message->rejected_index = numbers[FIELD_REJECTED_INDEX];
     message->durable = numbers[FIELD_DURABLE];
+    message->first_unapplied = numbers[FIELD_FIRST_UNAPPLIED];
+    message->replaying = numbers[FIELD_REPLAYING];
     message->epoch = numbers[FIELD_EPOCH];
     message->follower_full = numbers[FIELD_FOLLOWER_FULL];
     message->not_found = numbers[FIELD_NOT_FOUND];

@@ -4,7 +4,7 @@
  * append are encoded as Raft log records. A zeroed codec is ready for use.
  *
  * Each write causes up to six of these messages, so the codec does not use protobuf-c, which
- * would visit all 28 fields several times per message. This saves about 5% of the event loop's time
+ * would visit all fields several times per message. This saves about 5% of the event loop's time
  * for batched puts. */
 
 #include "services/shardhost/transport/peers.h"

@@ -128,6 +128,10 @@ static void describe_append_reply(const struct raft_message *message, struct nk_
         add_number(out, " matched=", message->index);
         add_number(out, " durable=", message->durable);
     }
+    if (message->first_unapplied != 0) {
+        add_number(out, " first-unapplied=", message->first_unapplied);
+    }
+    add_flag(out, message->replaying, " replaying");
     add_flag(out, message->epoch == 0, " not-following");
     add_flag(out, message->follower_full, " full");
     add_flag(out, message->not_found, " not-found");

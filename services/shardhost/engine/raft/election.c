@@ -79,7 +79,8 @@ static uint64_t election_round_ms(const struct raft_node *node)
 
 /* Schedules the next campaign. Voters campaign one after another, starting with the voter at
  * position (shard mod n) and skipping the previous leader, `lost`. A leader that has resigned, a
- * non-voter and a corrupt replica wait for a full election round. */
+ * non-voter and a corrupt replica wait for a full election round. A voter that has lost its leader
+ * and has a backlog waits for an additional round, because it could not serve requests at once. */
 static void schedule_campaign(struct raft_node *node, raft_id lost)
 {
     const struct raft_configuration *configuration = &node->configuration;
@@ -96,6 +97,7 @@ static void schedule_campaign(struct raft_node *node, raft_id lost)
     uint64_t wait_ms = election_round_ms(node);
     if (position != UINT64_MAX && !node->corrupt) {
         wait_ms = (position + count - options->shard % count) % count * wait_ms / count;
+        wait_ms += lost != 0 && raft_has_backlog(node) ? election_round_ms(node) : 0;
     }
 
     /* After a restart, a replica must not campaign until all leases that may depend on this store

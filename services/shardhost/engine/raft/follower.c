@@ -9,7 +9,12 @@
  * A reply reports the matching prefix of the log separately from the part of it that is durable. An
  * append without new entries is acknowledged immediately, unless the leader needs no reply. New
  * entries are acknowledged when the host reports that they are persisted, with one reply per
- * fsync. */
+ * fsync.
+ *
+ * A follower normally applies an entry as soon as it learns of the commit, and does not report
+ * that, because it would cost another message for each write. It reports only a *backlog*: entries
+ * that are ready to be applied, but remain unapplied after a batch or at a tick. It then reports
+ * its progress after each batch until the backlog is gone. */
 
 #include "node.h"
 
@@ -147,7 +152,7 @@ static raft_index min_snapshot_index(const struct raft_node *node)
 
 static struct raft_message *reply_to_leader(struct raft_node *node)
 {
-    const struct raft_follower_state *following = &node->following;
+    struct raft_follower_state *following = &node->following;
     struct raft_message *reply = raft_send(node, RAFT_MESSAGE_APPEND_REPLY, following->leader);
 
     /* Report the support epoch that was current when the append was received, even if an fsync has
@@ -158,6 +163,9 @@ static struct raft_message *reply_to_leader(struct raft_node *node)
                          ? reply->index
                          : nk_min_u64(reply->index, node->log.persisted);
     reply->snapshot_min_index = node->corrupt ? nk_max_u64(min_snapshot_index(node), 1) : 0;
+    following->reported_backlog = raft_has_backlog(node);
+    reply->first_unapplied = following->reported_backlog ? node->log.applied + 1 : 0;
+    reply->replaying = raft_is_replaying(node);
     return reply;
 }
 
@@ -213,6 +221,16 @@ void raft_follower_applied(struct raft_node *node)
 
         /* Enough memory has been freed, so ask the leader to resume replication. */
         raft_request_append(node);
+    } else if (node->following.leader.id != 0 &&
+               (node->following.reported_backlog || raft_has_backlog(node))) {
+        (void)reply_to_leader(node);
+    }
+}
+
+void raft_follower_tick(struct raft_node *node)
+{
+    if (!node->following.reported_backlog && raft_has_backlog(node)) {
+        (void)reply_to_leader(node);
     }
 }
 

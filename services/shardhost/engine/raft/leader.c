@@ -224,21 +224,21 @@ enum nk_err raft_transfer_leadership(struct raft_node *node, raft_id successor)
     return NK_OK;
 }
 
-/* Returns the voter with the highest match index among those that support this leader, or 0 if
- * there is no such voter. A corrupt leader skips voters that need a snapshot, because two corrupt
+/* Returns the voter that has applied the most among those that support this leader, or 0 if there
+ * is no such voter. A corrupt leader skips voters that need a snapshot, because two corrupt
  * replicas would otherwise pass leadership back and forth. */
 static raft_id best_successor(const struct raft_node *node)
 {
     raft_id best = 0;
-    raft_index best_match = 0;
+    raft_index best_applied = 0;
     for (size_t i = 0; i < node->configuration.count; i++) {
         const struct raft_member *member = &node->configuration.members[i];
         bool eligible =
             member->after == RAFT_VOTER && member->id != node->options.id &&
-            raft_supported_by(node, member->id) &&
+            raft_supported_by(node, member->id) && raft_match(node, member->id) > 0 &&
             (!node->corrupt || raft_follower(node, member->id)->snapshot_min_index == 0);
-        if (eligible && raft_match(node, member->id) > best_match) {
-            best_match = raft_match(node, member->id);
+        if (eligible && (best == 0 || raft_applied(node, member->id) > best_applied)) {
+            best_applied = raft_applied(node, member->id);
             best = member->id;
         }
     }

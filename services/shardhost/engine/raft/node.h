@@ -52,6 +52,9 @@ struct raft_follower_state {
     /* Set if entries were rejected because the memory budget was exhausted. */
     bool full;
 
+    /* Set if the last reply has reported a backlog of unapplied entries. */
+    bool reported_backlog;
+
     /* Set if the replica was reopened and must request an append in its next step. */
     bool must_request_append;
 
@@ -276,6 +279,7 @@ void raft_follower_stream_began(struct raft_node *node, uint64_t store);
 void raft_request_append(struct raft_node *node);
 void raft_follower_persisted(struct raft_node *node);
 void raft_follower_applied(struct raft_node *node);
+void raft_follower_tick(struct raft_node *node);
 void raft_install_snapshot(struct raft_node *node, const struct raft_snapshot *snapshot);
 
 /* ---- lease.c ---- */

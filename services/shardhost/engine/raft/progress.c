@@ -48,10 +48,18 @@ void raft_progress_sent(struct raft_progress *progress, raft_index previous, siz
     }
 }
 
+raft_index raft_progress_applied(const struct raft_progress *progress)
+{
+    return progress->first_unapplied != 0
+               ? nk_min_u64(progress->match, progress->first_unapplied - 1)
+               : progress->match;
+}
+
 void raft_progress_measure_lag(struct raft_progress *progress, raft_index last, uint64_t now_ms)
 {
-    if (progress->match >= progress->round_last) {
-        progress->reached_ms = progress->match >= last ? now_ms : progress->round_ms;
+    raft_index applied = raft_progress_applied(progress);
+    if (applied >= progress->round_last) {
+        progress->reached_ms = applied >= last ? now_ms : progress->round_ms;
         progress->round_last = last;
         progress->round_ms = now_ms;
     }

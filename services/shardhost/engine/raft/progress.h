@@ -62,10 +62,14 @@ struct raft_progress {
     raft_index match;
     raft_index next;
 
+    /* The fields of the same names in the follower's last reply. */
+    raft_index first_unapplied;
+    bool replaying;
+
     /* The lag is measured in rounds (dissertation section 4.2.1). `round_last` is the leader's last
-     * entry at `round_ms`, and the round ends when the follower has persisted that entry. The
-     * follower has all entries that the leader had at `reached_ms`, which is 0 until the first
-     * round has ended. */
+     * entry at `round_ms`, and the round ends when raft_progress_applied reaches that entry. The
+     * follower has applied all entries that the leader had at `reached_ms`, which is 0 until the
+     * first round has ended. */
     raft_index round_last;
     uint64_t round_ms;
     uint64_t reached_ms;
@@ -112,6 +116,9 @@ void raft_progress_restart(struct raft_progress *progress, uint64_t stream, raft
 
 /* Records that an append with `count` entries following index `previous` was sent. */
 void raft_progress_sent(struct raft_progress *progress, raft_index previous, size_t count);
+
+/* Returns the last entry that the follower has persisted and that is not part of a backlog. */
+raft_index raft_progress_applied(const struct raft_progress *progress);
 
 /* Starts the next round of the lag measurement if the current round has ended. `last` is the
  * leader's last entry. Must be called before the leader's log grows. */

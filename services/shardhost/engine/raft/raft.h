@@ -305,7 +305,8 @@ void raft_warm_status(const struct raft_node *node, unsigned depth);
  * *out_entries to them. These entries are committed and locally persisted. The host applies a
  * prefix of them, skipping entries other than RAFT_ENTRY_COMMAND, and then delivers
  * RAFT_EVENT_APPLIED. The array is valid until the next step, and each payload is valid until its
- * entry is reported as applied. */
+ * entry is reported as applied. A host that postpones all of the entries must deliver a tick, so
+ * that the leader learns of the backlog. */
 size_t raft_committed_entries(const struct raft_node *node, size_t count_max,
                               const struct raft_entry **out_entries);
 
@@ -448,10 +449,15 @@ bool raft_next_lagging_follower(const struct raft_node *node, size_t *position,
  * persisted. Returns 0 if it is unknown or this replica is not the leader. */
 raft_index raft_match(const struct raft_node *node, raft_id id);
 
-/* Gets an upper bound on the age of the oldest entry that the given member has not persisted, or 0
- * if the member has all entries or is the leader. Returns false if the lag is unknown, because this
- * replica is not the leader or the member has not yet persisted the entries that existed when the
- * leader began to replicate to it. `now_ms` must not precede the time of the last step. */
+/* Works like raft_match, but excludes the entries that the replica has reported as committed and
+ * not yet applied. A small entry can cause much work, so this is the measure of how soon a replica
+ * could serve as the leader. */
+raft_index raft_applied(const struct raft_node *node, raft_id id);
+
+/* Gets an upper bound on the age of the entry after raft_applied, or 0 if there is no such entry or
+ * the member is the leader. Returns false if the lag is unknown, because this replica is not the
+ * leader, or the member is replaying its log or has not yet reached the entries that existed when
+ * the leader began to replicate to it. `now_ms` must not precede the time of the last step. */
 bool raft_lag(const struct raft_node *node, raft_id id, uint64_t now_ms, uint64_t *out_lag_ms);
 
 /* Returns whether this leader can send the given replica its entries from memory. A follower that
@@ -460,8 +466,8 @@ bool raft_lag(const struct raft_node *node, raft_id id, uint64_t now_ms, uint64_
 bool raft_replicates_from_memory(const struct raft_node *node, raft_id id);
 
 /* Returns whether this leader is replicating to the given member normally: the member has responded
- * on the current connection, receives its entries from memory and needs no snapshot. Returns true
- * for the leader itself. */
+ * on the current connection, receives its entries from memory, needs no snapshot and is not
+ * replaying its log. Only the last condition applies to the leader itself. */
 bool raft_is_replicating(const struct raft_node *node, raft_id id);
 
 /* Returns whether the given follower needs a snapshot, because it is too far behind or corrupt. */

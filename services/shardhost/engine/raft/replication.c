@@ -108,6 +108,16 @@ raft_index raft_match(const struct raft_node *node, raft_id id)
     return id == node->options.id ? node->log.persisted : follower != NULL ? follower->match : 0;
 }
 
+raft_index raft_applied(const struct raft_node *node, raft_id id)
+{
+    const struct raft_progress *follower = raft_follower(node, id);
+    if (follower != NULL) {
+        return raft_progress_applied(follower);
+    }
+    return nk_min_u64(raft_match(node, id),
+                      raft_has_backlog(node) ? node->log.applied : UINT64_MAX);
+}
+
 bool raft_lag(const struct raft_node *node, raft_id id, uint64_t now_ms, uint64_t *out_lag_ms)
 {
     const struct raft_progress *follower = raft_follower(node, id);
@@ -120,7 +130,7 @@ bool raft_lag(const struct raft_node *node, raft_id id, uint64_t now_ms, uint64_
     }
     struct raft_progress current = *follower;
     raft_progress_measure_lag(&current, raft_log_last(&node->log), now_ms);
-    if (current.reached_ms == 0) {
+    if (current.reached_ms == 0 || follower->replaying) {
         return false;
     }
     *out_lag_ms = now_ms - current.reached_ms;
@@ -138,10 +148,12 @@ bool raft_replicates_from_memory(const struct raft_node *node, raft_id id)
 bool raft_is_replicating(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
-    return id == node->options.id ||
-           (raft_replicates_from_memory(node, id) && follower->last_reply != RAFT_REPLY_NONE &&
-            follower->snapshot_min_index == 0 &&
-            follower->stream == raft_stream(node, follower->store));
+    if (id == node->options.id) {
+        return !raft_is_replaying(node);
+    }
+    return raft_replicates_from_memory(node, id) && follower->last_reply != RAFT_REPLY_NONE &&
+           follower->snapshot_min_index == 0 && !follower->replaying &&
+           follower->stream == raft_stream(node, follower->store);
 }
 
 bool raft_needs_snapshot(const struct raft_node *node, raft_id id)
@@ -410,6 +422,8 @@ static void update_progress(struct raft_node *node, struct raft_progress *follow
 {
     follower->last_reply = reply->not_found ? RAFT_REPLY_NOT_FOUND : RAFT_REPLY_RECEIVED;
     follower->epoch = nk_max_u64(follower->epoch, reply->epoch);
+    follower->first_unapplied = reply->first_unapplied;
+    follower->replaying = reply->replaying;
     if (reply->rejected_index != 0) {
         raft_index hint = raft_log_last_not_after(
             &node->log, nk_min_u64(reply->index, reply->rejected_index - 1), reply->index_term);

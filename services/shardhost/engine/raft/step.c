@@ -211,6 +211,8 @@ static void handle_tick(struct raft_node *node)
 {
     if (node->role == RAFT_ROLE_LEADER) {
         raft_leader_tick(node);
+    } else if (node->following.leader.id != 0) {
+        raft_follower_tick(node);
     } else if (node->now_ms >= node->campaign_ms) {
         raft_campaign(node);
     }

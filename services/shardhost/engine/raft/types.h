@@ -126,6 +126,11 @@ struct raft_message {
      * index. */
     raft_index durable;
 
+    /* In an append reply, the first entry that the follower could apply but has not applied yet, or
+     * 0 if it has no such backlog. `replaying` is the result of raft_is_replaying. */
+    raft_index first_unapplied;
+    bool replaying;
+
     /* In an append reply, the epoch of the follower's support for the leader's store, or 0 if the
      * sender does not follow the recipient. */
     uint64_t epoch;

@@ -15,7 +15,7 @@
     X(from) X(to) X(term) X(reject) X(leader_resigned) X(successor) X(index) X(index_term) \
     X(commit) X(rejected_index) X(durable) X(epoch) X(follower_full) X(not_found) X(send_append) \
     X(snapshot_min_index) X(replicated) X(reply_optional) X(copy_bytes) \
-    X(copy_for_repair) X(divergence_index)
+    X(copy_for_repair) X(divergence_index) X(first_unapplied) X(replaying)
 /* clang-format on */
 
 static const struct raft_snapshot snapshot = {

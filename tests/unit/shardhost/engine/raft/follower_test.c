@@ -30,6 +30,78 @@ Test(raft_follower, acknowledges_entries_after_persisting)
     solo_close(&solo);
 }
 
+static void apply_up_to(struct solo *solo, raft_index index)
+{
+    struct raft_event applied = {.type = RAFT_EVENT_APPLIED, .u.applied = index};
+    cr_assert_eq(solo_step(solo, &applied), NK_OK);
+}
+
+/* Announces a commit index as replica 2 does to an idle follower that has the entries up to 4. */
+static void receive_idle_commit(struct solo *solo, raft_index commit)
+{
+    solo_receive(solo, (struct raft_message){.type = RAFT_MESSAGE_APPEND,
+                                             .from = 2,
+                                             .term = 1,
+                                             .index = 4,
+                                             .index_term = 1,
+                                             .commit = commit,
+                                             .reply_optional = true});
+    cr_assert_eq(solo->ready.message_count, 0);
+}
+
+Test(raft_follower, reports_a_backlog_but_not_entries_that_it_applies_at_once)
+{
+    static const raft_term terms[] = {1, 1, 1, 1};
+    struct solo solo;
+    solo_open(&solo, 3);
+    solo_append(&solo, 2, 1, 0, 0, terms, 4, 0);
+    solo_persisted(&solo);
+    cr_expect_eq(reply_to(&solo, 2)->first_unapplied, 0);
+    receive_idle_commit(&solo, 1);
+    apply_up_to(&solo, 1);
+    cr_expect_eq(solo.ready.message_count, 0);
+
+    receive_idle_commit(&solo, 4);
+    solo_tick(&solo, 1);
+    cr_expect_eq(reply_to(&solo, 2)->first_unapplied, 2);
+    solo_tick(&solo, 1);
+    cr_expect_eq(solo.ready.message_count, 0);
+    apply_up_to(&solo, 3);
+    cr_expect_eq(reply_to(&solo, 2)->first_unapplied, 4);
+    cr_expect_not(reply_to(&solo, 2)->replaying);
+    apply_up_to(&solo, 4);
+    cr_expect_eq(reply_to(&solo, 2)->first_unapplied, 0);
+    solo_close(&solo);
+}
+
+Test(raft_follower, reports_the_replay_of_its_log)
+{
+    static const raft_term terms[] = {1, 1};
+    struct solo solo;
+    solo_open_log(&solo, 3, 1, terms, 2);
+    solo_append(&solo, 2, 1, 2, 1, NULL, 0, 2);
+    cr_expect(reply_to(&solo, 2)->replaying);
+    apply_up_to(&solo, 2);
+    cr_expect_not(reply_to(&solo, 2)->replaying);
+    solo_close(&solo);
+}
+
+Test(raft_follower, campaigns_after_the_other_voters_if_it_has_a_backlog)
+{
+    static const raft_term terms[] = {1, 1};
+    for (raft_index applied = 1; applied <= 2; applied++) {
+        struct solo solo;
+        solo_open(&solo, 3);
+        solo_append(&solo, 2, 1, 0, 0, terms, 2, 2);
+        solo_persisted(&solo);
+        apply_up_to(&solo, applied);
+        solo_store_event(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 2);
+        uint64_t round_end_ms = solo.now_ms + SOLO_TIMEOUT_MAX_MS - SOLO_TIMEOUT_MIN_MS;
+        cr_expect_eq(solo.ready.next_tick_ms > round_end_ms, applied < 2);
+        solo_close(&solo);
+    }
+}
+
 Test(raft_follower, duplicate_append_is_acknowledged_with_durable_index)
 {
     static const raft_term terms[] = {1, 1, 1};

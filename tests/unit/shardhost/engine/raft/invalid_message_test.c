@@ -48,6 +48,7 @@ static void random_message(struct nk_prng *prng, const struct raft_status *statu
         .commit = random_number(prng, status->last),
         .rejected_index = nk_prng_chance(prng, 500000) ? random_number(prng, status->last) : 0,
         .durable = random_number(prng, near),
+        .first_unapplied = random_number(prng, near),
         .epoch = nk_prng_chance(prng, 900000) ? SOLO_EPOCH : random_number(prng, SOLO_EPOCH),
         .successor = nk_prng_below(prng, 3),
         .leader_resigned = nk_prng_chance(prng, 100000),

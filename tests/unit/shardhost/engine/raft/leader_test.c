@@ -625,3 +625,54 @@ Test(raft_leader, sends_only_the_missing_entries_to_a_follower_that_connects_lat
     cr_assert_eq(append->entry_count, 3);
     solo_close(&solo);
 }
+
+/* Delivers a reply of replica 2, which has persisted the whole log. */
+static void report_backlog(struct solo *solo, raft_index first_unapplied, bool replaying)
+{
+    struct raft_status status = solo_status(solo);
+    solo_receive(solo, (struct raft_message){.type = RAFT_MESSAGE_APPEND_REPLY,
+                                             .from = 2,
+                                             .term = status.term,
+                                             .epoch = SOLO_EPOCH,
+                                             .index = status.last,
+                                             .durable = status.last,
+                                             .first_unapplied = first_unapplied,
+                                             .replaying = replaying});
+}
+
+Test(raft_leader, a_follower_with_a_backlog_lags_and_is_not_the_successor)
+{
+    struct solo solo;
+    solo_open(&solo, 3);
+    solo_establish(&solo);
+    cr_assert_eq(solo_propose(&solo, 2, 1), NK_OK);
+    solo_persisted(&solo);
+    raft_index last = solo_status(&solo).last;
+    solo_acked(&solo, 3, last);
+    report_backlog(&solo, last, false);
+    cr_expect_eq(raft_match(solo.node, 2), last);
+    cr_expect_eq(raft_applied(solo.node, 2), last - 1);
+    cr_expect_eq(raft_applied(solo.node, 1), last - 2, "the leader has a backlog too");
+    uint64_t lag_ms;
+    cr_assert(raft_lag(solo.node, 2, solo.now_ms + 100, &lag_ms));
+    cr_expect_geq(lag_ms, 100);
+    cr_assert(raft_lag(solo.node, 3, solo.now_ms + 100, &lag_ms));
+    cr_expect_eq(lag_ms, 0);
+    solo_event(&solo, RAFT_EVENT_TRANSFER_LEADERSHIP);
+    cr_expect_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->successor, 3);
+    solo_close(&solo);
+}
+
+Test(raft_leader, a_follower_that_replays_its_log_is_not_caught_up)
+{
+    struct solo solo;
+    solo_open(&solo, 3);
+    solo_establish(&solo);
+    for (int replaying = 1; replaying >= 0; replaying--) {
+        report_backlog(&solo, replaying ? 1 : 0, replaying);
+        uint64_t lag_ms;
+        cr_expect_eq(raft_lag(solo.node, 2, solo.now_ms, &lag_ms), !replaying);
+        cr_expect_eq(raft_is_replicating(solo.node, 2), !replaying);
+    }
+    solo_close(&solo);
+}
