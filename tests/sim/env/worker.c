@@ -95,8 +95,9 @@ static enum nk_err submit_job(void *ctx, enum nk_lane lane, struct nk_job *nk_jo
     job->job = nk_job;
     nk_list_append(&process->jobs, &job->link);
     uint64_t fixed_us = lane == NK_LANE_LOG ? process->node->log_sync_us : 0;
-    sim_schedule(world, world->now_us + (fixed_us != 0 ? fixed_us : draw_job_delay_us(process)),
-                 &job->event);
+    uint64_t delay_us = fixed_us != 0 ? fixed_us : draw_job_delay_us(process);
+    delay_us += lane == NK_LANE_BACKGROUND ? process->node->background_delay_us : 0;
+    sim_schedule(world, world->now_us + delay_us, &job->event);
     return NK_OK;
 }
 

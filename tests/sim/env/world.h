@@ -93,7 +93,7 @@ enum sim_check {
     SIM_CHECK_REVISION,
     SIM_CHECK_LEASE,
 
-    /* These checks run only with --slow-network. */
+    /* These checks run only with --slow-network, except that --swarm also checks failovers. */
     SIM_CHECK_ELECTION,
     SIM_CHECK_FAILOVER,
     SIM_CHECK_SNAPSHOT,
@@ -262,6 +262,9 @@ struct sim_node {
 
     /* A fixed delay for the jobs of the log lane, or 0 for a random delay. */
     uint64_t log_sync_us;
+
+    /* An additional delay for each step of a flush or a compaction. */
+    uint64_t background_delay_us;
 
     /* The end of the latest slow-disk fault. */
     uint64_t last_slow_disk_end_us;

@@ -42,6 +42,8 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_KEYSPACE_WATCH_COMPACTED] = "keyspace: watch canceled by a compaction",
     [EVENT_KEYSPACE_FLOOR_RAISED] = "keyspace: revision floor raised",
     [EVENT_LEASE_EXPIRED] = "keyspace: lease expired",
+    [EVENT_FAILOVER_VERIFIED] = "failover verified after slow applying",
+    [EVENT_STALE_READ_VERIFIED] = "stale read verified after a restart without a quorum",
     [EVENT_VERSION_HELD] = "previous cluster version held",
     [EVENT_VERSION_RELEASED] = "hold of the cluster version released",
     [EVENT_BACKUP_PUBLISHED] = "complete backup published",
@@ -198,6 +200,10 @@ static void configure_node(struct swarm *swarm, struct nk_config *config, uint64
         config->etcd.progress_interval_ms = 200;
     }
 
+    if (swarm_has(swarm, FEATURE_SLOW_APPLY)) {
+        config->limits.max_value_bytes = SWARM_LARGE_VALUE_BYTES;
+    }
+
     /* With small tables, a compaction needs little space and does not rewrite the ballast. */
     if (swarm_has(swarm, FEATURE_SMALL_DISKS)) {
         config->lsm.table_bytes = 32 * NK_KIB;
@@ -208,7 +214,8 @@ static void draw_features(struct swarm *swarm)
 {
     struct scenario *scenario = &swarm->scenario;
     for (enum swarm_feature feature = 0; feature < FEATURE_COUNT; feature++) {
-        bool is_rare = feature == FEATURE_SMALL_DISKS || feature == FEATURE_HELD_VERSION;
+        bool is_rare = feature == FEATURE_SMALL_DISKS || feature == FEATURE_HELD_VERSION ||
+                       feature == FEATURE_SLOW_APPLY;
         uint32_t percent = is_rare ? FEATURE_PERCENT / 2 : FEATURE_PERCENT;
         swarm->features |= (uint32_t)swarm_chance(swarm, percent) << feature;
     }
@@ -221,7 +228,7 @@ static void draw_features(struct swarm *swarm)
     }
     if (swarm_has(swarm, FEATURE_SMALL_DISKS)) {
         /* The disks have space only for the other clients. */
-        swarm->features &= ~((uint32_t)1 << FEATURE_KEYSPACE);
+        swarm->features &= ~((uint32_t)1 << FEATURE_KEYSPACE | (uint32_t)1 << FEATURE_SLOW_APPLY);
     }
     sim_trace(scenario->world, "features", "", swarm->features);
     scenario->changes_placement = swarm_has(swarm, FEATURE_ZONES);
@@ -379,6 +386,12 @@ static void run_rounds(struct swarm *swarm)
             mutators_verify(swarm);
             keyspace_clients_verify(swarm);
         }
+    }
+    if (!world->failed && swarm_has(swarm, FEATURE_SLOW_APPLY)) {
+        applied_check_failover(swarm);
+    }
+    if (!world->failed && swarm_has(swarm, FEATURE_CRASHES)) {
+        applied_check_restart(swarm);
     }
 }
 

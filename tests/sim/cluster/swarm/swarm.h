@@ -15,16 +15,19 @@
 #include "tests/sim/cluster/operator/oracle.h"
 #include "tests/sim/cluster/swarm/run.h"
 
-#define SWARM_SHARDS_MAX   30
+#define SWARM_SHARDS_MAX        30
 
 /* The number of keys after which the client of a shard only reads. */
-#define SWARM_WRITES_MAX   1000
+#define SWARM_WRITES_MAX        1000
 
 /* The number of keys per shard that are overwritten and deleted. */
-#define SWARM_MUTABLE_KEYS 12
+#define SWARM_MUTABLE_KEYS      12
 
 /* The time that the other processes may need to learn of a detected mismatch. */
-#define MISMATCH_DELAY_MS  2000
+#define MISMATCH_DELAY_MS       2000
+
+/* A replica applies a touch of a value of this size only when its write buffer has space. */
+#define SWARM_LARGE_VALUE_BYTES (160 * NK_KIB)
 
 /* A set of data shards. Bit i stands for shard i. */
 typedef uint32_t shard_set;
@@ -49,6 +52,7 @@ enum swarm_feature {
     FEATURE_WATCHES,
     FEATURE_HELD_VERSION,
     FEATURE_KEYSPACE,
+    FEATURE_SLOW_APPLY,
     FEATURE_COUNT,
 };
 
@@ -84,6 +88,8 @@ enum swarm_event {
     EVENT_KEYSPACE_WATCH_COMPACTED,
     EVENT_KEYSPACE_FLOOR_RAISED,
     EVENT_LEASE_EXPIRED,
+    EVENT_FAILOVER_VERIFIED,
+    EVENT_STALE_READ_VERIFIED,
     EVENT_VERSION_HELD,
     EVENT_VERSION_RELEASED,
     EVENT_BACKUP_PUBLISHED,
@@ -765,6 +771,16 @@ void keyspace_clients_step(struct swarm *swarm);
 /* Waits until the clients of a healthy cluster are served and its watches have caught up, and
  * checks the invariants of every replica. Sometimes also waits for a lease to expire. */
 void keyspace_clients_verify(struct swarm *swarm);
+
+/* ---- applied.c ---- */
+
+/* Makes followers apply slowly, and stops their leader as soon as the cluster is reported as
+ * healthy. The shard must fail over in the usual time. Ends with a healthy cluster. */
+void applied_check_failover(struct swarm *swarm);
+
+/* Cuts the power of all nodes and starts one, which must serve a recent state to stale reads. The
+ * other nodes stay off. */
+void applied_check_restart(struct swarm *swarm);
 
 /* ---- upgrade.c ---- */
 
