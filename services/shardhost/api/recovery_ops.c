@@ -11,6 +11,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/replica/missed_writes.h"
 #include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/shard_condition.h"
@@ -242,7 +243,12 @@ static bool encode_command(struct replica *replica,
 {
     struct nk_buf request = {0};
     nk_pack(&command->base, &request);
+
+    /* The stamp must include the outage, because it invalidates every estimate of log time. */
+    uint64_t excess_ms = clock_anchors_excess_ms(replica->host);
     struct kv_stamp stamp = replica_stamp(replica);
+    stamp.time.log_ms =
+        log_clock_survivor_ms(&replica->clock, excess_ms, host_now_us(replica->host));
     kv_command_encode(KV_OP_RESTORE, &stamp, nk_buf_bytes(&request), out);
     enum nk_err err = kv_request_check(replica->kv, KV_OP_RESTORE, nk_buf_bytes(&request));
     nk_buf_deinit(&request);

@@ -13,6 +13,7 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
+#include "services/shardhost/membership/clock_offsets.h"
 
 #define PAGE_VERSION ((uint32_t)1)
 #define PAGE_SHARDS  ((uint32_t)2048)
@@ -40,6 +41,10 @@ struct anchor_page {
 struct clock_anchors {
     struct anchor_page *pages;
     size_t page_count;
+
+    /* The readings of the wall clock and the monotonic clock at startup. */
+    uint64_t opened_wall_ms;
+    uint64_t opened_us;
 };
 
 static size_t page_size(const struct anchor_page *page)
@@ -57,6 +62,8 @@ static bool is_valid_image(const struct anchor_page *page, struct nk_bytes image
 void clock_anchors_open(struct host *host)
 {
     struct clock_anchors *anchors = nk_alloc_zero(1, sizeof *anchors);
+    anchors->opened_us = host_now_us(host);
+    anchors->opened_wall_ms = nk_wall_ms(&host->env->clock);
     anchors->page_count = (host->shard_count + PAGE_SHARDS - 1) / PAGE_SHARDS;
     anchors->pages = nk_alloc_zero(anchors->page_count, sizeof *anchors->pages);
     for (uint32_t i = 0; i < anchors->page_count; i++) {
@@ -120,6 +127,15 @@ void clock_anchors_restore(struct replica *replica)
         estimate.log_ms -= MARGIN_MS;
         log_clock_set_estimate(&replica->clock, estimate, now_us);
     }
+}
+
+uint64_t clock_anchors_excess_ms(const struct host *host)
+{
+    const struct clock_anchors *anchors = host->clock_anchors;
+    uint64_t median_ms = clock_offsets_median(host).low_ms;
+    uint64_t assumed_ms =
+        anchors->opened_wall_ms + (host_now_us(host) - anchors->opened_us) / NK_US_PER_MS;
+    return assumed_ms - nk_min_u64(median_ms, assumed_ms);
 }
 
 /* Returns the log time that should currently be saved in a shard's anchor. If the replica has had

@@ -21,6 +21,10 @@ void clock_anchors_close(struct host *host);
  * replica's log clock. */
 void clock_anchors_restore(struct replica *replica);
 
+/* Returns how far the wall clock from which the estimates were derived is ahead of the lower median
+ * of the current clocks, or 0 if it is not ahead. The estimates may be too high by that much. */
+uint64_t clock_anchors_excess_ms(const struct host *host);
+
 /* Starts a background write if an anchor no longer matches the clock of its replica. That happens
  * after elections and when the wall clock is set. Takes time proportional to the number of
  * shards. */

@@ -202,6 +202,23 @@ static uint64_t majority_time_ms(const struct log_clock *clock,
     return highest_ms;
 }
 
+uint64_t log_clock_survivor_ms(const struct log_clock *clock, uint64_t excess_ms, uint64_t now_us)
+{
+    struct log_time synced = log_clock_synced(clock, now_us);
+    if (synced.term != 0) {
+        return nk_max_u64(synced.log_ms, clock->last.log_ms);
+    }
+    uint64_t log_ms = log_clock_estimate(clock, now_us).log_ms;
+    log_ms -= nk_min_u64(excess_ms, log_ms);
+    for (size_t i = 0; clock->reports != NULL && i < RAFT_MEMBERS_MAX; i++) {
+        struct log_time reported = read_if_valid(clock, &clock->reports[i].time, now_us);
+        if (reported.term != 0) {
+            log_ms = nk_min_u64(log_ms, reported.log_ms);
+        }
+    }
+    return nk_max_u64(log_ms, clock->last.log_ms);
+}
+
 /* ---- Leaders and followers ---- */
 
 static void set_synced(struct log_clock *clock, uint64_t log_ms, uint64_t now_us)

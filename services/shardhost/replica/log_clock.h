@@ -118,6 +118,11 @@ static inline struct kv_time log_clock_last_stamp(const struct log_clock *clock)
  * the last applied timestamp. */
 uint64_t log_clock_now_ms(const struct log_clock *clock, uint64_t now_us);
 
+/* Returns the log time at which a recovery restarts the group from this replica, without a majority
+ * that could confirm it. If the replica has only an estimate, the result is `excess_ms` lower than
+ * that estimate, and does not exceed the report of any other survivor. */
+uint64_t log_clock_survivor_ms(const struct log_clock *clock, uint64_t excess_ms, uint64_t now_us);
+
 /* These functions return, respectively, the log time synchronized with a leader, the log time
  * estimated at startup, and the higher of the two, which the replica reports to other members. Each
  * returns a zero log_time if the requested time is not valid. */

@@ -1,7 +1,7 @@
-/* Tests the steps of a recovery on a survivor that has missed the advance of the cluster version.
- * The swarm simulation tests complete recoveries. */
+/* Tests the steps of a recovery on one survivor. The swarm simulation tests complete recoveries. */
 
 #include <criterion/criterion.h>
+#include <stdlib.h>
 
 #include "proto/binary.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
@@ -13,6 +13,7 @@
 
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 #define SURVIVOR 2
+#define HOUR_MS  ((uint64_t)3600000)
 
 static struct test_cluster cluster;
 
@@ -56,8 +57,7 @@ static int64_t lose_write(void)
     return revision;
 }
 
-/* Promotes the survivor, and returns the keyspace's revision. */
-static int64_t recover(void)
+static void promote_survivor(void)
 {
     struct test_host *node = &cluster.hosts[SURVIVOR];
     const struct host *host = node->role;
@@ -86,7 +86,13 @@ static int64_t recover(void)
     (void)test_host_send_message(node, OP(RECOVERY_STEPS), &steps.base);
     nk_buf_deinit(&encoded);
     cr_assert_eq(test_cluster_leader(&cluster, 5000), SURVIVOR);
+}
 
+/* Promotes the survivor, and returns the keyspace's revision. */
+static int64_t recover(void)
+{
+    promote_survivor();
+    struct test_host *node = &cluster.hosts[SURVIVOR];
     read_message *request = test_read_status();
     request->keyspace = test_host_key(node, "default");
     return await_revision(SURVIVOR,
@@ -110,4 +116,73 @@ Test(shardhost_recovery, a_keyspace_in_the_log_makes_a_recovery_raise_the_revisi
     const struct host *host = cluster.hosts[SURVIVOR].role;
     cr_assert_not(kv_has_revisions(host->by_shard[TEST_HOST_SHARD]->kv));
     cr_expect_gt(recover(), lost_revision);
+}
+
+/* ---- Log time ---- */
+
+/* Writes a key with a TTL of three hours, and lets the hosts save their clock anchors. Returns the
+ * time of the write. */
+static uint64_t put_expiring_key(void)
+{
+    uint64_t put_us = cluster.hosts[SURVIVOR].fake.now_us;
+    uint64_t put = test_host_send_put_with_ttl(&cluster.hosts[0], "key", 3 * HOUR_MS);
+    test_cluster_run(&cluster, 2500);
+    cr_assert_eq(test_host_err(&cluster.hosts[0], put), NK_OK);
+    return put_us;
+}
+
+/* Kills all hosts, and starts the survivor an hour later. Its wall clock gains `jump_ms` in the
+ * meantime. */
+static void restart_survivor_after_outage(uint64_t jump_ms)
+{
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_kill(&cluster, at);
+        fake_env_advance(&cluster.hosts[at].fake, HOUR_MS);
+    }
+    cluster.hosts[SURVIVOR].fake.wall_ms += jump_ms;
+    test_cluster_start(&cluster, SURVIVOR);
+    test_cluster_run(&cluster, 500);
+}
+
+/* Checks that the key expires neither early nor more than two seconds late after a recovery. */
+static void expect_accurate_ttl_after_recovery(uint64_t put_us)
+{
+    struct test_host *node = &cluster.hosts[SURVIVOR];
+    promote_survivor();
+    uint64_t get = test_host_send_get(node, "key", "");
+    test_cluster_run(&cluster, 10);
+    const Norikv__V1__GetResponse *response = test_host_get_response(node, get);
+    cr_assert_gt(response->n_meta, 0, "the key has expired");
+    uint64_t lifetime_ms =
+        strtoull(response->meta[0]->value, NULL, 10) + (node->fake.now_us - put_us) / NK_US_PER_MS;
+    cr_expect_geq(lifetime_ms, 3 * HOUR_MS);
+    cr_expect_leq(lifetime_ms, 3 * HOUR_MS + 2000);
+}
+
+Test(shardhost_recovery, an_outage_counts_toward_ttls_despite_a_constant_clock_error)
+{
+    cluster.hosts[SURVIVOR].fake.wall_ms += 24 * HOUR_MS;
+    uint64_t put_us = put_expiring_key();
+    restart_survivor_after_outage(0);
+    expect_accurate_ttl_after_recovery(put_us);
+}
+
+Test(shardhost_recovery, a_clock_that_was_corrected_after_the_restart_does_not_expire_keys)
+{
+    uint64_t put_us = put_expiring_key();
+    restart_survivor_after_outage(24 * HOUR_MS);
+    cluster.hosts[SURVIVOR].fake.wall_ms -= 24 * HOUR_MS;
+    expect_accurate_ttl_after_recovery(put_us);
+}
+
+Test(shardhost_recovery, a_survivor_that_has_followed_a_leader_ignores_its_wall_clock)
+{
+    uint64_t put_us = put_expiring_key();
+    test_cluster_kill(&cluster, SURVIVOR);
+    cluster.hosts[SURVIVOR].fake.wall_ms += 24 * HOUR_MS;
+    test_cluster_start(&cluster, SURVIVOR);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "other", "1"), NK_OK);
+    test_cluster_run(&cluster, 2000);
+    (void)lose_write();
+    expect_accurate_ttl_after_recovery(put_us);
 }

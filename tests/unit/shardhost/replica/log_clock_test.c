@@ -82,6 +82,21 @@ Test(log_clock, a_sole_voter_continues_from_the_last_stamp_and_its_wall_clock)
     }
 }
 
+Test(log_clock, a_recovery_continues_from_the_lowest_time_of_the_survivors)
+{
+    struct log_clock clock;
+    start_replica(&clock);
+    cr_expect_eq(log_clock_survivor_ms(&clock, 0, 0), STAMP_MS);
+    log_clock_set_estimate(&clock, (struct log_time){3 * HOUR_MS, 4}, 0);
+    cr_expect_eq(log_clock_survivor_ms(&clock, HOUR_MS, 0), 2 * HOUR_MS);
+    cr_expect_eq(log_clock_survivor_ms(&clock, 4 * HOUR_MS, 0), STAMP_MS);
+    report(&clock, 7, 2, (struct log_time){4 * HOUR_MS, 4});
+    cr_expect_eq(log_clock_survivor_ms(&clock, 0, 0), 3 * HOUR_MS);
+    report(&clock, 7, 3, (struct log_time){HOUR_MS, 4});
+    cr_expect_eq(log_clock_survivor_ms(&clock, 0, 0), HOUR_MS);
+    log_clock_deinit(&clock);
+}
+
 Test(log_clock, a_new_shard_starts_at_the_wall_clock_but_a_shard_with_lost_data_does_not)
 {
     struct log_clock clock;
