@@ -196,6 +196,14 @@ groups:
           action: "Check the disk. Do not stop another node until the replicas have been repaired."
           runbook: deploy/docs/troubleshooting.md#a-replica-is-corrupt
 
+      - alert: NorikvMemoryCorrupt
+        expr: increase(lsm_block_cache_corrupt_blocks_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "cached blocks on {{ $labels.node_id }} have changed in memory"
+          action: "Run `norikvctl compare --all`, and test the memory of the machine."
+          runbook: deploy/docs/troubleshooting.md#a-replica-is-corrupt
+
       - alert: NorikvReplicasDiverged
         expr: shardhost_diverged_shards > 0
         labels: {severity: critical}

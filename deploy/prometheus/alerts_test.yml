@@ -311,6 +311,21 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-replica-is-corrupt
 
   - interval: 1m
+    name: NorikvMemoryCorrupt
+    input_series:
+      - {series: 'lsm_block_cache_corrupt_blocks_total{node_id="node0"}', values: '0x5 1x15'}
+      - {series: 'lsm_block_cache_corrupt_blocks_total{node_id="node1"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: NorikvMemoryCorrupt
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "cached blocks on node0 have changed in memory"
+              action: "Run `norikvctl compare --all`, and test the memory of the machine."
+              runbook: deploy/docs/troubleshooting.md#a-replica-is-corrupt
+
+  - interval: 1m
     name: NorikvReplicasDiverged
     input_series:
       - {series: 'shardhost_diverged_shards{node_id="node0"}', values: '2x20'}

@@ -116,6 +116,9 @@ uint64_t scrub_tick(struct host *host)
         return scrub->due_us;
     }
     struct replica *replica = host->by_shard[scrub->shard];
+    if (scrub->table == 0) {
+        lsm_forget_empty_ranges(replica->db);
+    }
     scrub->tables = lsm_checkpoint_begin(replica->db);
     scrub->job = (struct nk_job){.run = verify_table_run, .done = verify_table_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &scrub->job) == NK_OK) {

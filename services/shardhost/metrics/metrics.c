@@ -338,6 +338,10 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                         &lsm->cache_hits);
     nk_registry_counter(registry, "lsm_block_cache_misses_total", "Number of block cache misses.",
                         &lsm->cache_misses);
+    nk_registry_counter(registry, "lsm_block_cache_corrupt_blocks_total",
+                        "Number of cached blocks that were evicted because they had changed in "
+                        "memory.",
+                        &lsm->cache_corrupt_blocks);
     nk_registry_gauge(registry, "lsm_block_cache_bytes",
                       "Current size of the block cache in bytes.", &lsm->cache_bytes);
     nk_registry_gauge(registry, "lsm_block_cache_capacity_bytes",

@@ -18,6 +18,7 @@ struct data_hash {
     /* The worker owns these fields while the job is running. `err` is NK_NOT_FOUND at the end of
      * the data, and NK_OK before. */
     struct nk_job job;
+    size_t checked_table_count;
     struct kv_records records;
     uint64_t hash;
     uint64_t slice_bytes;
@@ -67,6 +68,7 @@ void data_hash_begin(struct replica *replica, const struct data_hash_request *re
     computation->reported_us = host_now_us(replica->host);
     kv_reader_acquire(replica->kv, &computation->reader);
     replica_pin_tables(replica);
+    lsm_forget_empty_ranges(replica->db);
     nk_list_init(&computation->link);
     nk_list_append(&replica->host->data_hashes->queue, &computation->link);
     replica->data_hash = computation;
@@ -76,7 +78,15 @@ static void hash_slice_run(struct nk_job *job)
 {
     struct data_hash *computation = NK_CONTAINER_OF(job, struct data_hash, job);
     struct kv_records *records = &computation->records;
+
+    /* The hash covers the files, but clients also read the copies in memory. The first slices
+     * therefore verify those copies, one table at a time. */
     if (records->iter == NULL) {
+        computation->err = lsm_snapshot_check_memory(computation->reader.snapshot,
+                                                     computation->checked_table_count++);
+        if (computation->err != NK_NOT_FOUND) {
+            return;
+        }
         kv_records_open(&computation->reader, (struct nk_bytes){0}, records);
     }
     uint64_t start_bytes = records->read_bytes;

@@ -31,6 +31,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/crc32c.h"
 #include "common/base/units.h"
 #include "common/base/warm.h"
 
@@ -124,6 +125,12 @@ static bool try_latch(struct cache_shard *shard)
     return false;
 }
 
+static void await_latch(struct cache_shard *shard)
+{
+    while (!try_latch(shard)) {
+    }
+}
+
 static void unlatch(struct cache_shard *shard)
 {
     atomic_flag_clear_explicit(&shard->latch, memory_order_release);
@@ -139,6 +146,16 @@ struct lsm_cached *lsm_cached_new(size_t size)
     nk_list_init(&block->queue);
     block->size = size;
     return block;
+}
+
+void lsm_cached_seal(struct lsm_cached *block)
+{
+    block->checksum = nk_crc32c(lsm_cached_bytes(block));
+}
+
+bool lsm_cached_is_corrupt(const struct lsm_cached *block)
+{
+    return block->checksum != nk_crc32c(lsm_cached_bytes(block));
 }
 
 void lsm_cached_release(struct lsm_cached **block)
@@ -378,6 +395,27 @@ void lsm_cache_erase(struct lsm_cache *cache, uint64_t table, uint64_t offset)
         }
         unlatch(shard);
     }
+}
+
+void lsm_cache_evict_if_corrupt(struct lsm_cache *cache, uint64_t table, uint64_t offset)
+{
+    uint64_t hash = hash_block_key(table, offset);
+    struct cache_shard *shard = shard_of(cache, hash);
+    await_latch(shard);
+    struct lsm_cached *block = *find_slot(shard, hash, table, offset);
+    if (block != NULL) {
+        atomic_fetch_add_explicit(&block->references, 1, memory_order_relaxed);
+    }
+    unlatch(shard);
+    if (block != NULL && lsm_cached_is_corrupt(block)) {
+        nk_counter_add(&cache->stats->cache_corrupt_blocks, 1);
+        await_latch(shard);
+        if (nk_list_linked(&block->queue)) {
+            remove_block(cache, shard, block, false);
+        }
+        unlatch(shard);
+    }
+    lsm_cached_release(&block);
 }
 
 /* ---- Opening and closing ---- */

@@ -3,8 +3,8 @@
 /* The block cache, which holds the data, index and filter blocks of all databases within one
  * capacity limit.
  *
- * All functions are thread-safe and never block. If a cache shard is contended, a lookup is treated
- * as a miss and an insertion is skipped. */
+ * All functions are thread-safe, and only lsm_cache_evict_if_corrupt waits for other threads. If a
+ * cache shard is contended, a lookup is treated as a miss and an insertion is skipped. */
 
 #include <stdatomic.h>
 
@@ -15,6 +15,9 @@
  * insertion. */
 struct lsm_cached {
     _Atomic uint32_t references;
+
+    /* The CRC-32C of `data`, which lsm_cached_seal sets. */
+    uint32_t checksum;
 
     /* The S3-FIFO access counter, the queue membership and the enum lsm_cache_class, which are
      * protected by the shard's latch. */
@@ -70,6 +73,12 @@ void lsm_cache_warm(struct lsm_cache *cache, uint64_t table, uint64_t offset, un
 /* Allocates an uncached block with uninitialized data. The caller owns the only reference. */
 struct lsm_cached *lsm_cached_new(size_t size);
 
+/* Records the checksum of a block whose data is complete. */
+void lsm_cached_seal(struct lsm_cached *block);
+
+/* Returns whether the data of a block has changed since lsm_cached_seal. */
+bool lsm_cached_is_corrupt(const struct lsm_cached *block);
+
 /* Tries to insert a block. On success, the cache takes its own reference. If the block is already
  * cached, *block is released and replaced with a reference to the cached copy. */
 void lsm_cache_insert(struct lsm_cache *cache, uint64_t table, uint64_t offset,
@@ -82,6 +91,10 @@ void lsm_cache_unreserve(struct lsm_cache *cache, size_t bytes);
 
 /* Removes a block from the cache. Does nothing if the block is absent or its shard is contended. */
 void lsm_cache_erase(struct lsm_cache *cache, uint64_t table, uint64_t offset);
+
+/* Removes a block if it is cached and corrupt. The call does not count as an access. It waits if
+ * the block's shard is contended, so it must not be made on the event loop thread. */
+void lsm_cache_evict_if_corrupt(struct lsm_cache *cache, uint64_t table, uint64_t offset);
 
 /* Releases a reference and sets *block to NULL. Does nothing if *block is NULL. */
 void lsm_cached_release(struct lsm_cached **block);

@@ -198,26 +198,33 @@ enum nk_err lsm_checkpoint_save(const struct lsm_checkpoint *checkpoint, const c
 
 /* ---- Verifying (any thread) ---- */
 
-/* Verifies a table through a new table object, because the database's object may have cached blocks
- * that were read before the file became corrupt. */
-static enum nk_err check_table(struct lsm_db *db, const struct lsm_table_meta *meta)
+/* The file is verified through a new table object, because the database's object may have cached
+ * blocks that were read before the file became corrupt. */
+static enum nk_err check_table(struct lsm_db *db, struct lsm_table *table)
 {
-    struct lsm_table *table;
-    lsm_table_new(&db->engine->io, db->versions.directory, db->versions.faults, meta, &table);
-    enum nk_err err = lsm_table_check(table);
-    lsm_table_release(&table);
+    enum nk_err err = lsm_table_check_memory(table);
+    if (err != NK_OK) {
+        return err;
+    }
+    struct lsm_table *uncached;
+    lsm_table_new(&db->engine->io, db->versions.directory, db->versions.faults,
+                  lsm_table_meta(table), &uncached);
+    err = lsm_table_check(uncached);
+    lsm_table_release(&uncached);
     return err;
 }
 
 /* Returns the table with the highest number that does not exceed `number`, or NULL. */
-static const struct lsm_table_meta *find_table(const struct lsm_version *version, uint64_t number)
+static struct lsm_table *find_table(const struct lsm_version *version, uint64_t number)
 {
-    const struct lsm_table_meta *found = NULL;
+    struct lsm_table *found = NULL;
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
         for (size_t t = 0; t < version->levels[i].count; t++) {
-            const struct lsm_table_meta *meta = lsm_table_meta(version->levels[i].tables[t]);
-            if (meta->number <= number && (found == NULL || meta->number > found->number)) {
-                found = meta;
+            struct lsm_table *table = version->levels[i].tables[t];
+            uint64_t candidate = lsm_table_meta(table)->number;
+            if (candidate <= number &&
+                (found == NULL || candidate > lsm_table_meta(found)->number)) {
+                found = table;
             }
         }
     }
@@ -227,17 +234,18 @@ static const struct lsm_table_meta *find_table(const struct lsm_version *version
 enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint, const char *file)
 {
     uint64_t number;
-    const struct lsm_table_meta *meta =
+    struct lsm_table *table =
         lsm_table_name_parse(file, &number) ? find_table(checkpoint->version, number) : NULL;
-    return meta != NULL && meta->number == number ? check_table(checkpoint->db, meta) : NK_OK;
+    bool found = table != NULL && lsm_table_meta(table)->number == number;
+    return found ? check_table(checkpoint->db, table) : NK_OK;
 }
 
 enum nk_err lsm_checkpoint_check_next(const struct lsm_checkpoint *checkpoint, uint64_t *number,
                                       uint64_t *out_bytes)
 {
-    const struct lsm_table_meta *meta =
+    struct lsm_table *table =
         find_table(checkpoint->version, *number != 0 ? *number - 1 : UINT64_MAX);
-    *number = meta != NULL ? meta->number : 0;
-    *out_bytes = meta != NULL ? meta->size_bytes : 0;
-    return meta != NULL ? check_table(checkpoint->db, meta) : NK_OK;
+    *number = table != NULL ? lsm_table_meta(table)->number : 0;
+    *out_bytes = table != NULL ? lsm_table_meta(table)->size_bytes : 0;
+    return table != NULL ? check_table(checkpoint->db, table) : NK_OK;
 }

@@ -12,8 +12,8 @@
  *
  * All functions must be called on a single event loop thread unless their comments say otherwise.
  * In particular, lsm_work, lsm_snapshot_get and iterators may run concurrently on worker threads.
- * No thread ever waits for another; for example, a lookup in a contended cache shard is treated as
- * a miss. Only functions that are documented as blocking access the disk.
+ * No read or write waits for another thread; for example, a lookup in a contended cache shard is
+ * treated as a miss. Only functions that are documented as blocking access the disk.
  *
  * Sources: O'Neil et al., "The Log-Structured Merge-Tree", 1996; LevelDB's table format. */
 
@@ -125,6 +125,9 @@ struct lsm_stats {
 
     /* The stored size of the blocks that lookups and iterators have read from disk. */
     struct nk_counter cache_miss_bytes;
+
+    /* The number of blocks that were evicted because they had changed in memory. */
+    struct nk_counter cache_corrupt_blocks;
     struct nk_gauge memtable_bytes;
 
     /* The size of all table files on disk, including unfinished and obsolete ones. */
@@ -513,6 +516,14 @@ enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
                              enum lsm_reach reach, struct lsm_entry *out_entry,
                              struct nk_buf *out_value);
 
+/* Verifies the parts of one table that are in memory, and evicts the corrupt blocks. The tables of
+ * the snapshot are numbered from 0, and NK_NOT_FOUND is returned after the last one.
+ *
+ * May return NK_BUSY, or NK_CORRUPT or NK_IO with details in lsm_last_fault. Blocks on disk I/O,
+ * and may be called on any thread. */
+NK_MUST_CHECK enum nk_err lsm_snapshot_check_memory(const struct lsm_snapshot *snapshot,
+                                                    size_t table);
+
 /* A bidirectional iterator over the newest record of each key in a snapshot, including tombstones,
  * in bytewise key order. The iterator is positioned between two records. lsm_iter_next returns the
  * following record and moves past it, and lsm_iter_prev does the same for the preceding record.
@@ -604,6 +615,9 @@ bool lsm_narrow_range(struct lsm_db *db, struct nk_key_range *range);
 /* Reports that the snapshot has only dead records in `range`. */
 void lsm_report_empty_range(const struct lsm_snapshot *snapshot, struct nk_key_range range);
 
+/* Discards the reported empty ranges, which have no checksum that could be verified. */
+void lsm_forget_empty_ranges(struct lsm_db *db);
+
 /* Charges `count` skipped records to the memtable or table that holds the record which the iterator
  * has just returned. That record is either dead or shadows the skipped records. */
 void lsm_iter_charge_skipped(struct lsm_iter *iter, uint64_t count);
@@ -663,9 +677,9 @@ NK_MUST_CHECK enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *check
 NK_MUST_CHECK enum nk_err lsm_checkpoint_save(const struct lsm_checkpoint *checkpoint,
                                               const char *directory);
 
-/* Verifies the checksums of the table named `file`. Returns NK_OK if the checkpoint has no such
- * table. May return NK_BUSY, or NK_CORRUPT or NK_IO with details in lsm_last_fault. Blocks on disk
- * I/O, and may be called on any thread. */
+/* Verifies the checksums of the table named `file`, on disk and as in lsm_snapshot_check_memory.
+ * Returns NK_OK if the checkpoint has no such table. May return NK_BUSY, or NK_CORRUPT or NK_IO
+ * with details in lsm_last_fault. Blocks on disk I/O, and may be called on any thread. */
 NK_MUST_CHECK enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint,
                                                const char *file);
 

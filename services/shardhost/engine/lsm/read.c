@@ -6,6 +6,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "services/shardhost/engine/lsm/filter.h"
+#include "services/shardhost/engine/lsm/table_check.h"
 #include "services/shardhost/engine/lsm/table_reader.h"
 
 static enum nk_err get_from_superversion(const struct lsm_db *db,
@@ -161,6 +162,18 @@ void lsm_snapshot_list_retained(const struct lsm_snapshot *snapshot,
             }
         }
     }
+}
+
+enum nk_err lsm_snapshot_check_memory(const struct lsm_snapshot *snapshot, size_t table)
+{
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &snapshot->superversion->version->levels[i];
+        if (table < level->count) {
+            return lsm_table_check_memory(level->tables[table]);
+        }
+        table -= level->count;
+    }
+    return NK_NOT_FOUND;
 }
 
 void lsm_snapshot_release(struct lsm_snapshot **snapshot)

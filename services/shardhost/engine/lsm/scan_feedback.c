@@ -58,6 +58,11 @@ void lsm_report_empty_range(const struct lsm_snapshot *snapshot, struct nk_key_r
     lsm_empty_ranges_add(&db->empty_ranges, range);
 }
 
+void lsm_forget_empty_ranges(struct lsm_db *db)
+{
+    lsm_empty_ranges_clear(&db->empty_ranges);
+}
+
 /* ---- Compactions ---- */
 
 static uint64_t cost_of(uint64_t input_bytes)
@@ -160,6 +165,6 @@ void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_k
 
 void lsm_db_reset_scan_feedback(struct lsm_db *db)
 {
-    lsm_empty_ranges_clear(&db->empty_ranges);
+    lsm_forget_empty_ranges(db);
     db->skipped.flush_index = 0;
 }

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/crc32c.h"
 #include "common/base/warm.h"
 #include "services/shardhost/engine/lsm/compress.h"
 #include "services/shardhost/engine/lsm/names.h"
@@ -14,9 +15,17 @@
  * lifetime. */
 typedef _Atomic(struct lsm_cached *) pin;
 
+/* A corrupt block that has been removed from its pin. It is freed with the table, because readers
+ * use a pinned block without a reference. */
+struct retired_block {
+    struct nk_mpsc_node node;
+    pin block;
+};
+
 /* The part of a table that depends on its footer. */
 struct layout {
     struct lsm_footer footer;
+    uint32_t footer_checksum;
 
     /* One element for each filter partition. A partition is pinned when it is first used, so that a
      * filter that the workload does not need can be evicted. */
@@ -25,6 +34,9 @@ struct layout {
 
 struct lsm_table {
     _Atomic uint32_t references;
+
+    /* The checksum of `meta` and `keys`. */
+    uint32_t meta_checksum;
     _Atomic uint64_t skipped_count;
     const struct lsm_io *io;
     const char *directory;
@@ -36,6 +48,7 @@ struct lsm_table {
     struct lsm_obsolete *obsolete;
     struct nk_mpsc_node obsolete_node;
     struct lsm_open_file *file;
+    struct nk_mpsc retired_blocks;
     pin top;
 
     /* NULL until the footer is first read. */
@@ -48,6 +61,18 @@ struct lsm_table {
 
 /* ---- Creation and destruction ---- */
 
+static uint32_t checksum_of_meta(const struct lsm_table *table)
+{
+    size_t key_bytes = table->meta.smallest.size + table->meta.largest.size;
+    return nk_crc32c_extend(nk_crc32c(nk_bytes_of(&table->meta, sizeof table->meta)),
+                            nk_bytes_of(table->keys, key_bytes));
+}
+
+static uint32_t checksum_of_footer(const struct layout *layout)
+{
+    return nk_crc32c(nk_bytes_of(&layout->footer, sizeof layout->footer));
+}
+
 void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fault_box *faults,
                    const struct lsm_table_meta *meta, struct lsm_table **out_table)
 {
@@ -57,6 +82,7 @@ void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fa
     atomic_init(&table->skipped_count, 0);
     atomic_init(&table->top, NULL);
     atomic_init(&table->layout, NULL);
+    nk_mpsc_init(&table->retired_blocks);
     table->file = lsm_open_file_new();
     table->io = io;
     table->directory = directory;
@@ -67,6 +93,7 @@ void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fa
     memcpy(table->keys + meta->smallest.size, meta->largest.data, meta->largest.size);
     table->meta.smallest = nk_bytes_of(table->keys, meta->smallest.size);
     table->meta.largest = nk_bytes_of(table->keys + meta->smallest.size, meta->largest.size);
+    table->meta_checksum = checksum_of_meta(table);
     nk_gauge_add(&io->stats->file_bytes, (int64_t)meta->size_bytes);
     *out_table = table;
 }
@@ -116,6 +143,12 @@ static void close_table(struct lsm_table *table)
         nk_free(layout);
     }
     unpin_block(table, &table->top);
+    for (struct nk_mpsc_node *node = nk_mpsc_take_all(&table->retired_blocks); node != NULL;) {
+        struct retired_block *retired = NK_CONTAINER_OF(node, struct retired_block, node);
+        node = node->next;
+        unpin_block(table, &retired->block);
+        nk_free(retired);
+    }
     lsm_files_remove(table->io->files, &table->file);
 }
 
@@ -409,6 +442,7 @@ static struct layout *set_footer(struct lsm_table *table, const struct lsm_foote
     size_t count = lsm_footer_partition_count(footer);
     struct layout *layout = nk_alloc(sizeof *layout + count * sizeof(pin));
     layout->footer = *footer;
+    layout->footer_checksum = checksum_of_footer(layout);
     for (size_t i = 0; i < count; i++) {
         atomic_init(&layout->partitions[i], NULL);
     }
@@ -489,7 +523,9 @@ static enum nk_err read_block(struct lsm_table *table, struct lsm_handle handle,
         *out_block = lsm_cached_new(raw_size);
         err = decompress_block(table, handle, stored, type, (*out_block)->data, raw_size);
     }
-    if (err != NK_OK) {
+    if (err == NK_OK) {
+        lsm_cached_seal(*out_block);
+    } else {
         lsm_cached_release(out_block);
     }
     if (stored != on_stack) {
@@ -635,6 +671,44 @@ bool lsm_table_hash_range(const struct lsm_table *table, struct nk_key_range ran
     return true;
 }
 
+/* ---- Verification ---- */
+
+void lsm_table_evict_if_corrupt(struct lsm_table *table, struct lsm_handle handle)
+{
+    lsm_cache_evict_if_corrupt(table->io->cache, table->cache_id, handle.offset);
+}
+
+static void check_pinnable_block(struct lsm_table *table, pin *slot, struct lsm_handle handle)
+{
+    lsm_table_evict_if_corrupt(table, handle);
+    struct lsm_cached *block = atomic_load_explicit(slot, memory_order_acquire);
+    if (block != NULL && lsm_cached_is_corrupt(block) &&
+        atomic_compare_exchange_strong(slot, &block, NULL)) {
+        nk_counter_add(&table->io->stats->cache_corrupt_blocks, 1);
+        struct retired_block *retired = nk_alloc(sizeof *retired);
+        atomic_init(&retired->block, block);
+        (void)nk_mpsc_push(&table->retired_blocks, &retired->node);
+    }
+}
+
+enum nk_err lsm_table_check_metadata(struct lsm_table *table)
+{
+    struct layout *layout = atomic_load_explicit(&table->layout, memory_order_acquire);
+    if (table->meta_checksum != checksum_of_meta(table) ||
+        (layout != NULL && layout->footer_checksum != checksum_of_footer(layout))) {
+        return lsm_table_fault(table, NK_CORRUPT, 0, "table metadata has changed in memory");
+    }
+    if (layout == NULL) {
+        return NK_OK;
+    }
+    for (size_t i = 0; i < lsm_footer_partition_count(&layout->footer); i++) {
+        check_pinnable_block(table, &layout->partitions[i],
+                             lsm_footer_partition(&layout->footer, i));
+    }
+    check_pinnable_block(table, &table->top, layout->footer.index);
+    return NK_OK;
+}
+
 /* ---- New tables ---- */
 
 void lsm_table_adopt(struct lsm_table *table, struct nk_file **file,
@@ -651,6 +725,7 @@ static struct lsm_cached *copy_block(struct nk_bytes raw)
 {
     struct lsm_cached *block = lsm_cached_new(raw.size);
     memcpy(block->data, raw.data, raw.size);
+    lsm_cached_seal(block);
     return block;
 }
 

@@ -241,6 +241,16 @@ NK_MUST_CHECK enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_h
 enum nk_err lsm_table_fault(struct lsm_table *table, enum nk_err err, uint64_t offset,
                             const char *what);
 
+/* ---- For table_check.c ---- */
+
+/* Calls lsm_cache_evict_if_corrupt for a block of the table. */
+void lsm_table_evict_if_corrupt(struct lsm_table *table, struct lsm_handle handle);
+
+/* Verifies the copies of the filters and of the top-level index, and evicts those that are corrupt.
+ * Returns NK_CORRUPT if the metadata or the footer has changed in memory, because they cannot be
+ * replaced while the table is open. */
+NK_MUST_CHECK enum nk_err lsm_table_check_metadata(struct lsm_table *table);
+
 /* ---- For table_builder.c ---- */
 
 /* Transfers the newly written file and its footer to the table. This function and the next two,

@@ -41,8 +41,7 @@ static enum nk_err for_each_handle(struct check *check, struct lsm_handle handle
     struct lsm_lookup lookup = {.reach = LSM_DISK, .bypass_cache = true};
     struct lsm_cached *block = NULL;
     struct lsm_block_cursor cursor;
-    enum nk_err err =
-        lsm_table_block(check->table, handle, LSM_CACHE_HIGH_PRIORITY, &lookup, &block);
+    enum nk_err err = lsm_table_block(check->table, handle, LSM_CACHE_TRANSIENT, &lookup, &block);
     if (err != NK_OK) {
         return err;
     }
@@ -93,4 +92,32 @@ enum nk_err lsm_table_check(struct lsm_table *table)
     }
     nk_buf_deinit(&check.stored);
     return err;
+}
+
+/* ---- Copies in memory ---- */
+
+static enum nk_err verify_cached_block(struct check *check, struct lsm_handle handle)
+{
+    lsm_table_evict_if_corrupt(check->table, handle);
+    return NK_OK;
+}
+
+/* The index block is verified first, because its cached copy then supplies the handles. */
+static enum nk_err verify_cached_index_block(struct check *check, struct lsm_handle handle)
+{
+    lsm_table_evict_if_corrupt(check->table, handle);
+    return for_each_handle(check, handle, verify_cached_block);
+}
+
+enum nk_err lsm_table_check_memory(struct lsm_table *table)
+{
+    const struct lsm_footer *footer = NULL;
+    enum nk_err err = lsm_table_check_metadata(table);
+
+    /* No block is read before the footer. */
+    if (err != NK_OK || lsm_table_footer(table, LSM_MEMORY, &footer) != NK_OK) {
+        return err;
+    }
+    struct check check = {.table = table, .footer = *footer};
+    return for_each_handle(&check, footer->index, verify_cached_index_block);
 }

@@ -1174,6 +1174,31 @@ Test(shardhost_verification, compaction_does_not_change_the_data_hash)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_verification, data_round_evicts_a_value_that_has_changed_in_the_cache)
+{
+    open_cluster_between_data_rounds();
+    lsm_request_flush(replica_at(0)->db);
+    test_cluster_run(&cluster, 20);
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(replica_at(0)->db);
+    struct lsm_iter *iter;
+    lsm_iter_open(snapshot, (struct nk_bytes){0}, (struct nk_bytes){0}, &iter);
+    struct nk_bytes key;
+    struct nk_bytes value;
+    while (lsm_iter_next(iter, &key, &(struct lsm_entry){0}, &value) == NK_OK) {
+        if (nk_bytes_equal(value, nk_bytes_of_string("1"))) {
+            *(uint8_t *)(uintptr_t)value.data = '9';
+        }
+    }
+    lsm_iter_close(&iter);
+    lsm_snapshot_release(&snapshot);
+    cr_assert_str_eq(test_cluster_get(&cluster, 0, "a", ""), "9");
+    comparison_start_data_round(replica_at(0), false);
+    test_cluster_run(&cluster, 100);
+    cr_expect_str_eq(test_cluster_get(&cluster, 0, "a", ""), "1");
+    expect_mismatches("", "", "");
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, periodic_round_outlasts_its_timeout_and_obeys_the_rate_limit)
 {
     open_cluster_between_data_rounds();
