@@ -335,7 +335,6 @@ static enum scan_snapshot_use snapshot_use_of(const scan_request *message)
 static void set_options(struct scan *scan, const scan_request *message)
 {
     struct host *host = scan->host;
-    size_t iterator_bytes = host->config->memory.scan_bytes - scan_snapshots_borrowed_bytes(host);
     nk_buf_reserve(&scan->bounds, message->start.len + message->end.len + 1);
     nk_buf_append(&scan->bounds, nk_bytes_of(message->start.data, message->start.len));
     nk_buf_append(&scan->bounds, nk_bytes_of(message->end.data, message->end.len));
@@ -348,7 +347,7 @@ static void set_options(struct scan *scan, const scan_request *message)
         .items_max = nk_min_size(message->items_max, NK_SCAN_ITEMS_MAX),
         .bytes_max = nk_min_size(message->bytes_max, NK_SCAN_PAGE_BYTES),
         .work_max = PAGE_WORK,
-        .iterator_bytes_max = iterator_bytes / running_max(host),
+        .iterator_bytes_max = host->config->memory.scan_bytes / running_max(host),
         .probed_runs_max = message->continued ? 0 : PROBED_RUNS_MAX,
     };
 }

@@ -215,6 +215,11 @@ static void prepare_source(const struct scan_shards *set, struct shard *shard)
 {
     struct replica *replica = set->host->by_shard[shard->id];
     replica_pin_tables(replica);
+
+    /* The memtable may be flushed before it is known whether more pages follow. */
+    if (set->options.snapshot_use == SCAN_SNAPSHOT_RETAIN) {
+        lsm_snapshot_retain(shard->source->reader.snapshot);
+    }
     struct read_clock clock = {.now_ms = shard->source->reader.time_ms};
 
     /* Most shards have no key that could expire, and do not need to read the log clock. */

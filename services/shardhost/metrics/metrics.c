@@ -117,9 +117,6 @@ static void add_scan_metrics(struct metrics *metrics, struct nk_registry *regist
                       "Number of snapshots that are retained for the later pages of scans. Several "
                       "scans can share a snapshot.",
                       &metrics->scan_snapshots);
-    nk_registry_gauge(registry, "shardhost_scan_snapshot_memory_bytes",
-                      "Size of the flushed memtables that the snapshots of scans retain.",
-                      &metrics->scan_snapshot_memory_bytes);
     nk_registry_gauge(registry, "shardhost_scan_snapshot_disk_bytes",
                       "Size of the obsolete tables that the snapshots of scans retain.",
                       &metrics->scan_snapshot_disk_bytes);

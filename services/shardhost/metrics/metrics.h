@@ -68,7 +68,6 @@ struct metrics {
     struct nk_counter scan_skipped_records;
     struct nk_counter scanned_shards;
     struct nk_gauge scan_snapshots;
-    struct nk_gauge scan_snapshot_memory_bytes;
     struct nk_gauge scan_snapshot_disk_bytes;
     struct nk_counter evicted_scan_snapshots;
     struct nk_counter lost_scan_snapshots;

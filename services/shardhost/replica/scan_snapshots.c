@@ -1,6 +1,6 @@
-/* A snapshot costs almost nothing until a flush or compaction replaces one of its memtables or
- * tables. Several snapshots of a replica can retain the same object, so each object is charged only
- * to the first of them: once for the host, and once for each user.
+/* A snapshot releases each memtable after its flush, so it costs almost nothing until one of its
+ * tables becomes obsolete. Several snapshots of a replica can retain the same table, so each table
+ * is charged only to the first of them: once for the host, and once for each user.
  *
  * If the host exceeds the limit of a resource, the user that has the most of it loses its least
  * recently used snapshot among those that retain the resource. Snapshots with an active scan are
@@ -13,8 +13,6 @@
 #include "common/base/map.h"
 
 enum resource {
-    /* The size of memtables that have been flushed. */
-    RESOURCE_MEMORY,
     /* The size of obsolete tables. */
     RESOURCE_DISK,
     /* The number of snapshots. */
@@ -105,17 +103,19 @@ static void charge_object(void *ctx, const struct lsm_retained *object)
 {
     struct measurement *measurement = ctx;
     struct scan_snapshot *snapshot = measurement->snapshot;
-    add_charge(snapshot, object->is_table ? RESOURCE_DISK : RESOURCE_MEMORY,
+    add_charge(snapshot, RESOURCE_DISK,
                is_first_charge(measurement, object->identity, NULL) ? object->bytes : 0,
                is_first_charge(measurement, object->identity, snapshot->user) ? object->bytes : 0);
 }
 
+static void release_flushed_memtables(struct replica *replica);
+
 static void measure_replica(struct replica *replica)
 {
+    release_flushed_memtables(replica);
     struct measurement measurement;
     nk_map_init(&measurement.charged);
     NK_LIST_FOR_EACH (struct scan_snapshot, snapshot, &replica->scan_snapshots.list, replica_link) {
-        clear_charge(snapshot, RESOURCE_MEMORY);
         clear_charge(snapshot, RESOURCE_DISK);
         measurement.snapshot = snapshot;
         lsm_snapshot_list_retained(snapshot->tree, charge_object, &measurement);
@@ -160,6 +160,18 @@ void scan_snapshots_release(struct replica *replica)
     }
 }
 
+/* Evicts the snapshots that cannot continue from tables, because their memory has no budget. */
+static void release_flushed_memtables(struct replica *replica)
+{
+    NK_LIST_FOR_EACH_SAFE (struct scan_snapshot, snapshot, &replica->scan_snapshots.list,
+                           replica_link) {
+        if (!lsm_snapshot_release_memtables(snapshot->tree)) {
+            free_snapshot(snapshot);
+            nk_counter_add(&replica->host->metrics.evicted_scan_snapshots, 1);
+        }
+    }
+}
+
 static bool is_evicted_before(const struct scan_snapshot *a, const struct scan_snapshot *b,
                               enum resource resource)
 {
@@ -180,27 +192,6 @@ static void evict_snapshot(struct host *host, enum resource resource)
     NK_ASSERT(victim != NULL);
     free_snapshot(victim);
     nk_counter_add(&host->metrics.evicted_scan_snapshots, 1);
-}
-
-static uint64_t unused_write_buffer_bytes(struct host *host)
-{
-    uint64_t total_bytes = host->config->lsm.write_buffer_total_bytes;
-    return total_bytes - nk_min_u64(lsm_engine_space(host->engine).memtable_bytes, total_bytes);
-}
-
-/* A flushed memtable remains in the write buffer until writes need the memory, so that scans never
- * delay writes. The remainder is borrowed from the iterators of scans, which then reopen more
- * often. */
-static uint64_t memory_limit_bytes(struct host *host)
-{
-    return unused_write_buffer_bytes(host) + host->config->memory.scan_bytes / 2;
-}
-
-uint64_t scan_snapshots_borrowed_bytes(struct host *host)
-{
-    uint64_t bytes = host->scan_snapshots->usage[RESOURCE_MEMORY];
-    return nk_min_u64(bytes - nk_min_u64(unused_write_buffer_bytes(host), bytes),
-                      host->config->memory.scan_bytes / 2);
 }
 
 /* The disk monitor regards obsolete tables as free space, so they must be released long before
@@ -226,7 +217,6 @@ uint64_t scan_snapshots_tick(struct host *host)
     }
     const uint64_t *usage = snapshots->usage;
     nk_gauge_set(&host->metrics.scan_snapshots, (int64_t)usage[RESOURCE_SLOTS]);
-    nk_gauge_set(&host->metrics.scan_snapshot_memory_bytes, (int64_t)usage[RESOURCE_MEMORY]);
     nk_gauge_set(&host->metrics.scan_snapshot_disk_bytes, (int64_t)usage[RESOURCE_DISK]);
     const struct scan_snapshot *oldest = NK_LIST_FIRST(struct scan_snapshot, &snapshots->all, link);
     if (oldest == NULL) {
@@ -234,9 +224,7 @@ uint64_t scan_snapshots_tick(struct host *host)
     }
 
     /* Each eviction requires a new measurement, so a tick evicts only one snapshot. */
-    if (usage[RESOURCE_MEMORY] > memory_limit_bytes(host)) {
-        evict_snapshot(host, RESOURCE_MEMORY);
-    } else if (usage[RESOURCE_DISK] > disk_limit_bytes(&host->disk)) {
+    if (usage[RESOURCE_DISK] > disk_limit_bytes(&host->disk)) {
         evict_snapshot(host, RESOURCE_DISK);
     } else {
         return oldest->used_us + SCAN_SNAPSHOT_IDLE_US;
@@ -278,6 +266,7 @@ static struct scan_snapshot *find_or_add_snapshot(struct replica *replica, uint6
     /* The ID is random, so that it matches no token of an earlier process or of another host. */
     snapshot->id = (nk_prng_next(&host->prng) ^ host->context->incarnation << 1) | 1;
     snapshot->tree = lsm_snapshot_copy(tree, lsm_snapshot_index(tree));
+    lsm_snapshot_retain(snapshot->tree);
     snapshot->index_min = UINT64_MAX;
     snapshot->time_ms_min = UINT64_MAX;
     nk_list_init(&snapshot->link);

@@ -33,8 +33,8 @@ void scan_snapshots_open(struct host *host);
 /* Frees the module. All replicas must have been freed. */
 void scan_snapshots_close(struct host *host);
 
-/* Retains the snapshot that `source` has read for `user`, and returns its point. The caller still
- * has to release the source's reader. */
+/* Retains the snapshot that `source` has read for `user`, and returns its point. The caller must
+ * have called lsm_snapshot_retain for the source's reader, and still has to release it. */
 struct scan_point scan_snapshots_retain(struct replica *replica, uint64_t user,
                                         const struct kv_scan_source *source);
 
@@ -52,9 +52,6 @@ void scan_snapshots_release(struct replica *replica);
 
 /* Notes that background work may have replaced memtables or tables of the replica. */
 void scan_snapshots_invalidate_usage(struct replica *replica);
-
-/* Returns the part of memory.scan_bytes that the snapshots occupy, which is at most half. */
-uint64_t scan_snapshots_borrowed_bytes(struct host *host);
 
 /* Releases idle snapshots and enforces the limits. Returns the deadline for the next call. */
 uint64_t scan_snapshots_tick(struct host *host);

@@ -63,7 +63,7 @@ void lsm_block_builder_add(struct lsm_block_builder *builder, struct nk_bytes ke
     }
     struct nk_bytes last = nk_buf_bytes(&builder->last_key);
     size_t shared = shared_bytes(last, key);
-    if (builder->count > 0) {
+    if (builder->count > 0 && !(builder->repeats_keys && nk_bytes_equal(last, key))) {
         NK_ASSERT(shared < key.size);
         NK_ASSERT(shared == last.size || last.data[shared] < key.data[shared]);
     }

@@ -20,6 +20,9 @@ struct lsm_block_builder {
     /* The offset of the last restart point. */
     size_t restart_at;
     uint32_t count;
+
+    /* The caller may set this field to add the same key several times in a row. */
+    bool repeats_keys;
 };
 
 void lsm_block_builder_init(struct lsm_block_builder *builder, uint32_t restart_interval);

@@ -315,9 +315,9 @@ static struct lsm_db *start_flush(struct lsm_engine *engine)
         return NULL;
     }
     struct lsm_db *db = NK_CONTAINER_OF(engine->flushes.next, struct lsm_db, flushes_node);
-    db->flush.clears = db->immutable[0].clears;
-    db->flush.memtable = db->flush.clears ? NULL : db->immutable[0].memtable;
-    db->flush.position = db->immutable[0].position;
+    const struct lsm_immutable *oldest = &db->immutable[0];
+    lsm_flush_prepare(&db->flush, oldest->clears ? NULL : oldest->memtable, &oldest->position,
+                      oldest->clears);
     return schedule_job(db, &db->jobs[LSM_JOB_FLUSH]);
 }
 

@@ -77,6 +77,9 @@ static void open_iterator(struct lsm_snapshot *snapshot, struct nk_bytes start,
         source_max += levels[i].count > 0;
     }
     lsm_merge_init(&iter->merge, source_max, ahead_bytes);
+    if (superversion->has_replaced_memtable) {
+        iter->merge.table_index_max = snapshot->index_max;
+    }
     iter->merge.scope = ahead_bytes == 0 ? &iter->scope : NULL;
     for (size_t i = 0; i < superversion->memtable_count; i++) {
         lsm_merge_add_memtable(&iter->merge, superversion->memtables[i], snapshot->index_max);

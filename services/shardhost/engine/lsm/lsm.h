@@ -496,16 +496,28 @@ bool lsm_snapshots_share_storage(const struct lsm_snapshot *a, const struct lsm_
  * `index`. The index must not precede or follow all snapshots that have had this storage. */
 struct lsm_snapshot *lsm_snapshot_copy(const struct lsm_snapshot *snapshot, uint64_t index);
 
-/* A memtable or table that the database no longer needs, but that a snapshot contains. */
+/* Prepares a snapshot for lsm_snapshot_release_memtables, by making the flush preserve the records
+ * that the snapshot needs. Must be called before the next commit or background work, unless the
+ * snapshot is a copy with the same index as one that is still retained. */
+void lsm_snapshot_retain(struct lsm_snapshot *snapshot);
+
+/* Replaces the flushed memtables of a retained snapshot with tables, so that it holds no memory
+ * outside the write buffer. The snapshot must have no open iterator. Afterward, it and its new
+ * copies can be read only with iterators.
+ *
+ * Returns false if the snapshot still holds a memtable that the database has released, because the
+ * disk was full or the records were cleared or replaced. */
+bool lsm_snapshot_release_memtables(struct lsm_snapshot *snapshot);
+
+/* A table that the database no longer needs, but that a snapshot contains. */
 struct lsm_retained {
-    /* Equal for the same object in different snapshots. */
+    /* Equal for the same table in different snapshots. */
     const void *identity;
-    bool is_table;
     uint64_t bytes;
 };
 
-/* Calls `visit` for each object that the snapshot retains. The set grows only in lsm_work_ended.
- * Must be called on the event loop thread. */
+/* Calls `visit` for each such table of the snapshot. The set grows only in lsm_work_ended and
+ * lsm_snapshot_release_memtables. Must be called on the event loop thread. */
 void lsm_snapshot_list_retained(const struct lsm_snapshot *snapshot,
                                 void (*visit)(void *visitor, const struct lsm_retained *object),
                                 void *visitor);

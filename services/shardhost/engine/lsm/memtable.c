@@ -107,6 +107,7 @@ struct lsm_memtable {
     uint32_t chunk_count;
     uint32_t chunk_capacity;
     struct nk_prng heights;
+    struct lsm_retention retention;
 
     /* The last node on each level, or NULL if the level is empty. */
     const struct lsm_memtable_node *tails[HEIGHT_MAX];
@@ -746,6 +747,7 @@ void lsm_memtable_release(struct lsm_memtable **memtable)
     NK_ASSERT((*memtable)->references > 0);
     (*memtable)->references--;
     if ((*memtable)->references == 0) {
+        NK_ASSERT((*memtable)->retention.snapshot_count == 0);
         lsm_chunk_return((*memtable)->pool, (*memtable)->chunks_held);
         nk_free(*memtable);
     }
@@ -770,6 +772,11 @@ size_t lsm_memtable_count(const struct lsm_memtable *memtable)
 const struct lsm_memtable_totals *lsm_memtable_totals(const struct lsm_memtable *memtable)
 {
     return &memtable->totals;
+}
+
+struct lsm_retention *lsm_memtable_retention(struct lsm_memtable *memtable)
+{
+    return &memtable->retention;
 }
 
 /* ---- Cursors ---- */
@@ -820,6 +827,12 @@ void lsm_memtable_cursor_next(struct lsm_memtable_cursor *cursor)
     /* Log indexes start at 1, so this skips all versions. */
     skip_versions(cursor, 0);
     skip_invisible(cursor);
+}
+
+void lsm_memtable_cursor_next_version(struct lsm_memtable_cursor *cursor)
+{
+    NK_ASSERT(cursor->node != NULL);
+    cursor->node = next_node(cursor->memtable, cursor->node);
 }
 
 /* Returns the last node that sorts before (key, index), or NULL. */

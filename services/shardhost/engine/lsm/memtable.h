@@ -13,6 +13,7 @@
 
 struct lsm_memtable;
 struct lsm_memtable_node;
+struct lsm_table;
 
 /* Creates an empty memtable. It takes no chunks from `pool` until the first record is added.
  * `seed` determines the heights of the nodes. It must be unpredictable, because a client that knows
@@ -79,6 +80,25 @@ struct lsm_memtable_totals {
 };
 const struct lsm_memtable_totals *lsm_memtable_totals(const struct lsm_memtable *memtable);
 
+/* The state through which retained snapshots (lsm_snapshot_retain) outlive a memtable. It belongs
+ * to the writer. */
+struct lsm_retention {
+    /* The number of retained snapshots that contain the memtable. Unless it is 0, the next two
+     * fields bound their log indexes. The last of these snapshots releases the tables. */
+    size_t snapshot_count;
+    uint64_t index_min;
+    uint64_t index_max;
+
+    /* The table to which the memtable was flushed, which has the newest record of each key. It is
+     * NULL before the flush, and if the tables cannot replace the memtable. */
+    struct lsm_table *newest;
+
+    /* A table with the older records that are visible between the two indexes, or NULL if there are
+     * no such records. It is obsolete from the start. */
+    struct lsm_table *overwritten;
+};
+struct lsm_retention *lsm_memtable_retention(struct lsm_memtable *memtable);
+
 /* Iterates in key order over the newest record of each key whose index is at most `index_max`. */
 struct lsm_memtable_cursor {
     const struct lsm_memtable *memtable;
@@ -99,6 +119,10 @@ void lsm_memtable_cursor_open(struct lsm_memtable_cursor *cursor,
 
 /* Advances to the next key. The cursor must be at a record. */
 void lsm_memtable_cursor_next(struct lsm_memtable_cursor *cursor);
+
+/* Advances to the next record, which may be an older version of the same key, regardless of
+ * `index_max`. The cursor must be at a record. */
+void lsm_memtable_cursor_next_version(struct lsm_memtable_cursor *cursor);
 
 /* Positions the cursor at the last key before `key`, or equal to it if `inclusive` is set. A NULL
  * `key` selects the last key. */

@@ -12,9 +12,9 @@
 
 static enum nk_err seek_source(const struct lsm_merge *merge, struct lsm_merge_source *source,
                                const struct nk_bytes *key, bool inclusive);
-static enum nk_err step_source(struct lsm_merge_source *source, bool forward);
+static enum nk_err step_source(const struct lsm_merge *merge, struct lsm_merge_source *source);
 static void sift_down(struct lsm_merge *merge, size_t at);
-static enum nk_err skip_older(struct lsm_merge *merge);
+static enum nk_err skip_hidden(struct lsm_merge *merge);
 
 void lsm_merge_init(struct lsm_merge *merge, size_t source_max, size_t ahead_bytes)
 {
@@ -23,6 +23,7 @@ void lsm_merge_init(struct lsm_merge *merge, size_t source_max, size_t ahead_byt
     merge->sources = nk_alloc(source_max * (sizeof *merge->sources + sizeof *merge->heap));
     merge->heap = (uint32_t *)(void *)(merge->sources + source_max);
     merge->source_max = source_max;
+    merge->table_index_max = UINT64_MAX;
     for (size_t i = 0; i < source_max; i++) {
         merge->sources[i] = (struct lsm_merge_source){.ahead.size_bytes = ahead_bytes};
     }
@@ -37,6 +38,7 @@ void lsm_merge_deinit(struct lsm_merge *merge)
             nk_free(source->cursor);
         }
         lsm_readahead_deinit(&source->ahead);
+        nk_buf_deinit(&source->repeated_key);
     }
     nk_free(merge->sources);
     memset(merge, 0, sizeof *merge);
@@ -59,6 +61,7 @@ void lsm_merge_add_tables(struct lsm_merge *merge, struct lsm_table *const *tabl
     source->tables = tables;
     source->table_count = count;
     source->scope = merge->scope;
+    source->repeats_keys = lsm_table_meta(tables[0])->repeats_keys;
 }
 
 enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key, bool inclusive,
@@ -88,14 +91,14 @@ enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key, 
     for (size_t at = merge->heap_count; at-- > 0;) {
         sift_down(merge, at);
     }
-    return skip_older(merge);
+    return skip_hidden(merge);
 }
 
 /* Advances the source at heap position `at`, and removes it from the heap if it is exhausted. */
 static enum nk_err advance_source(struct lsm_merge *merge, size_t at)
 {
     merge->passed_count++;
-    enum nk_err err = step_source(&merge->sources[merge->heap[at]], merge->forward);
+    enum nk_err err = step_source(merge, &merge->sources[merge->heap[at]]);
     if (err == NK_NOT_FOUND) {
         merge->heap[at] = merge->heap[--merge->heap_count];
         err = NK_OK;
@@ -109,7 +112,7 @@ static enum nk_err advance_source(struct lsm_merge *merge, size_t at)
 enum nk_err lsm_merge_next(struct lsm_merge *merge)
 {
     enum nk_err err = advance_source(merge, 0);
-    return err == NK_OK ? skip_older(merge) : err;
+    return err == NK_OK ? skip_hidden(merge) : err;
 }
 
 enum nk_err lsm_merge_load_value(struct lsm_merge *merge)
@@ -185,11 +188,26 @@ static bool equals_top(const struct lsm_merge *merge, size_t at)
     return source->prefix == top->prefix && nk_bytes_equal(source->key, top->key);
 }
 
-/* Advances the sources that hold an older record of the top key. All keys on the heap path from the
- * top to such a source are equal, so it is sufficient to check the two children of the top. Returns
- * NK_NOT_FOUND if all sources are exhausted. */
-static enum nk_err skip_older(struct lsm_merge *merge)
+static bool is_too_new(const struct lsm_merge *merge, const struct lsm_merge_source *source)
 {
+    return source->tables != NULL && source->cursor->entry.sequence.index > merge->table_index_max;
+}
+
+/* Advances to the next record that the merge returns, or returns NK_NOT_FOUND if all sources are
+ * exhausted.
+ *
+ * A record that is too new is skipped only when it reaches the top, because every seek would
+ * otherwise pass a whole run of such records. The sources that hold an older record of the top key
+ * are advanced next. All keys on the heap path from the top to such a source are equal, so it is
+ * sufficient to check the two children of the top. */
+static enum nk_err skip_hidden(struct lsm_merge *merge)
+{
+    while (merge->heap_count > 0 && is_too_new(merge, &merge->sources[merge->heap[0]])) {
+        enum nk_err err = advance_source(merge, 0);
+        if (err != NK_OK) {
+            return err;
+        }
+    }
     for (size_t child = 1; child <= 2;) {
         if (child < merge->heap_count && equals_top(merge, child)) {
             merge->shadowed_count++;
@@ -277,11 +295,42 @@ static enum nk_err seek_tables(struct lsm_merge_source *source, const struct nk_
     return settle_in_tables(source, err, forward);
 }
 
+/* Moves the cursor of a table that repeats keys to the newest visible record of its current key,
+ * or to the newest record if all of them are too new. */
+static enum nk_err select_version(const struct lsm_merge *merge, struct lsm_merge_source *source)
+{
+    struct lsm_table_cursor *cursor = source->cursor;
+    nk_buf_clear(&source->repeated_key);
+    nk_buf_append(&source->repeated_key, lsm_table_cursor_key(cursor));
+    set_key(source, nk_buf_bytes(&source->repeated_key));
+    enum nk_err err = merge->forward ? NK_OK : lsm_table_cursor_seek(cursor, source->key);
+    while (err == NK_OK && is_too_new(merge, source)) {
+        err = lsm_table_cursor_next(cursor);
+        if (err == NK_NOT_FOUND ||
+            (err == NK_OK && !nk_bytes_equal(lsm_table_cursor_key(cursor), source->key))) {
+            return lsm_table_cursor_seek(cursor, source->key);
+        }
+    }
+    return err;
+}
+
+/* Moves the cursor of a table that repeats keys past all records of its current key. */
+static enum nk_err step_repeated_key(const struct lsm_merge *merge, struct lsm_merge_source *source)
+{
+    enum nk_err err;
+    do {
+        err = merge->forward ? lsm_table_cursor_next(source->cursor)
+                             : lsm_table_cursor_seek_back(source->cursor, &source->key, false);
+    } while (err == NK_OK && nk_bytes_equal(lsm_table_cursor_key(source->cursor), source->key));
+    return err == NK_OK ? select_version(merge, source) : err;
+}
+
 static enum nk_err seek_source(const struct lsm_merge *merge, struct lsm_merge_source *source,
                                const struct nk_bytes *key, bool inclusive)
 {
     if (source->tables != NULL) {
-        return seek_tables(source, key, inclusive, merge->forward);
+        enum nk_err err = seek_tables(source, key, inclusive, merge->forward);
+        return err == NK_OK && source->repeats_keys ? select_version(merge, source) : err;
     }
     struct lsm_memtable_cursor *cursor = &source->memtable;
     if (merge->forward) {
@@ -292,8 +341,12 @@ static enum nk_err seek_source(const struct lsm_merge *merge, struct lsm_merge_s
     return settle_in_memtable(source);
 }
 
-static enum nk_err step_source(struct lsm_merge_source *source, bool forward)
+static enum nk_err step_source(const struct lsm_merge *merge, struct lsm_merge_source *source)
 {
+    bool forward = merge->forward;
+    if (source->repeats_keys) {
+        return step_repeated_key(merge, source);
+    }
     if (source->tables == NULL) {
         if (forward) {
             lsm_memtable_cursor_next(&source->memtable);

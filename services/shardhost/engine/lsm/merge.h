@@ -25,6 +25,11 @@ struct lsm_merge_source {
     struct lsm_table_cursor *cursor;
     struct lsm_readahead ahead;
 
+    /* Set if the source is a single table that repeats keys. `repeated_key` then holds a copy of
+     * the current key. */
+    bool repeats_keys;
+    struct nk_buf repeated_key;
+
     /* The current key and its lsm_key_prefix. */
     struct nk_bytes key;
     uint64_t prefix;
@@ -48,6 +53,10 @@ struct lsm_merge {
     /* The scope of the table cursors (see struct lsm_table_cursor), or NULL. The caller may set
      * this field before it adds sources. */
     const struct lsm_scope *scope;
+
+    /* Table records with a higher index are ignored. The caller may lower this field before the
+     * first seek. */
+    uint64_t table_index_max;
 
     /* The number of records consumed so far, and how many of them were shadowed by a record in a
      * newer source. */

@@ -48,6 +48,7 @@ enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
                              enum lsm_reach reach, struct lsm_entry *out_entry,
                              struct nk_buf *out_value)
 {
+    NK_ASSERT(!snapshot->superversion->has_replaced_memtable);
     struct lsm_lookup lookup = {.reach = reach};
     return get_from_superversion(snapshot->db, snapshot->superversion, key, snapshot->index_max,
                                  lookup, out_entry, out_value);
@@ -99,6 +100,14 @@ static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_
 
 /* ---- Snapshots ---- */
 
+static struct lsm_superversion *new_superversion(size_t memtable_capacity)
+{
+    struct lsm_superversion *superversion =
+        nk_alloc_zero(1, sizeof *superversion + memtable_capacity * sizeof(struct lsm_memtable *));
+    superversion->references = 1;
+    return superversion;
+}
+
 struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db)
 {
     struct lsm_snapshot *snapshot =
@@ -107,6 +116,7 @@ struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db)
     snapshot->superversion = db->superversion;
     snapshot->superversion->references++;
     snapshot->index_max = db->position.applied.index;
+    snapshot->is_retained = false;
     db->snapshot_count++;
     return snapshot;
 }
@@ -116,6 +126,7 @@ struct lsm_snapshot *lsm_snapshot_copy(const struct lsm_snapshot *snapshot, uint
     struct lsm_snapshot *copy = nk_alloc(sizeof *copy);
     *copy = *snapshot;
     copy->index_max = index;
+    copy->is_retained = false;
     copy->superversion->references++;
     copy->db->snapshot_count++;
     return copy;
@@ -131,6 +142,47 @@ bool lsm_snapshots_share_storage(const struct lsm_snapshot *a, const struct lsm_
     return a->superversion == b->superversion;
 }
 
+/* The flush of an immutable memtable may already have read the bounds. They need not include a new
+ * snapshot, because it sees only the newest record of each key in that memtable. */
+void lsm_snapshot_retain(struct lsm_snapshot *snapshot)
+{
+    NK_ASSERT(!snapshot->is_retained);
+    snapshot->is_retained = true;
+    for (size_t i = 0; i < snapshot->superversion->memtable_count; i++) {
+        struct lsm_retention *retention =
+            lsm_memtable_retention(snapshot->superversion->memtables[i]);
+        if (retention->snapshot_count++ == 0) {
+            retention->index_min = snapshot->index_max;
+        }
+        NK_ASSERT(retention->index_min <= snapshot->index_max);
+        retention->index_max = nk_max_u64(retention->index_max, snapshot->index_max);
+    }
+}
+
+static void end_retention(struct lsm_retention *retention)
+{
+    NK_ASSERT(retention->snapshot_count > 0);
+    if (--retention->snapshot_count == 0) {
+        lsm_table_release(&retention->newest);
+        lsm_table_release(&retention->overwritten);
+    }
+}
+
+/* Returns a copy of `from` in which the tables of `retention` replace the oldest memtable. */
+static struct lsm_superversion *replace_oldest_memtable(const struct lsm_superversion *from,
+                                                        const struct lsm_retention *retention)
+{
+    struct lsm_superversion *to = new_superversion(from->memtable_count - 1);
+    struct lsm_level_table added[] = {{0, retention->newest}, {0, retention->overwritten}};
+    struct lsm_change change = {.added = added, .added_count = added[1].table != NULL ? 2 : 1};
+    lsm_version_apply(from->version, &change, &to->version);
+    to->has_replaced_memtable = true;
+    for (; to->memtable_count < from->memtable_count - 1; to->memtable_count++) {
+        to->memtables[to->memtable_count] = lsm_memtable_ref(from->memtables[to->memtable_count]);
+    }
+    return to;
+}
+
 static bool has_memtable(const struct lsm_db *db, const struct lsm_memtable *memtable)
 {
     for (size_t i = 0; i < db->immutable_count; i++) {
@@ -141,24 +193,36 @@ static bool has_memtable(const struct lsm_db *db, const struct lsm_memtable *mem
     return db->active == memtable;
 }
 
+bool lsm_snapshot_release_memtables(struct lsm_snapshot *snapshot)
+{
+    NK_ASSERT(snapshot->is_retained);
+
+    /* Memtables are flushed from the oldest to the newest. */
+    for (size_t count = snapshot->superversion->memtable_count; count > 0; count--) {
+        struct lsm_memtable *oldest = snapshot->superversion->memtables[count - 1];
+        struct lsm_retention *retention = lsm_memtable_retention(oldest);
+        if (retention->newest == NULL) {
+            return has_memtable(snapshot->db, oldest);
+        }
+        struct lsm_superversion *next = replace_oldest_memtable(snapshot->superversion, retention);
+        end_retention(retention);
+        lsm_superversion_release(&snapshot->superversion);
+        snapshot->superversion = next;
+    }
+    return true;
+}
+
 void lsm_snapshot_list_retained(const struct lsm_snapshot *snapshot,
                                 void (*visit)(void *visitor, const struct lsm_retained *object),
                                 void *visitor)
 {
     const struct lsm_superversion *superversion = snapshot->superversion;
-    for (size_t i = 0; i < superversion->memtable_count; i++) {
-        const struct lsm_memtable *memtable = superversion->memtables[i];
-        if (!has_memtable(snapshot->db, memtable)) {
-            visit(visitor, &(struct lsm_retained){memtable, false, lsm_memtable_bytes(memtable)});
-        }
-    }
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
         const struct lsm_level *level = &superversion->version->levels[i];
         for (size_t t = 0; t < level->count; t++) {
             const struct lsm_table *table = level->tables[t];
             if (lsm_table_is_obsolete(table)) {
-                visit(visitor,
-                      &(struct lsm_retained){table, true, lsm_table_meta(table)->size_bytes});
+                visit(visitor, &(struct lsm_retained){table, lsm_table_meta(table)->size_bytes});
             }
         }
     }
@@ -184,7 +248,11 @@ void lsm_snapshot_release(struct lsm_snapshot **snapshot)
     NK_ASSERT((*snapshot)->db->snapshot_count > 0);
     struct lsm_db *db = (*snapshot)->db;
     db->snapshot_count--;
-    if ((*snapshot)->superversion != db->superversion) {
+    const struct lsm_superversion *superversion = (*snapshot)->superversion;
+    for (size_t i = 0; (*snapshot)->is_retained && i < superversion->memtable_count; i++) {
+        end_retention(lsm_memtable_retention(superversion->memtables[i]));
+    }
+    if (superversion != db->superversion) {
         /* The snapshot may hold the last reference to an obsolete table. */
         lsm_db_changed(db);
     }
@@ -216,10 +284,7 @@ void lsm_superversion_release(struct lsm_superversion **superversion)
 
 void lsm_db_refresh_superversion(struct lsm_db *db)
 {
-    size_t capacity = 1 + db->immutable_count;
-    struct lsm_superversion *superversion =
-        nk_alloc_zero(1, sizeof *superversion + capacity * sizeof(struct lsm_memtable *));
-    superversion->references = 1;
+    struct lsm_superversion *superversion = new_superversion(1 + db->immutable_count);
     if (lsm_db_is_clearing(db)) {
         lsm_version_new(&superversion->version);
     } else {

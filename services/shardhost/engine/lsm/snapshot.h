@@ -9,6 +9,10 @@
 struct lsm_superversion {
     uint32_t references;
     struct lsm_version *version;
+
+    /* Set if level 0 includes the tables of struct lsm_retention in place of a memtable. They can
+     * have records that are newer than the snapshot. */
+    bool has_replaced_memtable;
     size_t memtable_count;
 
     /* The memtables from newest to oldest, starting with the one that was active. */
@@ -19,6 +23,9 @@ struct lsm_snapshot {
     struct lsm_db *db;
     struct lsm_superversion *superversion;
 
-    /* Memtable records with a higher index are invisible to the snapshot. */
+    /* Records with a higher index are invisible to the snapshot. */
     uint64_t index_max;
+
+    /* See lsm_snapshot_retain. */
+    bool is_retained;
 };

@@ -55,6 +55,10 @@ struct lsm_table_meta {
     uint64_t expire_min_ms;
     uint64_t expire_max_ms;
     struct lsm_ephemeral ephemeral;
+
+    /* Set if a key can have several records, from newest to oldest. Such a table is never listed in
+     * a manifest (see struct lsm_retention). */
+    bool repeats_keys;
     struct nk_bytes smallest;
     struct nk_bytes largest;
 };

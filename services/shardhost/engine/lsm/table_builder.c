@@ -209,6 +209,14 @@ void lsm_table_builder_set_time(struct lsm_table_builder *builder, uint64_t time
     builder->time_ms = time_ms;
 }
 
+void lsm_table_builder_repeat_keys(struct lsm_table_builder *builder)
+{
+    builder->meta.repeats_keys = true;
+    builder->data.repeats_keys = true;
+    builder->index.repeats_keys = true;
+    builder->top.repeats_keys = true;
+}
+
 enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_bytes key,
                                   const struct lsm_entry *entry, struct nk_bytes value)
 {
@@ -218,11 +226,13 @@ enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_b
     if (err != NK_OK) {
         return err;
     }
-    if (builder->data_block.is_large) {
-        add_index_entry(builder, nk_buf_bytes(&builder->data.last_key));
-    } else if (builder->data_block.handle.size > 0) {
-        lsm_key_separator(nk_buf_bytes(&builder->data.last_key), key, &builder->separator);
-        add_index_entry(builder, nk_buf_bytes(&builder->separator));
+    if (builder->data_block.handle.size > 0) {
+        struct nk_bytes index_key = nk_buf_bytes(&builder->data.last_key);
+        if (!builder->data_block.is_large && !builder->meta.repeats_keys) {
+            lsm_key_separator(index_key, key, &builder->separator);
+            index_key = nk_buf_bytes(&builder->separator);
+        }
+        add_index_entry(builder, index_key);
     }
     if (is_large) {
         builder->data_block = (struct lsm_index_value){.is_large = true, .entry = *entry};

@@ -47,3 +47,6 @@ void lsm_table_builder_set_time(struct lsm_table_builder *builder, uint64_t time
  * `shadowed_bytes`. */
 void lsm_table_builder_set_shadowed(struct lsm_table_builder *builder, uint64_t shadowed_bytes,
                                     uint64_t tombstone_count);
+
+/* Allows several records with the same key (see lsm_table_meta.repeats_keys). */
+void lsm_table_builder_repeat_keys(struct lsm_table_builder *builder);

@@ -44,7 +44,7 @@ enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more)
         break;
     case LSM_JOB_INGEST:
         /* Abandon any unfinished flush, because the ingestion discards its memtable. */
-        lsm_table_builder_abandon(&db->flush.builder);
+        lsm_flush_rewind(&db->flush);
         err = lsm_ingest_step(db->ingest, &db->versions, &done);
         break;
     default:
@@ -134,9 +134,8 @@ static void finish_flush(struct lsm_db *db)
         db->engine->immutable_bytes -= bytes;
         db->engine->freed_bytes += bytes;
     }
-    db->flush.written_bytes = 0;
+    lsm_flush_end(&db->flush, &db->versions, true);
     report_flush(db);
-    db->flush.memtable = NULL;
     lsm_memtable_release(&oldest->memtable);
     struct lsm_position position = oldest->position;
     db->immutable_count--;
@@ -170,12 +169,7 @@ static void finish_ingest(struct lsm_db *db)
     discard_current_tables(versions);
 
     /* A flush may have written a table that was never installed. */
-    if (db->flush.table != NULL) {
-        lsm_table_discard(db->flush.table, &versions->obsolete);
-        lsm_table_release(&db->flush.table);
-    }
-    db->flush.memtable = NULL;
-    db->flush.written_bytes = 0;
+    lsm_flush_end(&db->flush, versions, false);
     report_flush(db);
     lsm_db_drop_memtables(db);
     lsm_db_reset_scan_feedback(db);

@@ -218,14 +218,13 @@ Test(shardhost_scan_snapshot, scans_of_different_states_share_a_snapshot)
     cr_expect_str_eq(next_page(&second), "b=2");
 }
 
-Test(shardhost_scan_snapshot, an_idle_snapshot_releases_its_memory_and_tables)
+Test(shardhost_scan_snapshot, an_idle_snapshot_releases_its_tables)
 {
     flush(TEST_HOST_SHARD);
     put_keys(TEST_HOST_SHARD, "2");
     struct listing listing = begin_listing(TEST_HOST_SHARD, 1);
-    cr_expect_eq(metric("snapshot_memory_bytes") + metric("snapshot_disk_bytes"), 0);
+    cr_expect_eq(metric("snapshot_disk_bytes"), 0);
     compact(TEST_HOST_SHARD);
-    cr_expect_gt(metric("snapshot_memory_bytes"), 0);
     struct lsm_engine *engine = ((struct host *)node.role)->engine;
     struct lsm_space space = lsm_engine_space(engine);
     cr_expect_gt(space.file_bytes, space.table_bytes);
@@ -235,8 +234,7 @@ Test(shardhost_scan_snapshot, an_idle_snapshot_releases_its_memory_and_tables)
         cr_expect_str_eq(peek_page(listing), "b=2");
     }
     advance(30000);
-    cr_expect_eq(
-        metric("snapshots") + metric("snapshot_memory_bytes") + metric("snapshot_disk_bytes"), 0);
+    cr_expect_eq(metric("snapshots") + metric("snapshot_disk_bytes"), 0);
     space = lsm_engine_space(engine);
     cr_expect_eq(space.file_bytes, space.table_bytes);
     cr_expect_str_eq(peek_page(listing), "lost");
@@ -334,33 +332,69 @@ Test(shardhost_scan_snapshot, a_full_log_fails_only_a_page_with_an_unreplicated_
 
 /* ---- Limits ---- */
 
-/* Leaves the snapshots exactly `bytes` of memory. */
-static void limit_memory(uint64_t bytes)
+static uint64_t write_buffer_bytes(void)
 {
+    return (uint64_t)nk_gauge_get(
+        &lsm_engine_stats(((struct host *)node.role)->engine)->memtable_bytes);
+}
+
+Test(shardhost_scan_snapshot, snapshots_need_no_memory_after_a_flush)
+{
+    node.fake.config.memory.scan_bytes = 0;
     node.fake.config.lsm.write_buffer_total_bytes = 0;
-    node.fake.config.memory.scan_bytes = 2 * bytes;
-    test_host_settle(&node);
+    flush(TEST_HOST_SHARD);
+    uint64_t flushed_bytes = write_buffer_bytes();
+    struct listing listings[12];
+    char text[16];
+    for (size_t i = 0; i < NK_COUNT_OF(listings); i++) {
+        (void)snprintf(text, sizeof text, "%zu", i);
+        put_keys(TEST_HOST_SHARD, text);
+        listings[i] = begin_listing(TEST_HOST_SHARD, i % 2);
+        if (i % 3 == 2) {
+            put_keys(TEST_HOST_SHARD, "later");
+            flush(TEST_HOST_SHARD);
+            cr_expect_eq(write_buffer_bytes(), flushed_bytes);
+        }
+    }
+    compact(TEST_HOST_SHARD);
+    for (size_t i = 0; i < NK_COUNT_OF(listings); i++) {
+        (void)snprintf(text, sizeof text, "b=%zu", i);
+        cr_expect_str_eq(next_page(&listings[i]), text);
+    }
+}
+
+/* Retains a snapshot of the shard for each user from `first_user` to `last_user`. */
+static void retain_for_users(uint32_t shard, uint64_t first_user, uint64_t last_user)
+{
+    struct kv_scan_source source = {0};
+    kv_reader_acquire(replica_of(shard)->kv, &source.reader);
+    lsm_snapshot_retain(source.reader.snapshot);
+    for (uint64_t user = first_user; user <= last_user; user++) {
+        (void)scan_snapshots_retain(replica_of(shard), user, &source);
+    }
+    kv_reader_release(&source.reader);
+}
+
+/* Leaves room for `count` snapshots, and gives each of the others to a user of its own. */
+static void limit_snapshots(size_t count)
+{
+    put_keys(TEST_HOST_SHARD + 2, "1");
+    retain_for_users(TEST_HOST_SHARD + 2, 100, 99 + SCAN_SNAPSHOTS_MAX - count);
 }
 
 Test(shardhost_scan_snapshot, a_greedy_user_loses_only_its_own_snapshots)
 {
     struct listing modest = begin_listing(TEST_HOST_SHARD, 1);
-    flush(TEST_HOST_SHARD);
-    uint64_t limit_bytes = 5 * metric("snapshot_memory_bytes");
-    limit_memory(limit_bytes);
+    limit_snapshots(5);
     put_keys(TEST_HOST_SHARD + 1, "1");
-    put_keys(TEST_HOST_SHARD + 2, "1");
-    struct listing harmless = begin_listing(TEST_HOST_SHARD + 2, 2);
     struct listing greedy[12];
     for (size_t i = 0; i < NK_COUNT_OF(greedy); i++) {
         greedy[i] = begin_listing(TEST_HOST_SHARD + 1, 2);
         flush(TEST_HOST_SHARD + 1);
         cr_expect_str_eq(peek_page(greedy[0]), "b=1");
-        cr_expect_leq(metric("snapshot_memory_bytes"), limit_bytes);
     }
-    cr_expect_gt(metric("snapshots_evicted_total"), 0);
+    cr_expect_eq(metric("snapshots"), SCAN_SNAPSHOTS_MAX);
     cr_expect_str_eq(next_page(&greedy[1]), "lost");
-    cr_expect_str_eq(next_page(&harmless), "b=1");
     cr_expect_str_eq(next_page(&modest), "b=1");
 }
 
@@ -369,7 +403,7 @@ Test(shardhost_scan_snapshot, abandoned_and_finished_scans_do_not_evict_a_paused
     struct listing paused = begin_listing(TEST_HOST_SHARD, 1);
     cr_expect_str_eq(next_page(&paused), "b=1");
     flush(TEST_HOST_SHARD);
-    limit_memory(5 * metric("snapshot_memory_bytes"));
+    limit_snapshots(5);
     for (size_t i = 0; i < 24; i++) {
         struct listing other = begin_listing(TEST_HOST_SHARD, 1);
         while (i % 2 == 0 && other.has_more) {
@@ -381,34 +415,18 @@ Test(shardhost_scan_snapshot, abandoned_and_finished_scans_do_not_evict_a_paused
     cr_expect_str_eq(next_page(&paused), "c=1");
 }
 
-Test(shardhost_scan_snapshot, a_shared_memtable_counts_once_until_its_last_snapshot_is_released)
+Test(shardhost_scan_snapshot, a_shared_table_counts_once_until_its_last_snapshot_is_released)
 {
     (void)begin_listing(TEST_HOST_SHARD, 1);
     advance(10000);
-    struct listing listing = begin_listing(TEST_HOST_SHARD, 2);
+    (void)begin_listing(TEST_HOST_SHARD, 2);
+    put_keys(TEST_HOST_SHARD, "2");
     flush(TEST_HOST_SHARD);
-    uint64_t bytes = metric("snapshot_memory_bytes");
-    limit_memory(bytes);
+    uint64_t bytes = metric("snapshot_disk_bytes");
+    cr_expect_gt(bytes, 0);
     advance(20000);
     cr_expect_eq(metric("snapshots"), 1);
-    cr_expect_eq(metric("snapshot_memory_bytes"), bytes);
-    cr_expect_eq(scan_snapshots_borrowed_bytes(node.role), bytes);
-    limit_memory(bytes - 1);
-    cr_expect_str_eq(next_page(&listing), "lost");
-}
-
-Test(shardhost_scan_snapshot, snapshots_use_the_write_buffer_until_writes_need_it)
-{
-    struct listing listing = begin_listing(TEST_HOST_SHARD, 1);
-    flush(TEST_HOST_SHARD);
-    node.fake.config.memory.scan_bytes = 0;
-    node.fake.config.lsm.write_buffer_total_bytes =
-        metric("snapshot_memory_bytes") +
-        lsm_engine_space(((struct host *)node.role)->engine).memtable_bytes;
-    test_host_settle(&node);
-    cr_expect_str_eq(peek_page(listing), "b=1");
-    put_keys(TEST_HOST_SHARD + 1, "1");
-    cr_expect_str_eq(peek_page(listing), "lost");
+    cr_expect_eq(metric("snapshot_disk_bytes"), bytes);
 }
 
 Test(shardhost_scan_snapshot, a_full_disk_evicts_only_snapshots_with_obsolete_tables)
@@ -431,13 +449,7 @@ Test(shardhost_scan_snapshot, the_number_of_snapshots_is_limited)
     struct listing greedy = begin_listing(TEST_HOST_SHARD, 2);
     put_keys(TEST_HOST_SHARD + 1, "1");
     (void)begin_listing(TEST_HOST_SHARD + 1, 2);
-    struct replica *replica = replica_of(TEST_HOST_SHARD);
-    struct kv_scan_source source = {0};
-    kv_reader_acquire(replica->kv, &source.reader);
-    for (uint64_t user = 3; user <= SCAN_SNAPSHOTS_MAX; user++) {
-        (void)scan_snapshots_retain(replica, user, &source);
-    }
-    kv_reader_release(&source.reader);
+    retain_for_users(TEST_HOST_SHARD, 3, SCAN_SNAPSHOTS_MAX);
     cr_expect_eq(metric("snapshots"), SCAN_SNAPSHOTS_MAX);
     cr_expect_str_eq(next_page(&greedy), "lost");
     cr_expect_str_eq(next_page(&modest), "b=1");
