@@ -34,6 +34,8 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_RETRY_RECOGNIZED] = "retry returned the original version",
     [EVENT_RETRY_AFTER_LOSS] = "retry verified after its record was discarded or restored",
     [EVENT_RETRY_REJECTED] = "retry rejected after its window",
+    [EVENT_SNAPSHOT_KEPT] = "later page of a snapshot that had to succeed",
+    [EVENT_SNAPSHOT_LOST] = "snapshot of a listing lost after a fault",
     [EVENT_WATCH_EVENT_VERIFIED] = "watch event verified",
     [EVENT_WATCH_RESTARTED] = "watch started again after OUT_OF_RANGE",
     [EVENT_KEYSPACE_READ_VERIFIED] = "keyspace: key compared with its exact state",
@@ -132,6 +134,7 @@ void swarm_step(struct swarm *swarm)
     /* The writers must see the shards once more before a restore is known to have ended. */
     writers_step(swarm);
     mutators_step(swarm);
+    lister_step(swarm);
     watchers_step(swarm);
     keyspace_clients_step(swarm);
     jobs_step(swarm);
@@ -186,6 +189,9 @@ static void configure_node(struct swarm *swarm, struct nk_config *config, uint64
     if (swarm_has(swarm, FEATURE_OUTAGES) || swarm_has(swarm, FEATURE_SMALL_DISKS)) {
         config->placement.dead_after_ms = dead_after_ms;
     }
+
+    /* As on a real node, scans have much less memory than the write buffer. */
+    config->memory.scan_bytes = config->lsm.write_buffer_total_bytes / 8;
 
     /* The corruption must find the counter in the tables. */
     if (swarm_has(swarm, FEATURE_DIVERGENCE)) {
@@ -413,6 +419,7 @@ void swarm_run_seed(uint64_t seed, const struct sim_options *options, struct sim
     shard_writers_open(&swarm);
     models_open(&swarm);
     mutators_open(&swarm);
+    lister_open(&swarm);
     watchers_open(&swarm);
     keyspace_clients_open(&swarm);
     draw_features(&swarm);
@@ -421,6 +428,7 @@ void swarm_run_seed(uint64_t seed, const struct sim_options *options, struct sim
 
     shard_writers_close(&swarm);
     mutators_close(&swarm);
+    lister_close(&swarm);
     keyspace_clients_stop(&swarm);
     call_close(&swarm.job.call);
     call_close(&swarm.move);

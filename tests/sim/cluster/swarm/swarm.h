@@ -80,6 +80,8 @@ enum swarm_event {
     EVENT_RETRY_RECOGNIZED,
     EVENT_RETRY_AFTER_LOSS,
     EVENT_RETRY_REJECTED,
+    EVENT_SNAPSHOT_KEPT,
+    EVENT_SNAPSHOT_LOST,
     EVENT_WATCH_EVENT_VERIFIED,
     EVENT_WATCH_RESTARTED,
     EVENT_KEYSPACE_READ_VERIFIED,
@@ -420,6 +422,7 @@ struct swarm {
     struct shard_writer *writers;
     struct shard_model *models;
     struct mutator *mutators;
+    struct lister *lister;
     struct watcher *watchers;
     struct keyspace *keyspace;
 
@@ -796,6 +799,13 @@ void upgrade_step(struct swarm *swarm);
 
 /* Asks the cluster to release the hold. */
 void upgrade_release(struct swarm *swarm);
+
+/* ---- lister.c ---- */
+
+/* lister_close must be called before the world is closed. */
+void lister_open(struct swarm *swarm);
+void lister_close(struct swarm *swarm);
+void lister_step(struct swarm *swarm);
 
 /* ---- catalog.c ---- */
 
