@@ -379,6 +379,16 @@ static void record_positions(struct health_monitor *monitor, const char *node_id
     }
 }
 
+/* Returns whether the report's problems can be decoded. The status is derived from them, so a
+ * report without readable problems is no evidence that its node is healthy. */
+static bool has_readable_problems(const Norikv__Internal__V1__ReplicationReport *report,
+                                  struct nk_arena *arena)
+{
+    return report->problems.len == 0 ||
+           nk_unpack(&norikv__v1__get_problems_response__descriptor,
+                     nk_bytes_of(report->problems.data, report->problems.len), arena) != NULL;
+}
+
 bool health_monitor_add_report(struct health_monitor *monitor, const char *node_id,
                                struct nk_bytes message, uint64_t now_us)
 {
@@ -389,6 +399,7 @@ bool health_monitor_add_report(struct health_monitor *monitor, const char *node_
             &norikv__internal__v1__shard_positions__descriptor, message, &arena);
     bool valid = positions != NULL && positions->n_commit_index == positions->n_shard &&
                  positions->n_last_applied == positions->n_shard && positions->report != NULL &&
+                 has_readable_problems(positions->report, &arena) &&
                  nk_health_reports_add(&monitor->reports, node_id, positions->report, now_us);
     if (valid) {
         record_positions(monitor, node_id, positions);

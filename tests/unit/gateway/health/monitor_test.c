@@ -838,3 +838,16 @@ Test(health_monitor, a_broken_link_between_unlisted_nodes_degrades_the_status)
     nk_cluster_free(&cluster);
     close_monitor(&fixture);
 }
+
+Test(health_monitor, rejects_a_report_whose_problems_cannot_be_decoded)
+{
+    struct fixture fixture;
+    open_monitor(&fixture, 1);
+    fixture.reports.stores[0].problems = nk_bytes_of_string("\xff");
+    struct nk_buf packed = {0};
+    reports_pack(&fixture.reports, 0, fixture.fake.now_us, &packed);
+    cr_expect_not(health_monitor_add_report(fixture.monitor, "n1", nk_buf_bytes(&packed),
+                                            fixture.fake.now_us));
+    nk_buf_deinit(&packed);
+    close_monitor(&fixture);
+}
