@@ -338,7 +338,7 @@ static void offer_when_flushed(struct checkpoint *checkpoint)
         raftlog_configuration(replica->host->log, replica->shard_id, snapshot->index),
         &snapshot->configuration);
 
-    /* The log always has a configuration, starting with the group's initial one. */
+    /* The checkpoint was started only after has_applied_configuration. */
     NK_ASSERT(known);
     mark_active(checkpoint);
     struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CREATED, .u.snapshot = snapshot};
@@ -388,6 +388,14 @@ static bool uses_reserve(const struct checkpoint *checkpoint)
            lsm_checkpoint_pins_obsolete_tables(checkpoint->tables);
 }
 
+/* Returns whether the log has a configuration for a snapshot of the applied entries. The log of a
+ * salvaged replica has none before the entry with which a recovery has restarted its group. */
+static bool has_applied_configuration(const struct replica *replica)
+{
+    raft_index applied = replica_applied(replica).index;
+    return raftlog_configuration(replica->host->log, replica->shard_id, applied).size > 0;
+}
+
 void snapshot_source_run(struct replica *replica)
 {
     struct host *host = replica->host;
@@ -397,8 +405,8 @@ void snapshot_source_run(struct replica *replica)
     if (replica->state != REPLICA_RUNNING || !replica->is_leader || host->stopping) {
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
-        bool may_start =
-            wanted && raft_has_snapshot_waiter(replica->raft) && verification_permits_copy(replica);
+        bool may_start = wanted && raft_has_snapshot_waiter(replica->raft) &&
+                         verification_permits_copy(replica) && has_applied_configuration(replica);
         struct copy_budget *budget = may_start ? find_budget(replica) : NULL;
         if (budget != NULL) {
             start_follower_checkpoint(replica, budget);
