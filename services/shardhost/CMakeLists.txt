@@ -17,7 +17,7 @@ nk_library(shardhost LAYER 8
       api/comparison_ops.c api/load.c api/release_data.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/keyspace.c api/scan.c api/scan_shards.c api/txn_read.c api/write.c
-    salvage/remains.c salvage/salvage.c
+    salvage/salvage.c
     control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c
       control/joins.c control/evacuation.c control/registry_leader.c control/registry_seed.c
       control/replica_repair.c control/planned_stops.c control/removal_check.c
@@ -27,7 +27,7 @@ nk_library(shardhost LAYER 8
       maintenance/expiration.c maintenance/keyspace_review.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/startup.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
-      lifecycle/lost_data.c
+      lifecycle/lost_data.c lifecycle/remains.c
     catchup/entry_cache.c catchup/log_sender.c catchup/snapshot_links.c
       catchup/snapshot_installer.c catchup/snapshot_source.c catchup/snapshot_space.c
     repair/comparison.c repair/data_hash.c repair/rebuild.c repair/release_check.c

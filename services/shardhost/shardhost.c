@@ -562,16 +562,33 @@ static enum nk_err shardhost_fault(void *ctx, struct nk_text *reason)
     return nk_gossip_client_fault(host->gossip_client);
 }
 
-static enum nk_err shardhost_init(const struct nk_service_context *context, void **out_role,
+/* Closes a role whose log or identity is missing or corrupt, and resets the store if other nodes
+ * have copies. Returns the error with which the process must exit. */
+static enum nk_err close_corrupt_store(void **role, const struct nk_service_context *context,
+                                       enum nk_err err, struct nk_text *reason)
+{
+    struct host *host = &((struct shardhost *)*role)->host;
+    peer_addresses_load(host);
+    bool has_copies = store_reset_has_copies(host);
+    const struct identity identity = host->identity;
+    shardhost_deinit(role);
+    if (has_copies && salvage_reset_store(context, &identity, reason)) {
+        return NK_CORRUPT;
+    }
+    nk_text_add(reason, "; " NK_SALVAGE_ADVICE);
+    return err == NK_NOT_FOUND ? NK_INVALID : NK_CORRUPT;
+}
+
+static enum nk_err shardhost_init(const struct nk_service_context *outer_context, void **out_role,
                                   struct nk_text *reason)
 {
     struct nk_bus *bus;
-    enum nk_err err = nk_bus_open(context, shardhost_role_ops.name, &bus, reason);
+    enum nk_err err = nk_bus_open(outer_context, shardhost_role_ops.name, &bus, reason);
     if (err != NK_OK) {
         *out_role = NULL;
         return err;
     }
-    context = nk_bus_context(bus);
+    const struct nk_service_context *context = nk_bus_context(bus);
     struct shardhost *shardhost = nk_alloc_zero(1, sizeof *shardhost);
     struct host *host = &shardhost->host;
     host->context = context;
@@ -628,15 +645,8 @@ static enum nk_err shardhost_init(const struct nk_service_context *context, void
         err = bootstrap_open_system_shard(host, reason);
     }
     *out_role = shardhost;
-
-    /* The log or the identity is missing or corrupt. */
     if (err == NK_NOT_FOUND || err == NK_CORRUPT) {
-        peer_addresses_load(host);
-        bool replaced = store_reset_set_aside(host, reason);
-        if (!replaced) {
-            nk_text_add(reason, "; " NK_SALVAGE_ADVICE);
-        }
-        err = err == NK_NOT_FOUND && !replaced ? NK_INVALID : NK_CORRUPT;
+        return close_corrupt_store(out_role, outer_context, err, reason);
     }
     if (err == NK_OK) {
         char store[17];

@@ -206,7 +206,7 @@ bool closure_of_restart(const struct closure_input *input, uint32_t shard,
     if (replica == NULL) {
         *reason = REASON(NO_SURVIVOR);
     } else if (standing == STANDING_REPLACED) {
-        *reason = REASON(REPLACED);
+        *reason = replica->salvaged ? REASON(SALVAGED) : REASON(REPLACED);
     } else if (is_behind(&closure.survivor, &input->backups->shards[shard]) ||
                is_behind(&closure.survivor, &input->backups->corrupt_shards[shard])) {
         /* A corrupt backup cannot be restored, but it still proves that writes are missing. */

@@ -15,6 +15,8 @@
 #define STEP(name)   NORIKV__INTERNAL__V1__RECOVERY_STEP__ACTION__ACTION_##name
 #define ACTION(name) NORIKV__V1__UNAVAILABLE_SHARD__ACTION__##name
 
+typedef Norikv__Internal__V1__SetAsideShard set_aside_shard;
+
 static uint32_t system_shard(const struct recovery_plan *plan)
 {
     return plan->input.current->total_shards;
@@ -74,6 +76,43 @@ static bool find_earlier_closure(const struct recovery_plan *plan, uint32_t id,
                               out_closure);
 }
 
+/* Returns whether the plan restarts a shard without the entry at a position. */
+static bool omits_entry(const struct recovery_plan *plan, uint32_t id, uint64_t term,
+                        uint64_t index)
+{
+    const Norikv__Internal__V1__RecoveryReplica *best = plan->shards[id].best.replica;
+    if (!needs_restart(plan, id) || index == 0) {
+        return false;
+    }
+    return is_recreated(plan, id) ||
+           (term != best->last_term ? term > best->last_term : index > best->last_index);
+}
+
+static bool omits_usable_data(const struct recovery_plan *plan, const set_aside_shard *data)
+{
+    return omits_entry(plan, data->shard, data->usable_term, data->usable_index);
+}
+
+static bool omits_newest_data(const struct recovery_plan *plan, const set_aside_shard *data)
+{
+    return omits_entry(plan, data->shard, data->newest_term, data->newest_index);
+}
+
+/* Compares the best replicas with the data that the survivors have set aside. */
+static void consider_set_aside_data(struct recovery_plan *plan)
+{
+    for (size_t i = 0; i < plan->input.current->count; i++) {
+        const struct recovery_report *report = &plan->input.current->items[i];
+        for (size_t k = 0; k < report->message->n_set_aside; k++) {
+            const set_aside_shard *data = report->message->set_aside[k];
+            plan->shards[data->shard].best_is_behind |= omits_newest_data(plan, data);
+            if (omits_usable_data(plan, data)) {
+                plan->node_to_salvage = report->node_id;
+            }
+        }
+    }
+}
+
 /* The hosts report at different times, so a live group that is moving can appear to have no
  * replicas. A verdict is therefore trusted only if both sets of reports show the same state, which
  * must then have existed at one instant (the "double collect" of Afek et al., "Atomic Snapshots of
@@ -90,6 +129,7 @@ static void plan_shards(struct recovery_plan *plan)
         }
     }
     nk_free(previous);
+    consider_set_aside_data(plan);
 }
 
 /* ---- The registry ---- */
@@ -303,9 +343,16 @@ static enum nk_err choose_stage(struct recovery_plan *plan, struct nk_text *reas
         return NK_CONFLICT;
     }
     if (nk_cluster_registry_count(&plan->registry, NK_STORE_ACTIVE) == 0) {
-        nk_text_add(reason,
-                    "no member of the cluster has survived; salvage any data in data_dir/lost, or "
-                    "restore a backup into a new cluster");
+        nk_text_add(reason, "no member of the cluster has survived; ");
+        if (plan->node_to_salvage != NULL) {
+            nk_text_printf(reason,
+                           "to use the data that %s has set aside, stop it, run \"norikv-server "
+                           "--salvage\" with its usual settings, and start it",
+                           plan->node_to_salvage);
+        } else {
+            nk_text_add(reason, "start the nodes whose disks are readable, or restore a backup "
+                                "into a new cluster");
+        }
         return NK_CONFLICT;
     }
 
@@ -395,7 +442,8 @@ static uint32_t hash_restarts(const struct recovery_plan *plan)
  * so it is ignored while the recovery with those bans is being completed.
  *
  * A request without a plan ID identifies stores only by their node IDs. It may therefore ban only
- * the first store of each node, which remains the same store however often it is repeated. */
+ * the first store of each node, which remains the same store however often it is repeated. Nobody
+ * has reviewed its plan, so it may not give up data that a salvage could use either. */
 static enum nk_err bind_request(struct recovery_plan *plan, struct nk_text *reason)
 {
     const Norikv__V1__RecoverRequest *request = plan->input.request;
@@ -411,6 +459,13 @@ static enum nk_err bind_request(struct recovery_plan *plan, struct nk_text *reas
     if (request->plan_id[0] != '\0') {
         nk_text_add(reason, "the situation has changed since this plan was made; to review the "
                             "current plan, run the command without --plan and --confirm");
+        return NK_CONFLICT;
+    }
+    if (request->confirm && plan->node_to_salvage != NULL) {
+        nk_text_printf(reason,
+                       "%s has set aside newer data than the replicas from which the shards would "
+                       "restart; review the plan without --confirm, which shows how to use it",
+                       plan->node_to_salvage);
         return NK_CONFLICT;
     }
     for (size_t i = 0; request->confirm && i < plan->registry.store_count; i++) {
@@ -548,6 +603,7 @@ static void describe_shard(const struct recovery_plan *plan, uint32_t id, struct
         message.last_term = shard->best.replica->last_term;
         message.last_index = shard->best.replica->last_index;
         message.learner = !shard->best_is_voter;
+        message.salvaged = shard->best.replica->salvaged;
         message.current_ms = last_current_ms(plan, id);
     } else if (shard->verdict == SHARD_CORRUPT) {
         message.action = ACTION(SKIP_CORRUPT);
@@ -567,6 +623,30 @@ static void describe_closed_shard(const struct recovery_plan *plan, uint32_t id,
         part.n_closed_shards = 1;
         nk_pack(&part.base, out);
     }
+}
+
+static void describe_set_aside_data(const struct recovery_plan *plan,
+                                    const struct recovery_report *report, struct nk_buf *out)
+{
+    size_t count = report->message->n_set_aside;
+    Norikv__V1__SetAsideData message = NORIKV__V1__SET_ASIDE_DATA__INIT;
+    message.node_id = (char *)report->node_id;
+    message.salvageable_shards = nk_alloc_zero(count, sizeof(uint32_t));
+    message.unusable_shards = nk_alloc_zero(count, sizeof(uint32_t));
+    for (size_t i = 0; i < count; i++) {
+        const set_aside_shard *data = report->message->set_aside[i];
+        if (omits_usable_data(plan, data)) {
+            message.salvageable_shards[message.n_salvageable_shards++] = data->shard;
+        } else if (omits_newest_data(plan, data)) {
+            message.unusable_shards[message.n_unusable_shards++] = data->shard;
+        }
+    }
+    Norikv__V1__RecoverResponse part = NORIKV__V1__RECOVER_RESPONSE__INIT;
+    part.set_aside = (Norikv__V1__SetAsideData *[]){&message};
+    part.n_set_aside = message.n_salvageable_shards + message.n_unusable_shards > 0;
+    nk_pack(&part.base, out);
+    nk_free(message.salvageable_shards);
+    nk_free(message.unusable_shards);
 }
 
 static int compare_node_ids(const void *a, const void *b)
@@ -597,6 +677,9 @@ void recovery_plan_describe(const struct recovery_plan *plan, struct nk_buf *out
     qsort(head.surviving_nodes, reports->count, sizeof *head.surviving_nodes, compare_node_ids);
     nk_pack(&head.base, out);
     nk_free(head.surviving_nodes);
+    for (size_t i = 0; i < reports->count; i++) {
+        describe_set_aside_data(plan, &reports->items[i], out);
+    }
     for (size_t i = 0; i < plan->registry.store_count; i++) {
         if (is_new_ban(plan, &plan->registry.stores[i])) {
             describe_lost_store(plan, i, out);

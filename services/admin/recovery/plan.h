@@ -45,6 +45,9 @@ struct recovery_plan {
     /* One element for each shard, ending with the system shard. */
     struct shard_plan *shards;
 
+    /* A survivor that has set aside newer data than the plan uses, or NULL. */
+    const char *node_to_salvage;
+
     /* Identifies the plan in hexadecimal digits. It is empty in RECOVERY_IDLE. */
     char id[17];
 };

@@ -78,14 +78,23 @@ static bool is_voter(const recovery_replica *replica)
 }
 
 /* Ties are broken by the replica ID, so that every admin process chooses the same replica. */
-static bool is_better_survivor(const recovery_replica *replica, const recovery_replica *best)
+static bool is_better_survivor(const struct shard_survivor *survivor,
+                               const struct shard_survivor *best_survivor)
 {
-    if (best != NULL && replica->rebuild_ordered != best->rebuild_ordered &&
-        replica->last_index > 0 && best->last_index > 0) {
+    const recovery_replica *replica = survivor->replica;
+    const recovery_replica *best = best_survivor->replica;
+    if (best == NULL) {
+        return true;
+    }
+    if (replica->rebuild_ordered != best->rebuild_ordered && replica->last_index > 0 &&
+        best->last_index > 0) {
         return best->rebuild_ordered;
     }
-    return best == NULL || has_newer_log(replica, best) ||
-           (!has_newer_log(best, replica) && replica->id < best->id);
+    if (has_newer_log(replica, best) || has_newer_log(best, replica)) {
+        return has_newer_log(replica, best);
+    }
+    return survivor->is_last_resort != best_survivor->is_last_resort ? best_survivor->is_last_resort
+                                                                     : replica->id < best->id;
 }
 
 /* A member that a survivor has deleted counts as newer. It was either discarded because it was
@@ -154,7 +163,7 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
         }
         has_corrupt |= replica->corrupt;
         electable = electable || can_win_election(replica, survivors, count);
-        if (!replica->corrupt && is_better_survivor(replica, plan.best.replica)) {
+        if (!replica->corrupt && is_better_survivor(&survivors[i], &plan.best)) {
             plan.best = survivors[i];
         }
     }

@@ -15,6 +15,9 @@ struct shard_survivor {
 
     /* The store's replica, which is borrowed, or NULL if it has none. */
     const Norikv__Internal__V1__RecoveryReplica *replica;
+
+    /* Set if another replica with the same last entry is preferred. */
+    bool is_last_resort;
 };
 
 enum shard_verdict {

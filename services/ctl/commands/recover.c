@@ -33,7 +33,8 @@ static const char help[] =
     "Recover shards that have permanently lost a majority of their replicas. Each such shard\n"
     "restarts from its most up-to-date surviving replica, or empty if no replica has survived.\n"
     "This can lose acknowledged writes, and the data directories of the lost nodes can never be\n"
-    "used again. If a lost node can be repaired, start it instead.\n"
+    "used again. If a lost node can be repaired, start it instead. A running node that has reset\n"
+    "itself counts as lost, but the intact part of its data is a survivor.\n"
     "\n"
     "A shard whose survivor is missing or is known to be outdated rejects clients until you\n"
     "restore or accept it. The command prints the commands for these shards. To print them\n"
@@ -132,7 +133,9 @@ static void print_action(const Norikv__V1__UnavailableShard *shard, uint64_t cur
 {
     if (shard->action == ACTION(PROMOTE)) {
         (void)printf("Restart from the replica on %s%s", shard->node_id,
-                     shard->learner ? ", which was not a voter and may be incomplete" : "");
+                     shard->salvaged  ? ", which is the intact part of its corrupt store"
+                     : shard->learner ? ", which was not a voter and may be incomplete"
+                                      : "");
         struct age age = age_of(current_ms);
         if (current_ms != 0) {
             (void)printf(" (last known to be current %" PRIu64 "%c ago)", age.count, age.unit);
@@ -151,9 +154,23 @@ static void print_action(const Norikv__V1__UnavailableShard *shard, uint64_t cur
 static bool has_same_action(const Norikv__V1__UnavailableShard *a,
                             const Norikv__V1__UnavailableShard *b)
 {
-    return a->action == b->action && a->learner == b->learner &&
+    return a->action == b->action && a->learner == b->learner && a->salvaged == b->salvaged &&
            strcmp(a->node_id, b->node_id) == 0 && (a->current_ms == 0) == (b->current_ms == 0) &&
            age_of(a->current_ms).unit == age_of(b->current_ms).unit;
+}
+
+/* Prints an ascending list, which may end with the system shard, on indented lines. */
+static void print_shards(const recover_response *plan, const uint32_t *shards, size_t count)
+{
+    size_t data_count = count_data_shards(plan, shards, count);
+    if (data_count > 0) {
+        (void)printf("  %zu of %" PRIu32 " data shards: ", data_count, plan->total_shards);
+        print_shard_ids(shards, data_count);
+        (void)putchar('\n');
+    }
+    if (data_count < count) {
+        (void)puts("  the system shard");
+    }
 }
 
 /* Prints the unavailable shards, grouped by their action and the magnitude of their age. */
@@ -177,15 +194,7 @@ static void print_actions(const recover_response *plan)
         }
         print_action(plan->unavailable[first], current_ms);
         (void)puts(":");
-        size_t data_count = count_data_shards(plan, shards, count);
-        if (data_count > 0) {
-            (void)printf("  %zu of %" PRIu32 " data shards: ", data_count, plan->total_shards);
-            print_shard_ids(shards, data_count);
-            (void)putchar('\n');
-        }
-        if (data_count < count) {
-            (void)puts("  the system shard");
-        }
+        print_shards(plan, shards, count);
     }
     nk_free(shards);
     nk_free(printed);
@@ -198,6 +207,8 @@ static const char *describe_reason(const closed_shard *shard)
         return "no survivor";
     case REASON(REPLACED):
         return "survivor was replaced";
+    case REASON(SALVAGED):
+        return "survivor was salvaged";
     case REASON(BEHIND_BACKUP):
         return "survivor is behind the backup";
     case REASON(BEHIND_REPLICA):
@@ -435,14 +446,63 @@ static void warn_about_replacements(const recover_response *plan)
     }
 }
 
+static bool is_surviving_node(const recover_response *plan, const char *node_id)
+{
+    bool found = false;
+    for (size_t i = 0; i < plan->n_surviving_nodes; i++) {
+        found |= strcmp(plan->surviving_nodes[i], node_id) == 0;
+    }
+    return found;
+}
+
+static void warn_about_stopped_nodes(const recover_response *plan)
+{
+    bool any_stopped = false;
+    for (size_t i = 0; i < plan->n_lost_stores; i++) {
+        any_stopped |= !is_surviving_node(plan, plan->lost_stores[i]->node_id);
+    }
+    if (any_stopped) {
+        (void)puts(
+            "Warning: A recovery discards the data of every node not listed as surviving, "
+            "including\n"
+            "data_dir/lost. If such a node's disk is readable, start the node first, even if its\n"
+            "data is corrupt. Otherwise, wipe its data directory before you start it again, "
+            "because\n"
+            "the lost nodes may still form a quorum.");
+    }
+}
+
+static void warn_about_set_aside_data(const recover_response *plan)
+{
+    for (size_t i = 0; i < plan->n_set_aside; i++) {
+        const Norikv__V1__SetAsideData *data = plan->set_aside[i];
+        if (data->n_salvageable_shards > 0) {
+            (void)printf("Warning: This plan loses newer writes that %s has set aside, for:\n",
+                         data->node_id);
+            print_shards(plan, data->salvageable_shards, data->n_salvageable_shards);
+            (void)printf(
+                "To keep them, stop %s, run \"norikv-server --salvage\" with its usual settings,\n"
+                "start it, and review the plan again with %s in --lost. If the salvage does not\n"
+                "change the store, the data is corrupt.\n",
+                data->node_id, data->node_id);
+        }
+        if (data->n_unusable_shards > 0) {
+            (void)printf(
+                "Warning: This plan loses newer writes that follow corrupt data on %s. They\n"
+                "remain in its data_dir/lost or data_dir/salvaged, for:\n",
+                data->node_id);
+            print_shards(plan, data->unusable_shards, data->n_unusable_shards);
+        }
+    }
+}
+
 static void print_warnings(const recover_response *plan)
 {
+    warn_about_set_aside_data(plan);
     warn_about_replacements(plan);
+    warn_about_stopped_nodes(plan);
     (void)puts("Warning: A recovery can lose acknowledged writes, and changes to users, backup\n"
-               "schedules and placement. It cancels all decommissions.\n"
-               "Warning: A recovery discards the data of every node not listed as surviving.\n"
-               "Warning: Wipe the data directories of the lost nodes before you start them again,\n"
-               "because together they may still form a quorum. Do not wipe a salvaged node.");
+               "schedules and placement. It cancels all decommissions.");
     if (!plan->has_backup && plan->backup_error[0] == '\0') {
         (void)puts("Warning: No backup of this cluster was found. If you expected one, make sure\n"
                    "that backup.target is mounted, because a backup may be newer than a survivor.");
@@ -484,14 +544,23 @@ static void print_plan(const recover_response *plan, bool is_reviewed)
     (void)fflush(stdout);
 }
 
-static void print_outcome(const recover_response *result, bool was_complete)
+static void print_outcome(const recover_response *result, const Norikv__V1__RecoverRequest *request,
+                          bool was_complete)
 {
     if (!result->banned) {
         return;
     }
     if (is_complete(result) && !was_complete) {
         (void)printf("\nThe recovery is complete, %s.\n", describe_availability(result));
-        (void)puts("To restore redundancy, start replacement nodes with empty data directories.");
+
+        /* A lost node that is running may hold the only replicas of the restarted shards. */
+        for (size_t i = 0; i < request->n_lost_nodes; i++) {
+            if (!is_surviving_node(result, request->lost_nodes[i])) {
+                (void)printf("To restore redundancy, replace %s with a node whose data directory "
+                             "is empty.\n",
+                             request->lost_nodes[i]);
+            }
+        }
     }
     print_remedies(result);
 }
@@ -516,7 +585,8 @@ static void print_argument(const char *word)
 static void print_confirmation(const recover_response *plan,
                                const Norikv__V1__RecoverRequest *request)
 {
-    (void)fputs("\nNothing was changed. To carry out this plan, run:\n  " CTL_PROGRAM, stdout);
+    (void)printf("\nNothing was changed. To carry out this plan%s, run:\n  " CTL_PROGRAM,
+                 plan->n_set_aside > 0 ? " and lose the writes named above" : "");
     for (char **word = ctl_command_line(); *word != NULL; word++) {
         if (strcmp(*word, "--") != 0) {
             print_argument(*word);
@@ -597,7 +667,7 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
     } else if (!confirm && has_changes(response)) {
         print_confirmation(response, request);
     } else {
-        print_outcome(response, was_complete);
+        print_outcome(response, request, was_complete);
     }
     if (confirm && response->n_unavailable > 0) {
         (void)fflush(stdout);

@@ -90,6 +90,25 @@ static bool is_cluster_available(const struct subject *subject)
            nk_problem_find(subject->list, NK_PROBLEM(NO_REGISTRY)) == NULL;
 }
 
+/* Returns whether the problem has nodes, and all of them are running and have reset themselves. */
+static bool has_only_reset_nodes(const struct subject *subject)
+{
+    const Norikv__V1__Problem *resets =
+        nk_problem_find(subject->list, NK_PROBLEM(LOST_DATA_NEEDED));
+    size_t count = 0;
+    for (size_t i = 0; resets != NULL && i < resets->n_nodes; i++) {
+        for (size_t k = 0; k < subject->problem->n_nodes; k++) {
+            count += strcmp(resets->nodes[i], subject->problem->nodes[k]) == 0;
+        }
+    }
+    return count > 0 && count == subject->problem->n_nodes;
+}
+
+static bool has_stopped_nodes(const struct subject *subject)
+{
+    return has_nodes(subject) && !has_only_reset_nodes(subject);
+}
+
 /* Returns whether no shard is unavailable, closed, corrupt or diverged. Old data may otherwise be
  * the only good copy of a shard. */
 static bool are_shards_intact(const struct subject *subject)
@@ -153,7 +172,11 @@ static const struct advice_row rows[] = {
      "the {disk|disks} of {nodes} {was|were} cloned or rolled back",
      {{"See \"A store is fenced\" in the troubleshooting guide.", DO(MANUAL)}}},
     {NK_PROBLEM(NODE_DOWN), DEGRADED("node-down"), "repair", "{nodes} {is|are} not reporting",
-     {{"Start {it|them} before you stop any other node.", DO(START_NODES)},
+     {{"Start {it|them} before you stop any other node.", DO(START_NODES),
+       .applies = has_stopped_nodes},
+      {"{It is|They are} running with {a new store|new stores} that "
+       "the cluster has not admitted yet.",
+       DO(MANUAL), .applies = has_only_reset_nodes},
       {"If {its|a node's} data is lost, start a replacement with the same node_id and an empty "
        "data directory.",
        DO(MANUAL), .only_if_lost = true, .applies = is_cluster_available},
@@ -193,9 +216,11 @@ static const struct advice_row rows[] = {
     {NK_PROBLEM(SHARDS_UNAVAILABLE), DEGRADED("shards-unavailable"), "outage",
      "{shard_count} {has/have} no leader, and {rejects/reject} reads and writes",
      {{"Start the nodes that are down, with their original disks.", DO(START_NODES),
-       .applies = has_nodes},
+       .applies = has_stopped_nodes},
       {"If their data is permanently lost, preview a recovery with",
-       RUN("norikvctl recover --lost {nodes}"), .only_if_lost = true, .applies = has_nodes},
+       RUN("norikvctl recover --lost {nodes}"), .only_if_lost = true, .applies = has_stopped_nodes},
+      {"If this persists, preview a recovery that uses the intact data of the reset nodes with",
+       RUN("norikvctl recover --lost {nodes}"), .applies = has_only_reset_nodes},
       {"If this persists, or if a recovery was interrupted, examine the replicas with",
        RUN("norikvctl recover"), .applies = has_no_nodes}}},
 
@@ -237,12 +262,15 @@ static const struct advice_row rows[] = {
      "{nodes} {has a new store|have new stores}",
      {{"Keep {its previous disk|their previous disks}, because shards may still need {it|them}.",
        DO(MANUAL)}}},
+    {NK_PROBLEM(LOST_DATA_NEEDED), WARNING, "repair",
+     "{nodes} {has reset itself|have reset themselves}, and {keeps|keep} {bytes} in data_dir/lost",
+     {{"Do not delete the data, because it may be the last copy of some writes.", DO(MANUAL)}}},
     {NK_PROBLEM(LOST_DATA_RETAINED), WARNING, "space",
      "{nodes} {needs|need} the {bytes} in data_dir/lost, but that data may be the last copy of "
      "some writes",
-     {{"Start any node that is down, move that directory to another disk, or enlarge the disk.",
-       DO(ENLARGE_DISKS)},
-      {"To delete the directory instead, run", RUN("norikvctl release-data {node} lost")}}},
+     {{"Start any node that is down, or enlarge the disk.", DO(ENLARGE_DISKS)},
+      {"To delete the directory instead, run", RUN("norikvctl release-data {node} lost"),
+       .applies = is_cluster_available}}},
     {NK_PROBLEM(OUTDATED_TABLES_RETAINED), WARNING, "space",
      "{nodes} needs the {bytes} of its outdated tables for snapshots, but cannot confirm that the "
      "other replicas hold these shards: {shards}",

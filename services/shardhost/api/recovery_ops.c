@@ -9,6 +9,7 @@
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/lifecycle/lost_data.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/clock_anchors.h"
@@ -122,6 +123,7 @@ static Norikv__Internal__V1__RecoveryReplica *describe_replica(const struct repl
     message->last_term = status.last_term;
     message->last_index = status.last;
     message->corrupt = replica->state != REPLICA_RUNNING;
+    message->salvaged = replica_is_salvaged(replica);
     message->may_vote = replica_is_participating(replica);
     message->leads = replica->is_leader && status.confirmed && has_applied_current_term(replica);
     message->last_write_ms = log_clock_last_stamp(&replica->clock).wall_ms;
@@ -171,6 +173,25 @@ static Norikv__Internal__V1__GossipedGroup *describe_group(const struct host *ho
     return group;
 }
 
+static void describe_set_aside_data(const struct host *host, struct nk_arena *arena,
+                                    Norikv__Internal__V1__RecoveryReport *report)
+{
+    report->set_aside = nk_arena_alloc(arena, host->shard_count * sizeof *report->set_aside);
+    for (uint32_t shard = 0; shard < host->shard_count; shard++) {
+        struct lost_extent extent = lost_data_extent(host, shard);
+        if (extent.newest.index > 0) {
+            Norikv__Internal__V1__SetAsideShard *message = nk_arena_alloc(arena, sizeof *message);
+            norikv__internal__v1__set_aside_shard__init(message);
+            message->shard = shard;
+            message->usable_term = extent.usable.term;
+            message->usable_index = extent.usable.index;
+            message->newest_term = extent.newest.term;
+            message->newest_index = extent.newest.index;
+            report->set_aside[report->n_set_aside++] = message;
+        }
+    }
+}
+
 void recovery_ops_report(struct host *host, struct caller caller,
                          const Norikv__Internal__V1__ShardRequest *request)
 {
@@ -211,6 +232,7 @@ void recovery_ops_report(struct host *host, struct caller caller,
             report.groups[report.n_groups++] = group;
         }
     }
+    describe_set_aside_data(host, &arena, &report);
     replies_add(host->replies, caller, NK_OK, NULL, &report.base);
     nk_arena_deinit(&arena);
 }

@@ -4,15 +4,10 @@
 #include "common/base/hash.h"
 #include "services/shardhost/replica/replica.h"
 
-/* The IDs of added replicas start here. The value must never be lowered, because a store accepts
- * only increasing IDs. */
-#define ADDED_REPLICA_ID_MIN ((raft_id)1 << 41)
-#define IDS_PER_TERM         ((raft_id)1 << 24)
-
 raft_id group_plan_replica_id(raft_term term, uint32_t number)
 {
-    NK_ASSERT(number < IDS_PER_TERM);
-    return ADDED_REPLICA_ID_MIN + term * IDS_PER_TERM + number;
+    NK_ASSERT(number < REPLICA_IDS_PER_TERM);
+    return REPLICA_IDS_ADDED_MIN + term * REPLICA_IDS_PER_TERM + number;
 }
 
 static struct raft_member member_of(raft_id id, const struct placement_replica *replica)

@@ -28,14 +28,31 @@ enum nk_err data_dir_list_trees(const struct host *host, struct data_trees *out_
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-/* Checks whether the data directory contains a Raft log and any LSM trees. */
-static enum nk_err find_data(const struct host *host, bool *out_log, bool *out_trees,
+static void collect_store_number(void *visitor, const char *name)
+{
+    uint64_t number;
+    if (nk_text_parse_u64(nk_bytes_of_string(name), &number)) {
+        nk_buf_append(visitor, nk_bytes_of(&number, sizeof number));
+    }
+}
+
+enum nk_err data_dir_list_stores(const struct nk_fs *fs, const char *parent,
+                                 struct nk_buf *out_numbers)
+{
+    return nk_fs_list(fs, parent, collect_store_number, out_numbers);
+}
+
+/* Checks whether the data directory contains a Raft log, and any other data. */
+static enum nk_err find_data(const struct host *host, bool *out_log, bool *out_other,
                              struct nk_text *reason)
 {
     struct data_trees trees;
     enum nk_err err = data_dir_list_trees(host, &trees);
-    *out_trees = trees.any;
+    *out_other = trees.any;
     nk_free(trees.seen);
+    if (err == NK_OK && !trees.any) {
+        err = raftlog_exists(&host->env->fs, DATA_NEW_LOG_DIRECTORY, out_other);
+    }
     if (err == NK_OK) {
         err = raftlog_exists(&host->env->fs, DATA_LOG_DIRECTORY, out_log);
     }
@@ -48,17 +65,17 @@ static enum nk_err find_data(const struct host *host, bool *out_log, bool *out_t
 enum nk_err data_dir_check(const struct host *host, bool is_new, struct nk_text *reason)
 {
     bool log;
-    bool trees;
-    enum nk_err err = find_data(host, &log, &trees, reason);
+    bool other;
+    enum nk_err err = find_data(host, &log, &other, reason);
     if (err != NK_OK) {
         return err;
     }
-    if (is_new && (log || trees)) {
+    if (is_new && (log || other)) {
         nk_text_add(reason, "data_dir contains data, but its identity (meta/shardhost) is missing; "
                             "restore it if you can");
         return NK_NOT_FOUND;
     }
-    if (!log && (host->identity.log_created || trees)) {
+    if (!log && (host->identity.log_created || other)) {
         nk_text_add(reason, "the raft log (data_dir/" DATA_LOG_DIRECTORY
                             ") is missing or empty, so acknowledged writes may be lost; restore "
                             "it if you can");

@@ -6,8 +6,11 @@
 
 #include "services/shardhost/host/host.h"
 
-#define DATA_LOG_DIRECTORY   "raft"
-#define DATA_TREES_DIRECTORY "lsm"
+#define DATA_LOG_DIRECTORY     "raft"
+#define DATA_TREES_DIRECTORY   "lsm"
+
+/* The complete log of a new store, while a salvage replaces the old log. */
+#define DATA_NEW_LOG_DIRECTORY "raft.new"
 
 /* Returns NK_NOT_FOUND if a part of the data directory has been lost. `is_new` means that no
  * identity was found. */
@@ -26,3 +29,8 @@ struct data_trees {
  * error. */
 NK_MUST_CHECK enum nk_err data_dir_list_trees(const struct host *host,
                                               struct data_trees *out_trees);
+
+/* Appends the numbers of the earlier stores in lost/ or salvaged/ to `out_numbers`, as uint64_t.
+ * Returns NK_NOT_FOUND if `parent` does not exist. */
+NK_MUST_CHECK enum nk_err data_dir_list_stores(const struct nk_fs *fs, const char *parent,
+                                               struct nk_buf *out_numbers);

@@ -4,7 +4,9 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "services/shardhost/lifecycle/data_dir.h"
 #include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/lifecycle/remains.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/repair/release_check.h"
@@ -42,6 +44,9 @@ struct lost_data {
     size_t tree_capacity;
     uint64_t log_bytes;
 
+    /* Indexed by shard, and NULL if the directory does not exist. */
+    struct lost_extent *extents;
+
     /* Set if the last tick needed space, but no check had succeeded or was in progress. */
     bool unconfirmed;
 
@@ -72,6 +77,7 @@ void lost_data_close(struct host *host)
 {
     for (size_t kind = 0; kind < LOST_DATA_KIND_COUNT; kind++) {
         nk_free(host->lost_data[kind].trees);
+        nk_free(host->lost_data[kind].extents);
     }
     nk_free(host->lost_data);
     host->lost_data = NULL;
@@ -130,18 +136,43 @@ static void load_incident(struct lost_data *lost, uint64_t incident)
     }
 }
 
+static void load_extents(struct lost_data *lost)
+{
+    const struct host *host = lost->host;
+    char memory[512];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct remains remains;
+    remains_init(&remains, &(struct remains_options){.context = host->context,
+                                                     .registry = membership_registry(host)});
+    enum nk_err err = remains_add_earlier_stores(&remains, lost->directory, &reason);
+    if (err != NK_OK) {
+        nk_log_warn(&host->env->log, "shardhost", "failed to read the data of a previous store",
+                    NK_LOG_TEXT("reason", memory));
+    }
+    const struct lsm_sequence unknown = {UINT64_MAX, UINT64_MAX};
+    lost->extents = nk_alloc_zero(host->shard_count, sizeof *lost->extents);
+    for (uint32_t id = 0; id < host->shard_count; id++) {
+        const struct shard_remains *shard = &remains.shards[id];
+        lost->extents[id] = err == NK_OK
+                                ? (struct lost_extent){remains_last_position(shard), shard->newest}
+                                : (struct lost_extent){unknown, unknown};
+    }
+    remains_deinit(&remains);
+}
+
 static void load_directory(struct lost_data *lost)
 {
-    struct nk_buf names = {0};
-    lost->present =
-        nk_fs_list(&lost->host->env->fs, lost->directory, collect_name, &names) == NK_OK;
-    for (size_t at = 0; at < names.size; at += strlen((const char *)names.data + at) + 1) {
-        uint64_t incident;
-        if (nk_text_parse_u64(nk_bytes_of_string((const char *)names.data + at), &incident)) {
-            load_incident(lost, incident);
-        }
+    struct nk_buf numbers = {0};
+    enum nk_err err = data_dir_list_stores(&lost->host->env->fs, lost->directory, &numbers);
+    lost->present = err == NK_OK;
+    for (size_t i = 0; i < numbers.size / sizeof(uint64_t); i++) {
+        load_incident(lost, ((const uint64_t *)(const void *)numbers.data)[i]);
     }
-    nk_buf_deinit(&names);
+    nk_buf_deinit(&numbers);
+    if (err != NK_NOT_FOUND) {
+        load_extents(lost);
+    }
 }
 
 void lost_data_load(struct host *host)
@@ -178,6 +209,19 @@ void lost_data_list_shards(const struct host *host, struct nk_buf *out)
         }
     }
     nk_free(remains);
+}
+
+struct lost_extent lost_data_extent(const struct host *host, uint32_t shard)
+{
+    struct lost_extent extent = {0};
+    for (size_t kind = 0; kind < LOST_DATA_KIND_COUNT; kind++) {
+        const struct lost_extent *extents = host->lost_data[kind].extents;
+        if (extents != NULL) {
+            extent.usable = remains_newer_position(extents[shard].usable, extent.usable);
+            extent.newest = remains_newer_position(extents[shard].newest, extent.newest);
+        }
+    }
+    return extent;
 }
 
 /* ---- Deleting ---- */
@@ -233,6 +277,9 @@ static size_t finish_trees(struct lost_data *lost, enum tree_state state)
     for (size_t i = 0; i < lost->tree_count; i++) {
         if (lost->trees[i].state == TREE_DELETING) {
             lost->trees[i].state = state;
+            if (state == TREE_DELETED && lost->extents != NULL) {
+                lost->extents[lost->trees[i].shard].usable = (struct lsm_sequence){0};
+            }
             count++;
         }
     }
@@ -263,6 +310,7 @@ static void delete_lost_data_done(struct nk_job *job)
         nk_log_info(&host->env->log, "shardhost", "deleted the data of a previous store",
                     NK_LOG_TEXT("directory", lost->directory), NK_LOG_TEXT("reason", lost->reason));
         nk_free(lost->trees);
+        nk_free(lost->extents);
         *lost = (struct lost_data){.host = host, .directory = lost->directory};
     } else {
         nk_log_info(&host->env->log, "shardhost",
@@ -288,14 +336,30 @@ static void start_deletion(struct lost_data *lost, const char *reason)
 
 /* ---- Deciding ---- */
 
+/* Returns the gossiped state of a shard, or NULL if the shard has no leader. */
+static const struct nk_cluster_shard *find_led_shard(const struct host *host, uint32_t id)
+{
+    const struct nk_cluster_shard *shard =
+        nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
+    return shard != NULL && shard->leader_node[0] != '\0' ? shard : NULL;
+}
+
+static bool all_shards_have_leaders(const struct host *host)
+{
+    uint32_t id = 0;
+    while (id < host->shard_count && find_led_shard(host, id) != NULL) {
+        id++;
+    }
+    return id == host->shard_count;
+}
+
 /* Returns whether gossip reports a leader and all replicas for every shard. */
 static bool is_fully_replicated(const struct host *host)
 {
     const struct nk_cluster_registry *registry = membership_registry(host);
     for (uint32_t id = 0; id < host->shard_count; id++) {
-        const struct nk_cluster_shard *shard =
-            nk_cluster_shard(nk_gossip_client_cluster(host->gossip_client), id);
-        if (shard == NULL || shard->leader_node[0] == '\0' || (shard->lost | shard->copying) != 0 ||
+        const struct nk_cluster_shard *shard = find_led_shard(host, id);
+        if (shard == NULL || (shard->lost | shard->copying) != 0 ||
             shard->replica_count < nk_cluster_registry_expected_replicas(registry, id)) {
             return false;
         }
@@ -466,9 +530,16 @@ bool lost_data_is_releasable(const struct host *host, enum lost_data_kind kind)
     }
     bool needs_space =
         kind == LOST_DATA_RESET ? lost_data_awaits_operator(host) : lacks_space(host);
-    return needs_space ||
+    return (needs_space && all_shards_have_leaders(host)) ||
            (nk_store_in_service(membership_store_state(host, host->identity.store)) &&
             is_fully_replicated(host));
+}
+
+bool lost_data_is_needed(const struct host *host)
+{
+    const struct lost_data *lost = &host->lost_data[LOST_DATA_RESET];
+    return lost_data_bytes(host, LOST_DATA_RESET) > 0 && !lost->forced &&
+           !lost_data_is_releasable(host, LOST_DATA_RESET);
 }
 
 void lost_data_force_release(struct host *host, enum lost_data_kind kind)

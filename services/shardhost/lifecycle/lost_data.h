@@ -1,6 +1,6 @@
 #pragma once
 
-/* Deletes the data that a reset (store_reset.h) has moved to `lost/`.
+/* Describes and deletes the data that a reset (store_reset.h) has moved to `lost/`.
  *
  * The directory is deleted when every shard is fully replicated again and has passed a release
  * check (repair/release_check.h), and the data of the store's new replicas has been compared. If
@@ -22,10 +22,18 @@ enum lost_data_kind {
     LOST_DATA_KIND_COUNT,
 };
 
+/* How far the data of one shard reaches in both directories. A position is zero if there is no such
+ * data, and has the highest values if the data could not be read. */
+struct lost_extent {
+    /* The last entry that a salvage could use, and the last entry of which any record exists. */
+    struct lsm_sequence usable;
+    struct lsm_sequence newest;
+};
+
 void lost_data_open(struct host *host);
 void lost_data_close(struct host *host);
 
-/* Lists the directories. This blocks on the disk, so call it only during startup. */
+/* Reads the directories. This blocks on the disk, so call it only during startup. */
 void lost_data_load(struct host *host);
 
 /* Starts the deletions that are needed and safe. Call it once per second. */
@@ -38,13 +46,19 @@ uint64_t lost_data_bytes(const struct host *host, enum lost_data_kind kind);
  * order. */
 void lost_data_list_shards(const struct host *host, struct nk_buf *out);
 
+struct lost_extent lost_data_extent(const struct host *host, uint32_t shard);
+
 /* Returns whether the host lacks space for a repair or for writes, and the data in lost/ cannot be
  * released because its checks have failed. */
 bool lost_data_awaits_operator(const struct host *host);
 
 /* Returns whether the directory is offered to the operator for deletion. While a shard is being
- * repaired, the directory may still be needed, so it is offered only if the host lacks space. */
+ * repaired, the directory may still be needed, so it is offered only if the host lacks space. It is
+ * never offered while a shard has no leader, because a recovery may need it. */
 bool lost_data_is_releasable(const struct host *host, enum lost_data_kind kind);
+
+/* Returns whether lost/ has data that is neither offered for deletion nor being deleted. */
+bool lost_data_is_needed(const struct host *host);
 
 /* Deletes the whole directory with the next tick, without any check. */
 void lost_data_force_release(struct host *host, enum lost_data_kind kind);

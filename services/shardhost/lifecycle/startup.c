@@ -117,8 +117,8 @@ enum nk_err startup_load_identity(struct host *host, uint32_t *out_previous_supp
 /* ---- The log ---- */
 
 /* Rejects a log in which a replica of a replicated group belongs to a different store ID, because
- * peers would send the replica's messages to that store. This happens if an operator restores data
- * from lost/ without restoring its metadata. */
+ * peers would send the replica's messages to that store. This happens if an operator puts the log
+ * of an earlier store back. */
 static enum nk_err check_log_owner(const struct host *host, struct nk_text *reason)
 {
     NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
@@ -127,8 +127,9 @@ static enum nk_err check_log_owner(const struct host *host, struct nk_text *reas
         for (size_t i = 0; members != NULL && members->count > 1 && i < members->count; i++) {
             if (members->members[i].id == replica->replica_id &&
                 members->members[i].store != host->identity.store) {
-                nk_text_add(reason, "data_dir/raft and data_dir/meta/shardhost belong to different "
-                                    "stores; restore both from the same copy");
+                nk_text_add(reason,
+                            "data_dir/raft and data_dir/meta/shardhost belong to different "
+                            "stores; restore both from the same copy, or, " NK_SALVAGE_ADVICE);
                 return NK_INVALID;
             }
         }
@@ -452,11 +453,28 @@ static void rebuild_tables(struct host *host, uint32_t id, struct recovered *rec
     }
 }
 
+/* Deletes a salvaged replica whose tables are corrupt or were being destroyed. It belongs to no
+ * group that could repair it, and the salvage has kept links to its tables. */
+static enum nk_err drop_salvaged_replica(struct host *host, uint32_t id)
+{
+    char directory[64];
+    replica_directory(id, directory, sizeof directory);
+    enum nk_err err = lsm_remove(host->engine, directory);
+    if (err == NK_OK) {
+        raftlog_forget(host->log, id);
+    }
+    return err;
+}
+
 static enum nk_err start_recovered(struct host *host, uint32_t id, struct recovered *recovered)
 {
     const struct replay *replay = &recovered->replay;
     if (recovered->db == NULL && !replay->tables_lost) {
         rebuild_tables(host, id, recovered);
+    }
+    if (recovered->db == NULL && replica_ids_is_salvaged(replay->replica) &&
+        raftlog_configuration(host->log, id, UINT64_MAX).size == 0) {
+        return drop_salvaged_replica(host, id);
     }
     if (recovered->db != NULL) {
         const char *what;

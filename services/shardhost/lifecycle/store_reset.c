@@ -1,14 +1,9 @@
 #include "services/shardhost/lifecycle/store_reset.h"
 
-#include <stdio.h>
-
 #include "common/base/alloc.h"
-#include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/membership/peer_addresses.h"
-
-#include "services/shardhost/lifecycle/lost_data.h"
 
 #define MARKER_FILE            "replaceable"
 
@@ -16,19 +11,11 @@
 #define OTHER_STORES_MIN       ((size_t)2)
 #define REPLICATION_FACTOR_MIN ((uint32_t)3)
 
-/* A placeholder that is not the ID of any store. */
-#define PLACEHOLDER_STORE      ((uint64_t)1)
-#define INCIDENT_MAX           100
-#define METADATA_FILE          "data.mdb"
-#define COPY_BYTES             ((size_t)(64 * NK_KIB))
-
 struct store_reset {
     /* Whether MARKER_FILE exists, and whether a worker is creating or removing it. */
     bool has_marker;
     bool marker_job_running;
 };
-
-/* ---- Other copies ---- */
 
 bool store_reset_is_replaceable(const struct nk_fs *fs)
 {
@@ -122,106 +109,6 @@ bool store_reset_has_copies(const struct host *host)
 {
     return (!identity_has_cluster(&host->identity) || has_other_copies(host)) &&
            store_reset_is_replaceable(&host->env->fs);
-}
-
-/* ---- Moving data to lost/ ---- */
-
-static enum nk_err create_incident_directory(const struct nk_fs *fs, char out_path[64])
-{
-    enum nk_err err = nk_fs_mkdir(fs, LOST_DIRECTORY);
-    if (err == NK_OK || err == NK_CONFLICT) {
-        err = NK_CONFLICT;
-        for (int i = 1; i <= INCIDENT_MAX && err == NK_CONFLICT; i++) {
-            (void)snprintf(out_path, 64, LOST_DIRECTORY "/%d", i);
-            err = nk_fs_mkdir(fs, out_path);
-        }
-    }
-    return err == NK_OK ? nk_fs_sync_dir(fs, LOST_DIRECTORY) : err;
-}
-
-static enum nk_err copy_contents(const struct nk_fs *fs, struct nk_file *from, struct nk_file *to)
-{
-    uint8_t *block = nk_alloc(COPY_BYTES);
-    size_t size = COPY_BYTES;
-    enum nk_err err = NK_OK;
-    for (uint64_t offset = 0; err == NK_OK && size > 0; offset += size) {
-        err = nk_fs_pread(fs, from, offset, block, COPY_BYTES, &size);
-        if (err == NK_OK && size > 0) {
-            err = nk_fs_pwrite(fs, to, offset, nk_bytes_of(block, size));
-        }
-    }
-    nk_free(block);
-    return err == NK_OK ? nk_fs_sync(fs, to) : err;
-}
-
-/* Copies the store's identity and replica IDs next to the moved data. The decision to reset the
- * store is based only on local information, so the operator must be able to undo the reset. The
- * file can be copied directly, because no metadata transaction runs during startup. */
-static enum nk_err copy_metadata(const struct nk_fs *fs, const char *directory)
-{
-    struct nk_file *from = NULL;
-    struct nk_file *to = NULL;
-    enum nk_err err = nk_fs_open(fs, "meta/shardhost/" METADATA_FILE, NK_FS_READ, &from);
-    if (err != NK_OK) {
-        return err == NK_NOT_FOUND ? NK_OK : err;
-    }
-    char path[80];
-    (void)snprintf(path, sizeof path, "%s/" METADATA_FILE, directory);
-    err = nk_fs_open(fs, path, NK_FS_CREATE, &to);
-    if (err == NK_OK) {
-        err = copy_contents(fs, from, to);
-    }
-    nk_fs_close(fs, &to);
-    nk_fs_close(fs, &from);
-    return err;
-}
-
-static enum nk_err move_files(const struct nk_fs *fs, const char *directory)
-{
-    static const char *const names[] = {"raft", "lsm", "fetched"};
-    enum nk_err err = NK_OK;
-    for (size_t i = 0; i < NK_COUNT_OF(names) && err == NK_OK; i++) {
-        char path[80];
-        (void)snprintf(path, sizeof path, "%s/%s", directory, names[i]);
-        err = nk_fs_rename(fs, names[i], path);
-        err = err == NK_NOT_FOUND ? NK_OK : err;
-    }
-    if (err == NK_OK) {
-        err = nk_fs_sync_dir(fs, directory);
-    }
-    return err == NK_OK ? nk_fs_sync_dir(fs, "") : err;
-}
-
-/* Writes the identity of the new store. If the cluster ID is unknown, promised_to is set to a
- * placeholder, which prevents the store from bootstrapping a new cluster. */
-static enum nk_err write_new_identity(struct host *host, struct nk_text *reason)
-{
-    struct identity next;
-    identity_init(&next, &host->prng);
-    identity_join_cluster(&next, host->identity.cluster_id);
-    identity_promise(&next, identity_has_cluster(&next) ? 0 : PLACEHOLDER_STORE);
-    enum nk_err err = replica_ids_remove(host->context);
-    if (err == NK_OK) {
-        err = bootstrap_record_remove(&host->env->meta);
-    }
-    return err == NK_OK || err == NK_NOT_FOUND ? identity_write(host->context, &next, reason) : err;
-}
-
-/* If the process crashes partway, the next start finds the log missing and repeats the reset. */
-bool store_reset_set_aside(struct host *host, struct nk_text *reason)
-{
-    const struct nk_fs *fs = &host->env->fs;
-    char directory[64];
-    if (!store_reset_has_copies(host) || create_incident_directory(fs, directory) != NK_OK ||
-        copy_metadata(fs, directory) != NK_OK || move_files(fs, directory) != NK_OK ||
-        write_new_identity(host, reason) != NK_OK) {
-        return false;
-    }
-    nk_text_printf(reason,
-                   "; other nodes have copies, so the data was moved to data_dir/%s and the next "
-                   "start will create a new store",
-                   directory);
-    return true;
 }
 
 void store_reset_load(struct host *host)

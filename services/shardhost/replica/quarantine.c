@@ -66,6 +66,12 @@ bool replica_is_sole_member(const struct replica *replica)
            (members->count == 1 && members->members[0].id == replica->replica_id);
 }
 
+bool replica_is_salvaged(const struct replica *replica)
+{
+    return replica_ids_is_salvaged(replica->replica_id) && replica->raft != NULL &&
+           raft_current_configuration(replica->raft)->count == 0;
+}
+
 void replica_stop_for_repair(struct replica *replica)
 {
     struct host *host = replica->host;

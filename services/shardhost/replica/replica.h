@@ -800,6 +800,9 @@ void replica_stop_for_release(struct replica *replica);
 /* Returns whether the group has no other member from which the replica could be repaired. */
 bool replica_is_sole_member(const struct replica *replica);
 
+/* Returns whether a salvage has created the replica, and no recovery has made it a member. */
+bool replica_is_salvaged(const struct replica *replica);
+
 /* Quarantines a running replica like replica_quarantine, but does not report a corruption. */
 void replica_stop_for_repair(struct replica *replica);
 

@@ -1,10 +1,11 @@
 /* A salvage first reads everything, and then changes the data directory in this order:
  *
- *   1. Write the new log to NEW_LOG. In a cluster, link the intact tables into salvaged/<number>/.
+ *   1. Write the new log. In a cluster, link the intact tables into lost/N or salvaged/N.
  *   2. Delete the identity, so that the node cannot start until the salvage is complete.
- *   3. Move the corrupt tables and the old log to salvaged/<number>/, and rename the new log.
- *   4. On a single node, delete the metadata of the other roles, and write the registry.
- *   5. Write the new identity.
+ *   3. Move the unused tables and the old log to that directory, and rename the new log.
+ *   4. Link the tables that are taken from earlier stores.
+ *   5. On a single node, delete the metadata of the other roles, and write the registry.
+ *   6. Write the new identity.
  *
  * After a crash, the next salvage starts over from whichever log is in place. */
 
@@ -21,15 +22,18 @@
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/lifecycle/data_dir.h"
 #include "services/shardhost/lifecycle/lost_data.h"
+#include "services/shardhost/lifecycle/remains.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/replica.h"
-#include "services/shardhost/salvage/remains.h"
 #include "services/shardhost/store/bootstrap_record.h"
 
 /* The new log is written under the first name, and gets the second once it is complete. */
-#define PARTIAL_LOG "raft.partial"
-#define NEW_LOG     "raft.new"
-#define NAME_BYTES  96
+#define PARTIAL_LOG       "raft.partial"
+#define NEW_LOG           DATA_NEW_LOG_DIRECTORY
+#define NAME_BYTES        96
+
+/* A placeholder that is not the ID of any store. */
+#define PLACEHOLDER_STORE ((uint64_t)1)
 
 struct salvage {
     const struct nk_service_context *context;
@@ -37,8 +41,11 @@ struct salvage {
     struct nk_cluster_registry registry;
     struct remains remains;
 
-    /* Set if the store's own metadata would let it start. */
-    bool metadata_intact;
+    /* Set if the node salvages itself during startup. */
+    bool is_reset;
+
+    /* The ID of the old store if its own metadata would let it start, or 0. */
+    uint64_t intact_store;
 
     /* Set if no other node can have a replica, so that the groups can be restarted at once. */
     bool alone;
@@ -48,7 +55,7 @@ struct salvage {
     uint8_t former_cluster_id[NK_CLUSTER_ID_BYTES];
 
     /* The directory that receives the old files. */
-    char directory[NAME_BYTES / 2];
+    char directory[REMAINS_PATH_BYTES / 2];
 };
 
 static enum nk_err explain_salvage_error(enum nk_err err, const char *what, struct nk_text *reason)
@@ -84,7 +91,10 @@ static enum nk_err read_registry(struct salvage *salvage, struct nk_text *reason
                        nk_err_name(err));
         return err;
     }
-    bool is_listed = false;
+
+    /* A store that has been reset may not have joined yet. */
+    bool is_listed = salvage->intact_store != 0 &&
+                     nk_cluster_registry_state(registry, salvage->intact_store) != NK_STORE_REMOVED;
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
         is_listed |= is_own_store(salvage, record) && record->state != NK_STORE_REMOVED;
@@ -109,7 +119,7 @@ static enum nk_err read_metadata(struct salvage *salvage, struct nk_text *reason
         err = replica_ids_open(salvage->context, &ids, &problem);
         replica_ids_close(&ids);
     }
-    salvage->metadata_intact = err == NK_OK;
+    salvage->intact_store = err == NK_OK ? identity.store : 0;
     if (err == NK_OK || err == NK_CORRUPT || err == NK_NOT_FOUND) {
         return NK_OK;
     }
@@ -133,14 +143,18 @@ static bool is_only_store(const struct salvage *salvage)
     return alone;
 }
 
-/* Returns whether the store cannot start, or has intact tables that it cannot use and that no other
- * node can replace. A replica with corrupt tables is repaired by its group or by a recovery. */
+/* Returns whether the store cannot start, or has intact data that it cannot use and that no other
+ * node may be able to replace. A replica with corrupt tables is repaired by its group or by a
+ * recovery. */
 static bool needs_salvage(const struct salvage *salvage)
 {
-    bool needed = !salvage->metadata_intact || salvage->remains.losses.rejected;
-    for (uint32_t id = 0; id < salvage->remains.shard_count; id++) {
-        const struct shard_remains *shard = &salvage->remains.shards[id];
-        needed |= salvage->alone ? shard->has_tables && !shard->complete : shard->lacks_records;
+    const struct remains *remains = &salvage->remains;
+    bool needed = salvage->intact_store == 0 || remains->losses.rejected ||
+                  (remains->owner != 0 && remains->owner != salvage->intact_store);
+    for (uint32_t id = 0; id < remains->shard_count; id++) {
+        const struct shard_remains *shard = &remains->shards[id];
+        needed |= shard->origin[0] != '\0' ||
+                  (salvage->alone ? shard->has_tables && !shard->complete : shard->lacks_records);
     }
     return needed;
 }
@@ -208,11 +222,12 @@ static enum nk_err write_registry(const struct salvage *salvage)
  * its group. Otherwise, it has no configuration, and an ID that no leader assigns, because term 0
  * has no leader. It then neither votes nor campaigns until a recovery promotes it. The ID
  * depends on the store, because a replica is deleted only if its ID is not that of a member, and
- * another salvaged replica may become a member. */
+ * another salvaged replica may become a member. The term is that of an entry and not of a vote,
+ * because a leader of a lower term could not have the replica deleted. */
 static void stage_replica(const struct salvage *salvage, struct raftlog *log, uint32_t id)
 {
     const struct shard_remains *shard = &salvage->remains.shards[id];
-    raft_term term = salvage->alone ? salvage->registry.recovery_term : shard->replay.term;
+    raft_term term = salvage->alone ? salvage->registry.recovery_term : shard->newest.term;
     raft_id replica = salvage->alone
                           ? group_plan_replica_id(term - 1, 0)
                           : group_plan_replica_id(0, (uint32_t)(salvage->identity.store >> 40));
@@ -464,16 +479,15 @@ static enum nk_err create_durably(const struct nk_fs *fs, const char *parent, co
 
 static enum nk_err create_salvage_directory(struct salvage *salvage)
 {
-    enum nk_err err = create_durably(salvage->fs, "", SALVAGED_DIRECTORY);
+    const char *parent = salvage->is_reset ? LOST_DIRECTORY : SALVAGED_DIRECTORY;
+    enum nk_err err = create_durably(salvage->fs, "", parent);
     err = err == NK_OK ? NK_CONFLICT : err;
     for (uint32_t number = 1; err == NK_CONFLICT; number++) {
-        (void)snprintf(salvage->directory, sizeof salvage->directory,
-                       SALVAGED_DIRECTORY "/%" PRIu32, number);
-        err = create_durably(salvage->fs, SALVAGED_DIRECTORY, salvage->directory);
+        (void)snprintf(salvage->directory, sizeof salvage->directory, "%s/%" PRIu32, parent,
+                       number);
+        err = create_durably(salvage->fs, parent, salvage->directory);
     }
-    char trees[NAME_BYTES];
-    (void)snprintf(trees, sizeof trees, "%s/" DATA_TREES_DIRECTORY, salvage->directory);
-    return err == NK_OK ? create_durably(salvage->fs, salvage->directory, trees) : err;
+    return err;
 }
 
 /* Moves a tree or the log from the directory `parent` to the same path in the salvage directory. */
@@ -492,10 +506,16 @@ static enum nk_err replace_files(struct salvage *salvage)
 {
     const struct nk_meta *meta = &salvage->context->env->meta;
     enum nk_err err = create_salvage_directory(salvage);
+    char path[REMAINS_PATH_BYTES];
+    if (err == NK_OK) {
+        (void)snprintf(path, sizeof path, "%s/" DATA_TREES_DIRECTORY, salvage->directory);
+        err = create_durably(salvage->fs, salvage->directory, path);
+    }
     if (err == NK_OK && !salvage->alone) {
         /* The tables are linked, because a group that has a leader deletes the salvaged replica,
          * even if a recovery has re-created the shard empty. */
-        err = remains_link_tables(salvage->context, &salvage->remains, salvage->directory);
+        (void)snprintf(path, sizeof path, "%s/", salvage->directory);
+        err = remains_link_tables(&salvage->remains, path);
     }
     if (err == NK_OK) {
         err = meta->ops->remove(meta->ctx, nk_bytes_of_string(IDENTITY_KEY));
@@ -504,16 +524,21 @@ static enum nk_err replace_files(struct salvage *salvage)
         err = move_durably(salvage->fs, "", PARTIAL_LOG, "", NEW_LOG);
     }
     for (uint32_t id = 0; err == NK_OK && id < salvage->remains.shard_count; id++) {
-        char tree[64];
-        replica_directory(id, tree, sizeof tree);
-        if (salvage->remains.shards[id].tables_corrupt) {
-            err = move_to_salvage_directory(salvage, DATA_TREES_DIRECTORY, tree);
+        const struct shard_remains *shard = &salvage->remains.shards[id];
+        if (shard->tables_corrupt || shard->origin[0] != '\0') {
+            replica_directory(id, path, sizeof path);
+            err = move_to_salvage_directory(salvage, DATA_TREES_DIRECTORY, path);
         }
     }
     if (err == NK_OK) {
         err = move_to_salvage_directory(salvage, "", DATA_LOG_DIRECTORY);
     }
-    return err == NK_OK ? settle_new_log(salvage->fs) : err;
+    if (err == NK_OK) {
+        err = settle_new_log(salvage->fs);
+    }
+
+    /* These tables are linked last, because the old log does not continue them. */
+    return err == NK_OK ? remains_link_tables(&salvage->remains, "") : err;
 }
 
 /* Deletes the metadata of the node's other roles, which binds them to the former cluster ID. They
@@ -549,18 +574,22 @@ static enum nk_err write_new_metadata(struct salvage *salvage, struct nk_text *r
     if (err != NK_OK && err != NK_NOT_FOUND) {
         return explain_salvage_error(err, "write the metadata of the new store", reason);
     }
-    identity_join_cluster(&salvage->identity, salvage->registry.cluster_id);
-    identity_mark_log_created(&salvage->identity);
     return identity_write(salvage->context, &salvage->identity, reason);
 }
 
-static enum nk_err replace_store(struct salvage *salvage, struct nk_text *reason)
+static void choose_new_identity(struct salvage *salvage)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, salvage->context->env->random_seed);
     do {
         identity_init(&salvage->identity, &prng);
-    } while (nk_cluster_registry_find(&salvage->registry, salvage->identity.store) != NULL);
+    } while (salvage->identity.store == salvage->intact_store ||
+             nk_cluster_registry_find(&salvage->registry, salvage->identity.store) != NULL);
+}
+
+static enum nk_err replace_store(struct salvage *salvage, struct nk_text *reason)
+{
+    choose_new_identity(salvage);
     enum nk_err err = salvage->alone ? issue_salvage_registry(salvage, reason) : NK_OK;
     if (err == NK_OK) {
         err = explain_salvage_error(write_new_log(salvage), "write the new raft log", reason);
@@ -568,6 +597,8 @@ static enum nk_err replace_store(struct salvage *salvage, struct nk_text *reason
     if (err == NK_OK) {
         err = explain_salvage_error(replace_files(salvage), "replace the corrupt files", reason);
     }
+    identity_join_cluster(&salvage->identity, salvage->registry.cluster_id);
+    identity_mark_log_created(&salvage->identity);
     return err == NK_OK ? write_new_metadata(salvage, reason) : err;
 }
 
@@ -660,23 +691,46 @@ static void report_unchanged_store(const struct salvage *salvage, struct nk_buf 
                   has_corrupt_tables ? ", which shows how to repair the corrupt tables" : "");
 }
 
-enum nk_err salvage_store(const struct nk_service_context *context, struct nk_buf *out,
-                          struct nk_text *reason)
+/* ---- Entry points ---- */
+
+/* A reset does not verify the tables, because a liveness probe may limit the duration of a start.
+ * The scrub verifies them afterward. */
+static enum nk_err read_store(struct salvage *salvage, struct nk_text *reason)
 {
-    struct salvage salvage = {.context = context, .fs = &context->env->fs};
-    enum nk_err err = read_registry(&salvage, reason);
+    struct remains *remains = &salvage->remains;
+    remains_init(remains, &(struct remains_options){.context = salvage->context,
+                                                    .registry = &salvage->registry,
+                                                    .verify_tables = !salvage->is_reset});
+    enum nk_err err = read_metadata(salvage, reason);
     if (err == NK_OK) {
-        err = read_metadata(&salvage, reason);
+        err = read_registry(salvage, reason);
     }
     if (err == NK_OK) {
-        err = explain_salvage_error(settle_new_log(salvage.fs),
+        err = explain_salvage_error(settle_new_log(salvage->fs),
                                     "read data_dir/raft, or to resume an interrupted salvage",
                                     reason);
     }
     if (err == NK_OK) {
-        err = remains_read(context, &salvage.registry, &salvage.remains, reason);
-        salvage.alone = is_only_store(&salvage);
+        err = remains_read(remains, reason);
     }
+    if (err == NK_OK) {
+        err = remains_add_earlier_stores(remains, LOST_DIRECTORY, reason);
+    }
+    return err == NK_OK ? remains_add_earlier_stores(remains, SALVAGED_DIRECTORY, reason) : err;
+}
+
+static void deinit_salvage(struct salvage *salvage)
+{
+    remains_deinit(&salvage->remains);
+    nk_cluster_registry_deinit(&salvage->registry);
+}
+
+enum nk_err salvage_store(const struct nk_service_context *context, struct nk_buf *out,
+                          struct nk_text *reason)
+{
+    struct salvage salvage = {.context = context, .fs = &context->env->fs};
+    enum nk_err err = read_store(&salvage, reason);
+    salvage.alone = is_only_store(&salvage);
     if (err == NK_OK && needs_salvage(&salvage)) {
         err = replace_store(&salvage, reason);
         if (err == NK_OK) {
@@ -685,7 +739,59 @@ enum nk_err salvage_store(const struct nk_service_context *context, struct nk_bu
     } else if (err == NK_OK) {
         report_unchanged_store(&salvage, out);
     }
-    remains_deinit(&salvage.remains);
-    nk_cluster_registry_deinit(&salvage.registry);
+    deinit_salvage(&salvage);
     return err;
+}
+
+/* Moves all data aside, where a later salvage finds it, and creates an empty store. This needs no
+ * readable file and almost no space. After a crash, the next start finds the log missing. */
+static enum nk_err replace_with_empty_store(struct salvage *salvage, const struct identity *old,
+                                            struct nk_text *reason)
+{
+    static const char *const names[] = {DATA_LOG_DIRECTORY, DATA_TREES_DIRECTORY, NEW_LOG};
+    (void)!remove_log(salvage->fs, PARTIAL_LOG);
+    enum nk_err err = create_salvage_directory(salvage);
+    for (size_t i = 0; err == NK_OK && i < NK_COUNT_OF(names); i++) {
+        err = move_to_salvage_directory(salvage, "", names[i]);
+    }
+    choose_new_identity(salvage);
+    identity_join_cluster(&salvage->identity, old->cluster_id);
+
+    /* The promise keeps a store that does not know its cluster from bootstrapping a new one. */
+    identity_promise(&salvage->identity, identity_has_cluster(old) ? 0 : PLACEHOLDER_STORE);
+    return err == NK_OK ? write_new_metadata(salvage, reason) : err;
+}
+
+bool salvage_reset_store(const struct nk_service_context *context, const struct identity *identity,
+                         struct nk_text *reason)
+{
+    struct salvage salvage = {.context = context,
+                              .fs = &context->env->fs,
+                              .is_reset = true,
+                              .intact_store = identity->store};
+    char memory[512];
+    struct nk_text problem;
+    nk_text_init(&problem, memory, sizeof memory);
+    enum nk_err err = read_store(&salvage, &problem);
+    if (err == NK_OK && identity_has_cluster(identity) &&
+        memcmp(identity->cluster_id, salvage.registry.cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
+        err = explain_salvage_error(NK_CONFLICT, "use the registry of another cluster", &problem);
+    }
+    if (err == NK_OK) {
+        err = replace_store(&salvage, &problem);
+    }
+    if (err != NK_OK) {
+        nk_log_warn(&context->env->log, "shardhost.salvage",
+                    "failed to salvage the store; the new store will be empty",
+                    NK_LOG_TEXT("reason", memory));
+        err = replace_with_empty_store(&salvage, identity, reason);
+    }
+    if (err == NK_OK) {
+        nk_text_printf(reason,
+                       "; other nodes have copies, so the data was moved to data_dir/%s and the "
+                       "next start will use a new store",
+                       salvage.directory);
+    }
+    deinit_salvage(&salvage);
+    return err == NK_OK;
 }

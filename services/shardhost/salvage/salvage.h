@@ -4,6 +4,7 @@
  * store with the same node ID. README.md describes the design. */
 
 #include "common/service/service.h"
+#include "services/shardhost/store/identity.h"
 
 /* Salvages the data directory, whose shardhost must not be running. Uses only `config`, `secret`
  * and `env` of the context, and blocks on the disk.
@@ -13,3 +14,11 @@
  * after a crash. */
 NK_MUST_CHECK enum nk_err salvage_store(const struct nk_service_context *context,
                                         struct nk_buf *out, struct nk_text *reason);
+
+/* Resets a store that has failed to start, and whose data other nodes have. This is a salvage that
+ * moves the old files to lost/ and restarts no group. If the salvage fails, the new store is empty.
+ * `identity` is that of the old store, or has no cluster if it was lost.
+ *
+ * Appends the outcome to `reason`. Returns false if the disk does not allow a new store. */
+bool salvage_reset_store(const struct nk_service_context *context, const struct identity *identity,
+                         struct nk_text *reason);

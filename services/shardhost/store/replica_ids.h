@@ -17,6 +17,17 @@
 
 #include "common/service/service.h"
 
+/* The IDs of added replicas start here. The value must never be lowered, because a store accepts
+ * only increasing IDs. */
+#define REPLICA_IDS_ADDED_MIN ((uint64_t)1 << 41)
+#define REPLICA_IDS_PER_TERM  ((uint64_t)1 << 24)
+
+/* Returns whether a salvage has assigned the ID. It uses the IDs of term 0, which has no leader. */
+static inline bool replica_ids_is_salvaged(uint64_t id)
+{
+    return id >= REPLICA_IDS_ADDED_MIN && id < REPLICA_IDS_ADDED_MIN + REPLICA_IDS_PER_TERM;
+}
+
 struct replica_ids {
     const struct nk_meta *meta;
     uint32_t shard_count;

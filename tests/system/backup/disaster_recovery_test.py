@@ -106,7 +106,7 @@ class DisasterRecovery(unittest.TestCase):
                 "total_shards": SHARDS, "unavailable": [], "recreated_shards": [], "banned": True,
                 "surviving_nodes": [survivor.node_id], "closed_shards": [], "backup_error": "",
                 "has_backup": False, "plan_id": "", "lost_stores": [], "version_held": True,
-                "suspends_deletion": False, "denies_anonymous": False})
+                "suspends_deletion": False, "denies_anonymous": False, "set_aside": []})
         self.cluster.wait_for_success("user", "set", "anonymous", "--admin", *credentials)
         self.cluster.wait_too_few_nodes()
         key = self.cluster.create(0)

@@ -8,6 +8,7 @@ import json
 import os
 import random
 import shutil
+import subprocess
 import time
 
 from support import harness, members
@@ -82,7 +83,7 @@ class ThreeNodes(members.Test):
                 self.corrupt_and_recover("raft/*.log", corrupt)
         self.expect_removed()
 
-    def test_previous_stores_can_be_restored_after_all_logs_were_missing(self):
+    def test_new_stores_reject_the_logs_of_their_predecessors(self):
         for node in self.nodes:
             self.assertEqual(node.stop(), 0)
         for node in self.nodes:
@@ -96,23 +97,15 @@ class ThreeNodes(members.Test):
         status, output = self.run_ctl("shards", "--json")
         self.assertEqual((status, [shard["leader"] for shard in json.loads(output)["shards"]]),
                          (1, [""] * members.SHARDS))
-        for node in self.nodes:
-            self.assertEqual(node.stop(), 0)
-            for part, saved in (("raft", node.directory / "unmounted"),
-                                ("lsm", node.data_dir / "lost/1/lsm")):
-                shutil.rmtree(node.data_dir / part)
-                saved.rename(node.data_dir / part)
-
-        # The new store must not start the replicas that belonged to the old store.
-        self.assertEqual(self.nodes[0].start(wait=False).wait_for_exit(), 78)
-        self.assertIn("belong to different stores", self.nodes[0].log_path.read_text("utf-8"))
-        for node in self.nodes:
-            (node.data_dir / "lost/1/data.mdb").rename(node.data_dir / "meta/shardhost/data.mdb")
-            shutil.rmtree(node.data_dir / "lost")
-            node.start(wait=False)
-        for node in self.nodes:
-            node.wait_ready()
-            self.expect_values(node)
+        node = self.nodes[0]
+        self.assertEqual(node.stop(), 0)
+        shutil.rmtree(node.data_dir / "raft")
+        (node.directory / "unmounted").rename(node.data_dir / "raft")
+        self.assertEqual(node.start(wait=False).wait_for_exit(), 78)
+        self.assertRegex(node.log_path.read_text("utf-8"), "belong to different stores.*--salvage")
+        subprocess.run([*node.command(), "--salvage"], check=True, stdout=subprocess.DEVNULL)
+        node.start(wait=False)
+        harness.wait_for(lambda: node.readyz_state() == "joining", "a new store")
 
     def test_corrupt_last_entry_is_recovered_from_its_only_other_copy(self):
         self.corrupt_last_write(lambda log: log.replace(b"very last", b"very lost"))

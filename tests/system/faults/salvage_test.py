@@ -370,51 +370,105 @@ class Clusters(unittest.TestCase):
         self.assertTrue(backups[before]["own"] and backups[after]["own"])
         self.assertIn("resume-deletion", status_of(node))
 
-    def test_all_logs_are_unusable(self):
-        """Follows the manual after every node has moved its data to lost/."""
+    def bootstrap_replaceable(self):
+        """Returns a cluster whose nodes may reset themselves, with keys in its tables and logs."""
         cluster = Cluster(self, shards=SHARDS)
-        nodes = cluster.bootstrap()
+        cluster.bootstrap()
         cluster.write_every_shard()
         self.assertEqual(cluster.ctl("flush", "--all").returncode, 0)
         cluster.write_every_shard()
-        for node in nodes:
+        for node in cluster.nodes:
             cluster.wait_ok_to_stop(node)
             harness.wait_for((node.data_dir / "replaceable").exists, "the marker file")
-        cluster.kill()
-        for node in nodes:
-            segment = min(node.data_dir.glob("raft/*.log"))
-            segment.write_bytes(b"?" + segment.read_bytes()[1:])
-            node.start(wait=False)
-        wait_joining(*nodes)
-        harness.wait_for(lambda: "salvage any data in data_dir/lost" in cluster.ctl(
-            "recover", "--lost", "n0,n1,n2").stderr, "the recovery to reject the empty stores")
+        return cluster
 
-        for node in nodes:
-            self.assertEqual(node.stop(), 0)
-        for node in nodes:
-            for part in ("raft", "lsm"):
-                (node.data_dir / part).rename(node.directory / f"empty-{part}")
-                (node.data_dir / "lost/1" / part).rename(node.data_dir / part)
-            (node.data_dir / "lost/1/data.mdb").rename(node.data_dir / "meta/shardhost/data.mdb")
-            shutil.rmtree(node.data_dir / "lost")
-            run_salvage(node)
-        for node in nodes:
-            node.start(wait=False)
-        wait_joining(*nodes)
-        recover(*nodes)
+    def reopen(self, cluster):
         cluster.wait_for_success("accept", "--yes", "--shards", f"0-{SHARDS - 1}")
         cluster.wait_healthy()
         cluster.expect_acknowledged_writes()
-        release(self, nodes[0], "salvaged")
+
+    def test_all_logs_are_unusable(self):
+        cluster = self.bootstrap_replaceable()
+        cluster.kill()
+        for node in cluster.nodes:
+            segment = min(node.data_dir.glob("raft/*.log"))
+            segment.write_bytes(b"?" + segment.read_bytes()[1:])
+            node.start(wait=False)
+        wait_joining(*cluster.nodes)
+        recover(*cluster.nodes)
+        self.reopen(cluster)
+        release(self, cluster.nodes[0], "lost")
+
+    def test_writes_that_only_reset_nodes_have_survive(self):
+        cluster = self.bootstrap_replaceable()
+        outdated, *reset = cluster.nodes
+        cluster.stop(outdated)
+        cluster.write_every_shard(via=reset)
+        for value in ("a corrupt write", "a later write", "the last write"):
+            harness.wait_for(lambda value=value: reset[0].request("PUT", "other", value)[0] == 200,
+                             "a write")
+        cluster.kill()
+        for node in reset:
+            path = max(node.data_dir.glob("raft/*.log"))
+            path.write_bytes(path.read_bytes().replace(b"a corrupt write", b"A corrupt write"))
+        for node in cluster.nodes:
+            node.start(wait=False)
+        wait_joining(*reset)
+        harness.wait_for(lambda: re.search(r"intact data.*\s+norikvctl recover --lost n1,n2",
+                                           status_of(outdated)), "the advice to recover")
+        self.assertNotIn("release-data", status_of(outdated))
+        warning = r"follow corrupt data on n1\b.*\n.*\n  1 of 8 data shards"
+        command = ("recover", "--lost", "n1,n2")
+        harness.wait_for(lambda: re.search(warning, cluster.ctl(*command).stdout),
+                         "the plan to name the shard that loses writes")
+        recover(*reset)
+        self.reopen(cluster)
+
+    def start_without_logs(self):
+        """Returns a cluster whose nodes have reset themselves because a volume was not mounted."""
+        cluster = self.bootstrap_replaceable()
+        cluster.kill()
+        for node in cluster.nodes:
+            (node.data_dir / "raft").rename(node.directory / "volume")
+            node.start(wait=False)
+        wait_joining(*cluster.nodes)
+        return cluster
+
+    def test_logs_that_are_mounted_again_are_salvaged(self):
+        cluster = self.start_without_logs()
+        for node in cluster.nodes:
+            self.assertEqual(node.stop(), 0)
+            shutil.rmtree(node.data_dir / "raft")
+            (node.directory / "volume").rename(node.data_dir / "raft")
+            run_salvage(node)
+            node.start(wait=False)
+        wait_joining(*cluster.nodes)
+        recover(*cluster.nodes)
+        self.reopen(cluster)
+
+    def test_plan_recommends_a_salvage_for_logs_that_appear_in_lost(self):
+        cluster = self.start_without_logs()
+        for node in cluster.nodes:
+            self.assertEqual(node.stop(), 0)
+            (node.directory / "volume").rename(node.data_dir / "lost/1/raft")
+            node.start(wait=False)
+        wait_joining(*cluster.nodes)
+        command = ("recover", "--lost", "n0,n1,n2")
+        harness.wait_for(lambda: 'stop n2, run "norikv-server --salvage"'
+                         in cluster.ctl(*command).stdout, "the advice to salvage")
+        self.assertIn("has set aside newer data", cluster.ctl(*command, "--confirm").stderr)
+        for node in cluster.nodes:
+            self.assertEqual(node.stop(), 0)
+            run_salvage(node)
+            node.start(wait=False)
+        wait_joining(*cluster.nodes)
+        recover(*cluster.nodes)
+        self.reopen(cluster)
+        release(self, cluster.nodes[0], "salvaged")
 
     def test_lost_data_is_released_after_a_recovery(self):
-        cluster = Cluster(self, shards=SHARDS)
-        reset = cluster.bootstrap()[1:]
-        cluster.write_every_shard()
-        self.assertEqual(cluster.ctl("flush", "--all").returncode, 0)
-        for node in reset:
-            cluster.wait_ok_to_stop(node)
-            harness.wait_for((node.data_dir / "replaceable").exists, "the marker file")
+        cluster = self.bootstrap_replaceable()
+        reset = cluster.nodes[1:]
         cluster.kill()
         for node in reset:
             shutil.rmtree(node.data_dir / "raft")
@@ -422,8 +476,7 @@ class Clusters(unittest.TestCase):
             node.start(wait=False)
         wait_joining(*reset)
         recover(*reset)
-        cluster.wait_for_success("accept", "--yes", "--shards", f"0-{SHARDS - 1}")
-        cluster.wait_healthy()
+        self.reopen(cluster)
         release(self, reset[0], "lost")
         self.assertTrue((reset[1].data_dir / "lost").exists())
         cluster.expect_acknowledged_writes()

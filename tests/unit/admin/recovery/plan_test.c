@@ -41,6 +41,10 @@ struct situation {
     bool new_store;
     bool empty;
 
+    /* The last usable and the last intact index of the system shard in n1's directory lost/. */
+    uint64_t set_aside_usable;
+    uint64_t set_aside_newest;
+
     /* The fields of the request. `plan_id` may be NULL. */
     bool confirm;
     char *plan_id;
@@ -53,6 +57,7 @@ struct outcome {
     uint64_t term;
     bool version_held;
     char plan_id[17];
+    bool system_survivor_is_behind;
 };
 
 /* Appends the steps of the restart stage to `out_steps`, unless it is NULL. */
@@ -85,7 +90,16 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
         .leads = situation.restarted,
         .configuration = nk_binary_of(nk_buf_bytes(&system_configuration)),
     };
+    Norikv__Internal__V1__SetAsideShard set_aside = {
+        .shard = 1,
+        .usable_term = 1,
+        .usable_index = situation.set_aside_usable,
+        .newest_term = 1,
+        .newest_index = situation.set_aside_newest,
+    };
     const Norikv__Internal__V1__RecoveryReport message = {
+        .n_set_aside = 1,
+        .set_aside = (Norikv__Internal__V1__SetAsideShard *[]){&set_aside},
         .store = situation.new_store ? 5 : 1,
         .n_replicas = situation.empty ? 0 : 1 + (size_t)situation.system_survivor,
         .replicas = (Norikv__Internal__V1__RecoveryReplica *[]){&replica, &system_replica},
@@ -149,6 +163,7 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
     outcome.term = plan.registry.recovery_term;
     outcome.version_held = plan.registry.version_held;
     memcpy(outcome.plan_id, plan.id, sizeof plan.id);
+    outcome.system_survivor_is_behind = outcome.err == NK_OK && plan.shards[1].best_is_behind;
     if (out_steps != NULL) {
         cr_assert_eq(outcome.err, NK_OK, "%s", text);
         plan.stage = RECOVERY_RESTART;
@@ -166,6 +181,26 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
 Test(recovery_plan, term_exceeds_the_elections_after_a_restore_that_the_survivors_missed)
 {
     cr_expect_gt(PLAN(0).term, WALL_SECONDS + 1000);
+}
+
+Test(recovery_plan, survivor_is_behind_newer_data_that_was_set_aside)
+{
+    cr_expect_not(PLAN(.system_survivor = true, .set_aside_newest = 1).system_survivor_is_behind);
+    cr_expect(PLAN(.system_survivor = true, .set_aside_newest = 2).system_survivor_is_behind);
+}
+
+Test(recovery_plan, only_a_reviewed_plan_gives_up_data_that_a_salvage_could_use)
+{
+    struct situation situation = {
+        .system_survivor = true, .set_aside_usable = 1, .set_aside_newest = 2, .confirm = true};
+    cr_expect_eq(plan_recovery(situation, NULL).err, NK_OK);
+    situation.set_aside_usable = 2;
+    cr_expect_eq(plan_recovery(situation, NULL).err, NK_CONFLICT);
+    situation.confirm = false;
+    struct outcome preview = plan_recovery(situation, NULL);
+    situation.confirm = true;
+    situation.plan_id = preview.plan_id;
+    cr_expect_eq(plan_recovery(situation, NULL).err, NK_OK);
 }
 
 Test(recovery_plan, proceeds_without_any_member_only_if_a_new_store_has_data)

@@ -16,7 +16,15 @@ struct store {
     uint64_t last_index;
 
     /* A CORRUPT_LEADER can transfer its leadership only to member 3. */
-    enum { INTACT, CORRUPT, CORRUPT_LEADER, DIVERGED, REBUILD_ORDERED, NEVER_CREATED } state;
+    enum {
+        INTACT,
+        CORRUPT,
+        CORRUPT_LEADER,
+        DIVERGED,
+        REBUILD_ORDERED,
+        NEVER_CREATED,
+        LAST_RESORT
+    } state;
 };
 
 static void encode_roles(const char *roles, struct nk_buf *out)
@@ -42,7 +50,8 @@ static struct shard_plan plan_stores(const struct store *stores)
     size_t count = 0;
     for (const struct store *store = stores; store->number != 0; store++, count++) {
         survivors[count] = (struct shard_survivor){
-            store->number, store->state == NEVER_CREATED ? 0 : store->number, NULL};
+            store->number, store->state == NEVER_CREATED ? 0 : store->number, NULL,
+            store->state == LAST_RESORT};
         if (store->roles != NULL) {
             encode_roles(store->roles, &configurations[count]);
             replicas[count] = (Norikv__Internal__V1__RecoveryReplica){
@@ -163,4 +172,13 @@ Test(shard_plan, survivors_of_an_unresolved_divergence_remain_as_learners)
     cr_assert_eq(plan.learner_count, 1);
     cr_expect_eq(plan.learners[0], 1);
     cr_expect_eq(PLAN({1, "vvvvv", 2, 80, INTACT}, {2, "vvvvv", 2, 90, INTACT}).learner_count, 0);
+}
+
+Test(shard_plan, last_resort_is_chosen_only_for_a_newer_log)
+{
+    for (uint64_t index = 5; index <= 6; index++) {
+        const struct store stores[] = {
+            {1, "l--vv", 1, index, LAST_RESORT}, {2, "-v-vv", 1, 5, INTACT}, {0}};
+        cr_expect_eq(plan_stores(stores).best.store, index == 5 ? 2 : 1);
+    }
 }

@@ -328,6 +328,24 @@ Test(shardhost_release_check, a_reset_store_keeps_data_that_precedes_a_recovery)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_release_check, an_operator_cannot_release_lost_data_while_a_shard_has_no_leader)
+{
+    struct test_cluster cluster;
+    open_with_reset_store(&cluster, true);
+    run_with_gossip(&cluster, 20);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_kill(&cluster, at);
+    }
+    test_cluster_start(&cluster, 2);
+    test_cluster_limit_disk(&cluster, 2, 50);
+    test_cluster_run(&cluster, 10000);
+    cr_assert(lost_data_awaits_operator(host_at(&cluster, 2)));
+    request_release(&cluster, DATA(LOST));
+    test_cluster_run(&cluster, 3000);
+    cr_expect(sim_fs_exists(cluster.hosts[2].fake.fs, "lost"));
+    test_cluster_close(&cluster);
+}
+
 static bool has_lost_directory(struct test_cluster *cluster)
 {
     return sim_fs_exists(cluster->hosts[2].fake.fs, "lost");

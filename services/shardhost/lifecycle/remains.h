@@ -10,6 +10,19 @@
 #include "services/shardhost/engine/kv/kv.h"
 #include "services/shardhost/lifecycle/replay.h"
 
+#define REMAINS_PATH_BYTES 48
+
+/* The pointers are borrowed. */
+struct remains_options {
+    const struct nk_service_context *context;
+
+    /* NULL if the store has no registry. */
+    const struct nk_cluster_registry *registry;
+
+    /* Whether every table is read. Otherwise, tables count as intact if they can be opened. */
+    bool verify_tables;
+};
+
 /* How the entries that are being read relate to the last gap in the log. */
 enum remains_continuity {
     REMAINS_CONTINUOUS,
@@ -24,6 +37,13 @@ enum remains_continuity {
 struct shard_remains {
     /* The position from which the log is replayed, and the entries after it. */
     struct replay replay;
+
+    /* The directory of an earlier store that holds these remains, such as "lost/1/", or "". */
+    char origin[REMAINS_PATH_BYTES];
+
+    /* The highest position for which any intact record exists. It exceeds the last position of the
+     * remains if entries follow a hole, or if the tables are corrupt. */
+    struct lsm_sequence newest;
 
     /* Whether `replay.applied` is the position of intact tables, and whether the shard's directory
      * is corrupt. */
@@ -70,26 +90,43 @@ struct remains {
     struct raftlog_losses losses;
     uint64_t highest_term;
 
-    /* Set if the log shows that a group has had a member that `registry` does not list, which means
-     * that the registry is outdated. */
+    /* The store that the configurations name for the replicas themselves, or 0. */
+    uint64_t owner;
+
+    /* Whether the groups have had members that the registry lists, and other members that it does
+     * not list. In the latter case, the registry is outdated or belongs to another cluster. */
+    bool has_listed_members;
     bool has_unlisted_peers;
 
     /* Set if the log proves that it contains the latest configuration of the system shard. */
     bool has_current_members;
-    const struct nk_cluster_registry *registry;
+    struct remains_options options;
+
+    /* The prefix of the paths of the log and the tables. */
+    char directory[REMAINS_PATH_BYTES];
 };
 
-/* Verifies all tables and reads the log. Fails after any I/O error, because an unreadable file may
- * be intact, and explains the error in `reason`. The caller must call remains_deinit in either
- * case. `registry` is borrowed. */
-NK_MUST_CHECK enum nk_err remains_read(const struct nk_service_context *context,
-                                       const struct nk_cluster_registry *registry,
-                                       struct remains *out_remains, struct nk_text *reason);
+/* Initializes empty remains. The caller must call remains_deinit. */
+void remains_init(struct remains *remains, const struct remains_options *options);
 void remains_deinit(struct remains *remains);
 
-/* Durably saves each intact tree as `directory`/lsm/shard-N. The tables are hard links. */
-NK_MUST_CHECK enum nk_err remains_link_tables(const struct nk_service_context *context,
-                                              const struct remains *remains, const char *directory);
+/* Reads the tables and the log of the current store into empty remains. Fails after any I/O error,
+ * because an unreadable file may be intact, and explains the error in `reason`. */
+NK_MUST_CHECK enum nk_err remains_read(struct remains *remains, struct nk_text *reason);
+
+/* Reads the earlier stores in the numbered subdirectories of `parent`, which may be missing. Each
+ * shard takes the remains with the highest last position, which never count as complete. Fails like
+ * remains_read, but still considers the other subdirectories. */
+NK_MUST_CHECK enum nk_err remains_add_earlier_stores(struct remains *remains, const char *parent,
+                                                     struct nk_text *reason);
+
+/* Durably saves the intact trees of the current store below `prefix`, such as "lost/1/". If
+ * `prefix` is "", saves the trees of earlier stores in the current store instead. The tables are
+ * hard links. */
+NK_MUST_CHECK enum nk_err remains_link_tables(const struct remains *remains, const char *prefix);
 
 /* Returns the position of the last entry of the remains, which is zero if nothing is left. */
 struct lsm_sequence remains_last_position(const struct shard_remains *shard);
+
+/* Returns the position that is more up to date by the rule of Raft. */
+struct lsm_sequence remains_newer_position(struct lsm_sequence a, struct lsm_sequence b);

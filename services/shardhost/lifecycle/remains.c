@@ -1,4 +1,4 @@
-#include "services/shardhost/salvage/remains.h"
+#include "services/shardhost/lifecycle/remains.h"
 
 #include <stdio.h>
 
@@ -7,7 +7,25 @@
 #include "services/shardhost/replica/known_faults.h"
 #include "services/shardhost/replica/replica.h"
 
+#define TREE_PATH_BYTES (2 * REMAINS_PATH_BYTES)
+
+static bool is_newer(struct lsm_sequence a, struct lsm_sequence b)
+{
+    return a.term != b.term ? a.term > b.term : a.index > b.index;
+}
+
+struct lsm_sequence remains_newer_position(struct lsm_sequence a, struct lsm_sequence b)
+{
+    return is_newer(a, b) ? a : b;
+}
+
 /* ---- Tables ---- */
+
+static void format_tree_path(const char *prefix, uint32_t id, char out[TREE_PATH_BYTES])
+{
+    size_t size = (size_t)snprintf(out, TREE_PATH_BYTES, "%s", prefix);
+    replica_directory(id, out + size, TREE_PATH_BYTES - size);
+}
 
 static enum nk_err read_state_image(struct lsm_db *db, uint32_t id, struct shard_remains *shard)
 {
@@ -26,16 +44,18 @@ static enum nk_err read_state_image(struct lsm_db *db, uint32_t id, struct shard
     return err;
 }
 
-static enum nk_err read_tables(const struct nk_service_context *context, struct lsm_engine *engine,
-                               uint32_t id, struct shard_remains *shard, struct nk_text *reason)
+static enum nk_err read_tables(struct remains *remains, struct lsm_engine *engine, uint32_t id,
+                               struct nk_text *reason)
 {
-    char directory[64];
-    replica_directory(id, directory, sizeof directory);
+    const struct nk_service_context *context = remains->options.context;
+    struct shard_remains *shard = &remains->shards[id];
+    char directory[TREE_PATH_BYTES];
+    format_tree_path(remains->directory, id, directory);
     struct lsm_db *db = NULL;
     struct lsm_fault fault = {0};
     enum nk_err err = lsm_open(engine, directory, &db, &fault);
     if (err == NK_OK) {
-        err = known_faults_verify_all_tables(db);
+        err = remains->options.verify_tables ? known_faults_verify_all_tables(db) : NK_OK;
         if (err == NK_OK) {
             err = read_state_image(db, id, shard);
         }
@@ -73,43 +93,42 @@ static struct lsm_engine *open_engine(const struct nk_service_context *context)
     return engine;
 }
 
-static enum nk_err read_all_tables(const struct nk_service_context *context,
-                                   struct remains *remains, struct nk_text *reason)
+static enum nk_err read_all_tables(struct remains *remains, struct nk_text *reason)
 {
-    struct lsm_engine *engine = open_engine(context);
+    struct lsm_engine *engine = open_engine(remains->options.context);
     enum nk_err err = NK_OK;
     for (uint32_t id = 0; err == NK_OK && id < remains->shard_count; id++) {
-        err = read_tables(context, engine, id, &remains->shards[id], reason);
+        err = read_tables(remains, engine, id, reason);
     }
     lsm_engine_close(&engine);
     return err;
 }
 
-static enum nk_err link_tree(struct lsm_engine *engine, uint32_t id, const char *directory)
+static enum nk_err link_tree(struct lsm_engine *engine, uint32_t id, const char *from_prefix,
+                             const char *to_prefix)
 {
-    char tree[64];
-    replica_directory(id, tree, sizeof tree);
+    char path[TREE_PATH_BYTES];
+    format_tree_path(from_prefix, id, path);
     struct lsm_db *db = NULL;
-    enum nk_err err = lsm_open(engine, tree, &db, NULL);
+    enum nk_err err = lsm_open(engine, path, &db, NULL);
     if (err == NK_OK) {
-        char target[NK_PATH_BYTES_MAX];
-        (void)snprintf(target, sizeof target, "%s/%s", directory, tree);
+        format_tree_path(to_prefix, id, path);
         struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(db);
-        err = lsm_checkpoint_save(checkpoint, target);
+        err = lsm_checkpoint_save(checkpoint, path);
         lsm_checkpoint_end(&checkpoint);
     }
     lsm_close(&db);
     return err;
 }
 
-enum nk_err remains_link_tables(const struct nk_service_context *context,
-                                const struct remains *remains, const char *directory)
+enum nk_err remains_link_tables(const struct remains *remains, const char *prefix)
 {
-    struct lsm_engine *engine = open_engine(context);
+    struct lsm_engine *engine = open_engine(remains->options.context);
     enum nk_err err = NK_OK;
     for (uint32_t id = 0; err == NK_OK && id < remains->shard_count; id++) {
-        if (remains->shards[id].has_tables) {
-            err = link_tree(engine, id, directory);
+        const struct shard_remains *shard = &remains->shards[id];
+        if (shard->has_tables && (shard->origin[0] == '\0') != (prefix[0] == '\0')) {
+            err = link_tree(engine, id, shard->origin, prefix);
         }
     }
     lsm_engine_close(&engine);
@@ -129,9 +148,12 @@ static void survey_configuration(struct remains *remains, struct shard_remains *
     for (size_t i = 0; decoded && i < configuration.count; i++) {
         const struct raft_member *member = &configuration.members[i];
         shard->has_configuration = true;
-        remains->has_unlisted_peers |=
-            member->id != shard->replica &&
-            nk_cluster_registry_find(remains->registry, member->store) == NULL;
+        const struct nk_cluster_registry *registry = remains->options.registry;
+        bool is_listed =
+            registry == NULL || nk_cluster_registry_find(registry, member->store) != NULL;
+        remains->has_listed_members |= is_listed;
+        remains->has_unlisted_peers |= member->id != shard->replica && !is_listed;
+        remains->owner = member->id == shard->replica ? member->store : remains->owner;
     }
 }
 
@@ -192,6 +214,12 @@ static void replay_record(void *visitor, const struct raftlog_record *record)
     }
     struct shard_remains *shard = &remains->shards[record->shard];
     shard->existed = record->kind != RAFTLOG_FORGET;
+    struct lsm_sequence position = {record->term, record->index};
+    if (record->kind == RAFTLOG_STATE) {
+        position = (struct lsm_sequence){record->state.released.term, record->state.released.index};
+    }
+    shard->newest =
+        shard->existed ? remains_newer_position(position, shard->newest) : (struct lsm_sequence){0};
     if (record->kind == RAFTLOG_ENTRY && shard->continuity != REMAINS_CONTINUOUS) {
         shard->continuity = bridges_gap(shard, record) ? REMAINS_CONTINUOUS : REMAINS_BROKEN;
     }
@@ -245,6 +273,7 @@ static enum nk_err assess_shard(struct remains *remains, uint32_t id)
     bool has_records = shard->existed;
     shard->existed |= shard->has_tables || shard->tables_corrupt;
     follow_commands(shard);
+    shard->newest = remains_newer_position(remains_last_position(shard), shard->newest);
 
     /* The term is at least that of the last entry, because the last vote may be lost. The vote
      * itself is not needed, because the new replica has another ID. */
@@ -285,12 +314,14 @@ static bool has_current_members(const struct remains *remains)
     return current;
 }
 
-static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *remains,
-                                    struct raftlog_fault *fault)
+static enum nk_err read_log_remains(struct remains *remains, struct raftlog_fault *fault)
 {
+    const struct nk_fs *fs = &remains->options.context->env->fs;
+    char directory[TREE_PATH_BYTES];
+    (void)snprintf(directory, sizeof directory, "%s" DATA_LOG_DIRECTORY, remains->directory);
     struct raftlog_losses losses = {0};
     const struct raftlog_salvage survey = {survey_record, ignore_gap, remains};
-    enum nk_err err = raftlog_salvage(fs, DATA_LOG_DIRECTORY, &survey, &losses, fault);
+    enum nk_err err = raftlog_salvage(fs, directory, &survey, &losses, fault);
     for (uint32_t id = 0; id < remains->shard_count; id++) {
         if (!remains->shards[id].has_tables) {
             replay_init(&remains->shards[id].replay, remains->shards[id].empty_position);
@@ -298,7 +329,7 @@ static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *rema
     }
     if (err == NK_OK) {
         const struct raftlog_salvage replay = {replay_record, replay_gap, remains};
-        err = raftlog_salvage(fs, DATA_LOG_DIRECTORY, &replay, &losses, fault);
+        err = raftlog_salvage(fs, directory, &replay, &losses, fault);
     }
     remains->losses.rejected |= losses.rejected;
     remains->losses.buckets = losses.buckets;
@@ -309,22 +340,24 @@ static enum nk_err read_log_remains(const struct nk_fs *fs, struct remains *rema
     return err;
 }
 
-enum nk_err remains_read(const struct nk_service_context *context,
-                         const struct nk_cluster_registry *registry, struct remains *out_remains,
-                         struct nk_text *reason)
+void remains_init(struct remains *remains, const struct remains_options *options)
 {
-    uint32_t shard_count = context->config->cluster.total_shards + 1;
-    *out_remains = (struct remains){
-        .shards = nk_alloc_zero(shard_count, sizeof *out_remains->shards),
+    uint32_t shard_count = options->context->config->cluster.total_shards + 1;
+    *remains = (struct remains){
+        .shards = nk_alloc_zero(shard_count, sizeof *remains->shards),
         .shard_count = shard_count,
-        .registry = registry,
+        .options = *options,
     };
-    enum nk_err err = read_all_tables(context, out_remains, reason);
+}
+
+enum nk_err remains_read(struct remains *remains, struct nk_text *reason)
+{
+    enum nk_err err = read_all_tables(remains, reason);
     if (err != NK_OK) {
         return err;
     }
     struct raftlog_fault fault = {.file = DATA_LOG_DIRECTORY};
-    err = read_log_remains(&context->env->fs, out_remains, &fault);
+    err = read_log_remains(remains, &fault);
     if (err != NK_OK) {
         nk_text_printf(reason, "failed to read data_dir/%s: %s", fault.file, nk_err_name(err));
     }
@@ -342,4 +375,57 @@ void remains_deinit(struct remains *remains)
     }
     nk_free(remains->shards);
     *remains = (struct remains){0};
+}
+
+/* ---- Earlier stores ---- */
+
+static void take_newer_remains(struct shard_remains *shard, struct shard_remains *earlier,
+                               const char *directory)
+{
+    struct lsm_sequence newest = remains_newer_position(earlier->newest, shard->newest);
+    if (is_newer(remains_last_position(earlier), remains_last_position(shard))) {
+        struct shard_remains superseded = *shard;
+        *shard = *earlier;
+        *earlier = superseded;
+        (void)snprintf(shard->origin, sizeof shard->origin, "%s", directory);
+        shard->complete = false;
+    }
+    shard->newest = newest;
+}
+
+static enum nk_err add_earlier_store(struct remains *remains, const char *parent, uint64_t number,
+                                     struct nk_text *reason)
+{
+    struct remains earlier;
+    remains_init(&earlier, &remains->options);
+    (void)snprintf(earlier.directory, sizeof earlier.directory, "%s/%" PRIu64 "/", parent, number);
+    enum nk_err err = remains_read(&earlier, reason);
+
+    /* The positions of another cluster are meaningless. Its data can be here if an operator has
+     * emptied only a part of the data directory. */
+    bool is_foreign = earlier.has_unlisted_peers && !earlier.has_listed_members;
+    for (uint32_t id = 0; err == NK_OK && !is_foreign && id < remains->shard_count; id++) {
+        take_newer_remains(&remains->shards[id], &earlier.shards[id], earlier.directory);
+        remains->highest_term = nk_max_u64(remains->highest_term, earlier.highest_term);
+    }
+    remains_deinit(&earlier);
+    return err;
+}
+
+enum nk_err remains_add_earlier_stores(struct remains *remains, const char *parent,
+                                       struct nk_text *reason)
+{
+    struct nk_buf numbers = {0};
+    enum nk_err err = data_dir_list_stores(&remains->options.context->env->fs, parent, &numbers);
+    if (err != NK_OK && err != NK_NOT_FOUND) {
+        nk_text_printf(reason, "failed to list data_dir/%s: %s", parent, nk_err_name(err));
+    }
+    err = err == NK_NOT_FOUND ? NK_OK : err;
+    for (size_t i = 0; i < numbers.size / sizeof(uint64_t); i++) {
+        uint64_t number = ((const uint64_t *)(const void *)numbers.data)[i];
+        enum nk_err store_err = add_earlier_store(remains, parent, number, reason);
+        err = err != NK_OK ? err : store_err;
+    }
+    nk_buf_deinit(&numbers);
+    return err;
 }
