@@ -77,8 +77,8 @@ static void flip_bit(struct sim_fs *fs, struct nk_prng *prng, bool at_end,
     if (size > 0) {
         corruption->description = "a bit flip";
         corruption->offset = at_end ? size - 1 : nk_prng_below(prng, size);
-        sim_fs_flip_bits(fs, corruption->file, corruption->offset,
-                         (uint8_t)(1U << nk_prng_below(prng, 8)));
+        corruption->mask = (uint8_t)(1U << nk_prng_below(prng, 8));
+        sim_fs_flip_bits(fs, corruption->file, corruption->offset, corruption->mask);
     }
 }
 
@@ -103,6 +103,16 @@ struct sim_corruption sim_corrupt_bit(struct sim_fs *fs, uint32_t shard_count, s
         flip_bit(fs, prng, false, &corruption);
     }
     return corruption;
+}
+
+struct sim_corruption sim_corrupt_log(struct sim_fs *fs, struct nk_prng *prng)
+{
+    struct selection selection = {.fs = fs, .prng = prng, .suffix = ".log"};
+    consider_directory(&selection, "raft");
+    if (selection.corruption.file[0] != '\0') {
+        flip_bit(fs, prng, false, &selection.corruption);
+    }
+    return selection.corruption;
 }
 
 struct sim_corruption sim_corrupt_store(struct sim_fs *fs, struct sim_meta *meta,

@@ -427,7 +427,7 @@ static bool run_recover(struct swarm *swarm, const struct advice *advice)
         return reopen_shards(swarm, shards_of(advice->problem));
     }
     bool applies = swarm->faults_stopped && swarm->outage_rounds >= PATIENCE_ROUNDS &&
-                   machines_of_kind(&swarm->scenario, SIM_NODE_LOST) != 0;
+                   (machines_of_kind(&swarm->scenario, SIM_NODE_LOST) | swarm->disaster.reset) != 0;
     if (applies) {
         swarm->outage_rounds = 0;
         disaster_finish_recovery(swarm);

@@ -213,6 +213,7 @@ static void correct_names(struct swarm *swarm, struct nk_bytes error)
     if (swarm->disaster.phase == DISASTER_FAULTY_RECOVERY) {
         lost &= ~swarm->established;
     }
+    lost |= swarm->disaster.reset;
     for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &lost)) != NULL;) {
         char placeholder[NK_NODE_ID_BYTES_MAX + 1];
         nk_store_placeholder_name(machine->store, placeholder);
@@ -285,6 +286,7 @@ static const Norikv__V1__RecoverResponse *await_recover(struct swarm *swarm, con
     } else {
         correct_names(swarm, call_response(call));
         name_retired_node(swarm, call_response(call));
+        resets_follow_error(swarm, call_response(call));
     }
     call_close(&call);
     return response;
@@ -344,7 +346,8 @@ static const Norikv__V1__RecoverResponse *review_and_confirm(struct swarm *swarm
     struct disaster *disaster = &swarm->disaster;
     if (!disaster->reviewed) {
         const Norikv__V1__RecoverResponse *plan = await_recover(swarm, NULL);
-        if (plan == NULL || !is_acceptable(swarm, plan) || add_discard_option(disaster, plan)) {
+        if (plan == NULL || !is_acceptable(swarm, plan) || add_discard_option(disaster, plan) ||
+            !resets_review_plan(swarm, plan)) {
             return NULL;
         }
         if (plan->plan_id[0] != '\0') {
@@ -564,7 +567,8 @@ static void run_disaster(struct swarm *swarm, machine_set victims)
 
     /* The manual requires that all other nodes are running. */
     scenario_start_members(scenario);
-    disaster->named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
+    disaster->named_nodes = machines_of_kind(scenario, SIM_NODE_LOST) | disaster->reset;
+    disaster->given_up = 0;
     disaster->named_stores = 0;
     disaster->retired_name[0] = '\0';
     disaster->discard_corrupt = false;
@@ -613,6 +617,16 @@ bool disaster_lose_node(struct swarm *swarm, struct machine *victim)
     return true;
 }
 
+/* Returns a random subset, which contains each machine with the given probability in percent. */
+static machine_set draw_machines(struct swarm *swarm, machine_set set, uint32_t percent)
+{
+    machine_set drawn = 0;
+    for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &set)) != NULL;) {
+        drawn |= swarm_chance(swarm, percent) ? machine_bit(machine) : 0;
+    }
+    return drawn;
+}
+
 /* In half of the disasters, all replicas of one shard are lost, provided that a member remains. */
 void disaster_strike(struct swarm *swarm)
 {
@@ -632,15 +646,53 @@ void disaster_strike(struct swarm *swarm)
         actions_churn(swarm);
     }
     machine_set others = swarm_members(swarm) & ~survivor;
-    machine_set victims = loses_shard ? replicas_hosts(swarm, shard) & others : 0;
-    for (struct machine *machine;
-         !loses_shard && (machine = machines_pop(scenario, &others)) != NULL;) {
-        victims |= swarm_chance(swarm, 65) ? machine_bit(machine) : 0;
-    }
+    machine_set victims =
+        loses_shard ? replicas_hosts(swarm, shard) & others : draw_machines(swarm, others, 65);
     if (victims != 0) {
         run_disaster(swarm, victims);
     } else {
         faults_suspend(scenario->faults);
+    }
+}
+
+static void corrupt_machines(struct swarm *swarm, machine_set victims)
+{
+    for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &victims)) != NULL;) {
+        resets_corrupt(swarm, machine);
+    }
+    resets_restart(swarm);
+}
+
+void disaster_corrupt_stores(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    machine_set candidates = swarm->established & swarm_members(swarm) & ~swarm->leaving;
+    if (machine_set_size(candidates) < SCENARIO_MEMBERS_MIN || !choose_survivor(swarm, 0)) {
+        return;
+    }
+    if (swarm_chance(swarm, 70)) {
+        struct machine *outdated = machines_draw(scenario, candidates);
+        candidates &= ~machine_bit(outdated);
+        machine_power_off(outdated);
+        (void)scenario_wait_random(scenario, 200, 2000);
+    }
+    faults_suspend(scenario->faults);
+    bool loses_others = swarm_chance(swarm, 35);
+    machine_set victims =
+        draw_machines(swarm, candidates & swarm_members(swarm), loses_others ? 40 : 85);
+    corrupt_machines(swarm, victims);
+    if (swarm_chance(swarm, 30) && scenario_wait_random(scenario, 1, 1000)) {
+        corrupt_machines(swarm, draw_machines(swarm, victims & swarm_members(swarm), 60));
+    }
+
+    /* The groups may have had the salvaged replicas deleted, and not have replaced them yet. */
+    machine_set lost = 0;
+    if (loses_others && scenario_wait_random(scenario, 1, 1500)) {
+        machine_set spared = victims | machine_bit(swarm->disaster.survivor);
+        lost = draw_machines(swarm, swarm_members(swarm) & ~spared, 80);
+    }
+    if ((victims | lost) != 0 && !scenario->world->failed) {
+        run_disaster(swarm, lost);
     }
 }
 

@@ -58,6 +58,8 @@ static void record_restart(struct swarm *swarm, uint32_t id, raft_term term)
                      "shard %u was restarted although a quorum has survived", id);
         }
     }
+    shard->restart.applied =
+        nk_max_u64(shard->restart.applied, resets_take_intact_index(swarm, id));
     sim_trace(swarm->scenario.world, "shard-restarted", "", id);
     swarm->disaster.recreated |= (shard_set)(shard->restart.last == 0) << id;
     oracle_record_restart(swarm->scenario.oracle, id, term);

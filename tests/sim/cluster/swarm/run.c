@@ -22,6 +22,10 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_RECOVERY_CRASH] = "survivor crashed during the recovery",
     [EVENT_RETURN_BEFORE_BAN] = "lost node returned before the ban",
     [EVENT_RETURN_AFTER_BAN] = "lost node returned after the ban",
+    [EVENT_RESET] = "store corrupted",
+    [EVENT_SECOND_RESET] = "store corrupted again after its reset",
+    [EVENT_SET_ASIDE_REQUIRED] = "writes survived only in a corrupt store",
+    [EVENT_SET_ASIDE_GIVEN_UP] = "plan announced the loss of writes in a corrupt store",
     [EVENT_SHARD_KEPT] = "shard left unchanged by a recovery",
     [EVENT_SHARD_PROMOTED] = "shard restarted from a survivor",
     [EVENT_SHARD_RECREATED] = "shard re-created",
@@ -70,6 +74,7 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_ADVICE_CHOOSE_REPLICA] = "advice: choose a replica of a diverged shard",
     [EVENT_ADVICE_RESUME_DELETION] = "advice: resume the deletion of backups",
     [EVENT_ADVICE_RECOVER] = "advice: recover the cluster",
+    [EVENT_ADVICE_SALVAGE] = "advice: salvage a node",
     [EVENT_ADVICE_REPEATED] = "advice: command repeated",
 };
 
@@ -93,6 +98,7 @@ static const struct action {
     {FEATURE_DIVERGENCE, 3, divergence_inject},
     {FEATURE_CRASHES, 1, actions_crash},
     {FEATURE_HELD_VERSION, 1, upgrade_release},
+    {FEATURE_RESETS, 3, disaster_corrupt_stores},
 };
 
 size_t swarm_event_count(void)
@@ -255,6 +261,7 @@ static void record_health(struct swarm *swarm)
     }
     swarm->established = swarm_members(swarm);
     swarm->leaving = 0;
+    resets_forget(swarm);
     swarm->redundancy = machine_set_size(replicas_hosts(swarm, 0));
 }
 

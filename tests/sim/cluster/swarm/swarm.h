@@ -53,6 +53,7 @@ enum swarm_feature {
     FEATURE_HELD_VERSION,
     FEATURE_KEYSPACE,
     FEATURE_SLOW_APPLY,
+    FEATURE_RESETS,
     FEATURE_COUNT,
 };
 
@@ -68,6 +69,10 @@ enum swarm_event {
     EVENT_RECOVERY_CRASH,
     EVENT_RETURN_BEFORE_BAN,
     EVENT_RETURN_AFTER_BAN,
+    EVENT_RESET,
+    EVENT_SECOND_RESET,
+    EVENT_SET_ASIDE_REQUIRED,
+    EVENT_SET_ASIDE_GIVEN_UP,
     EVENT_SHARD_KEPT,
     EVENT_SHARD_PROMOTED,
     EVENT_SHARD_RECREATED,
@@ -116,6 +121,7 @@ enum swarm_event {
     EVENT_ADVICE_CHOOSE_REPLICA,
     EVENT_ADVICE_RESUME_DELETION,
     EVENT_ADVICE_RECOVER,
+    EVENT_ADVICE_SALVAGE,
     EVENT_ADVICE_REPEATED,
     EVENT_COUNT,
 };
@@ -266,6 +272,9 @@ struct swarm_shard {
     struct shard_restart restart;
     struct divergence divergence;
 
+    /* For each machine, the last applied entry that its earlier stores have left on the disk. */
+    raft_index set_aside[SIM_NODES_MAX];
+
     /* The remedy and the backup that Recover has recommended, until the operator has tried them. */
     bool has_remedy;
     Norikv__V1__ClosedShard__Remedy remedy;
@@ -374,6 +383,12 @@ struct disaster {
 
     /* The member that is certain to survive. */
     struct machine *survivor;
+
+    /* The machines that have replaced their stores since the cluster was last healthy. */
+    machine_set reset;
+
+    /* The shards for which a plan has announced the loss of writes that were set aside. */
+    shard_set given_up;
 
     /* The lost machines that the operator names by node ID and by store ID. */
     machine_set named_nodes;
@@ -581,6 +596,10 @@ void disaster_strike(struct swarm *swarm);
  * replicas. No earlier disaster may have occurred. */
 void disaster_strike_after_outage(struct swarm *swarm);
 
+/* Corrupts the stores of several members, which then reset themselves, and recovers the shards that
+ * have no quorum. Another member has often missed writes, and others may be lost afterward. */
+void disaster_corrupt_stores(struct swarm *swarm);
+
 /* Returns whether a shard that has just been restarted lacks the write at `position`, and a
  * surviving process has had the time to learn of that. */
 bool disaster_is_known_missing(const struct swarm *swarm, uint32_t shard, struct position position);
@@ -594,6 +613,28 @@ void disaster_finish_recovery(struct swarm *swarm);
 
 /* Injects the faults of a recovery, and powers off the nodes that have exited. */
 void disaster_step(struct swarm *swarm);
+
+/* ---- resets.c ---- */
+
+/* Powers a member off, and usually makes its log or its metadata unusable. */
+void resets_corrupt(struct swarm *swarm, struct machine *machine);
+
+/* Starts all members, and salvages the corrupted members that do not reset themselves. */
+void resets_restart(struct swarm *swarm);
+
+/* Follows the advice of a plan about data that was set aside. Returns false if the operator must
+ * review a new plan. */
+bool resets_review_plan(struct swarm *swarm, const Norikv__V1__RecoverResponse *plan);
+
+/* Salvages a member if an error of Recover recommends it. */
+void resets_follow_error(struct swarm *swarm, struct nk_bytes error);
+
+/* Returns the index up to which a shard that is being restarted must keep the writes that were set
+ * aside, or 0. Those writes do not count for a later restart. */
+raft_index resets_take_intact_index(struct swarm *swarm, uint32_t shard);
+
+/* Must be called when the cluster is healthy. */
+void resets_forget(struct swarm *swarm);
 
 /* ---- divergence.c ---- */
 
