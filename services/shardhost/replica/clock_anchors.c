@@ -14,6 +14,7 @@
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
 #include "services/shardhost/membership/clock_offsets.h"
+#include "services/shardhost/membership/membership.h"
 
 #define PAGE_VERSION ((uint32_t)1)
 #define PAGE_SHARDS  ((uint32_t)2048)
@@ -110,6 +111,16 @@ static struct log_time extrapolate_anchor(const struct anchor_page *page, uint32
     return (struct log_time){term != 0 ? nk_get_u64(anchor + 8) + elapsed_ms : 0, term};
 }
 
+/* Returns whether a replica without an anchor has been the only voter of its group. A salvage drops
+ * the configuration, but a group with fewer than three replicas has only one voter. */
+static bool has_stamped_its_log(const struct replica *replica)
+{
+    const struct nk_cluster_registry *registry = membership_registry(replica->host);
+    return replica_is_sole_voter(replica) ||
+           (replica_is_salvaged(replica) && registry != NULL &&
+            nk_cluster_registry_expected_replicas(registry, replica->shard_id) < 3);
+}
+
 void clock_anchors_restore(struct replica *replica)
 {
     const struct host *host = replica->host;
@@ -121,7 +132,7 @@ void clock_anchors_restore(struct replica *replica)
     /* A sole voter has no anchor. It timestamps entries with its own wall clock, so the last
      * timestamp in its log can be used instead. Any other replica without an anchor gets no
      * estimate, because the last timestamp may have come from another node's clock. */
-    if (estimate.term == 0 && replica_is_sole_voter(replica)) {
+    if (estimate.term == 0 && has_stamped_its_log(replica)) {
         log_clock_estimate_from_stamp(&replica->clock, wall_ms, now_us);
     } else if (estimate.log_ms > MARGIN_MS) {
         estimate.log_ms -= MARGIN_MS;

@@ -6,6 +6,7 @@ import random
 import re
 import shutil
 import subprocess
+import time
 import unittest
 
 from support import harness
@@ -279,10 +280,16 @@ class Clusters(unittest.TestCase):
         for i in range(40):
             cluster.put(f"key{i}", f"value {i}")
         node = next(node for node in cluster.nodes if node.node_id == cluster.leaders()[0])
+        for i in range(40):
+            self.assertEqual(node.request("PUT", f"expiring{i}?ttl_ms=900000", "value")[0], 200)
+        expiry = time.monotonic() + 900
         self.assertEqual(node.stop(), 0)
         (node.data_dir / "meta/shardhost/data.mdb").unlink()
         self.assertEqual(node.start(wait=False).wait_for_exit(), 78)
         self.assertIn(f"recover --lost {node.node_id}", salvage(node))
+
+        # The outage counts toward TTLs. It must be longer than their error of two seconds.
+        time.sleep(3)
         node.start(wait=False)
         cluster.wait_for_success("recover", "--lost", node.node_id)
         harness.wait_for(lambda: cluster.ctl("recover", "--lost", node.node_id, "--confirm")
@@ -290,6 +297,10 @@ class Clusters(unittest.TestCase):
         cluster.wait_for_success("accept", "--yes", "--shards", f"0-{SHARDS - 1}")
         harness.wait_healthy(*cluster.nodes)
         cluster.expect_acknowledged_writes(via=[node])
+        for i in range(40):
+            remaining = expiry - time.monotonic()
+            response = node.http("gateway", "GET", f"/kv/expiring{i}")
+            self.assertLess(int(response.headers["Norikv-Ttl-Ms"]) / 1000, remaining + 2)
 
     def test_only_replicas_of_a_node_are_recovered(self):
         self.salvage_first_node(
