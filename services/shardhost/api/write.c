@@ -34,6 +34,10 @@
  * counted. */
 #define COMMIT_ROUND_TRIPS 16
 
+/* A full disk accepts the touches of a request if their values have at most this total size. Locks
+ * and registrations are far smaller, whereas rewriting large values would use up the reserve. */
+#define RENEWAL_BYTES_MAX  ((size_t)(16 * NK_KIB))
+
 struct write {
     /* Whether writes are waiting for the log or the LSM engine, so that new writes wait too. */
     bool backlogged;
@@ -167,7 +171,7 @@ static bool commit_is_overdue(const struct replica *replica)
 }
 
 /* Returns NK_OK, or the error with which a lack of disk space rejects the write. Writes that add no
- * data are accepted on a full disk, because they are the means of freeing space. So are the writes
+ * data are accepted on a full disk, because they free space or keep locks alive. So are the writes
  * to the system shard, because a repair may depend on them, and the writes to a keyspace, whose
  * puts keyspace.c has already disabled. */
 static enum nk_err check_disk_space(const struct request *write, const char **out_message)
@@ -301,6 +305,21 @@ static void reject_deferred_writes(struct host *host)
 
 /* ---- Proposing ---- */
 
+/* Treats a request like a put if it touches large values, whose size is known once they have been
+ * prefetched. Returns false after rejecting it. */
+static bool admit_touches(const struct request *write, const struct kv_request *decoded)
+{
+    struct replica *replica = write->replica;
+    const char *message;
+    enum nk_err err =
+        decoded->has_touch ? disk_pressure_check_write(replica, true, &message) : NK_OK;
+    if (err == NK_OK || kv_rewrite_bytes(replica->kv, decoded) <= RENEWAL_BYTES_MAX) {
+        return true;
+    }
+    reject_write(write, err, message);
+    return false;
+}
+
 static void propose_write(const struct request *write)
 {
     struct replica *replica = write->replica;
@@ -320,7 +339,8 @@ static void propose_write(const struct request *write)
         prefetch_blocks(write, nk_buf_bytes(uncached_keys));
         return;
     }
-    if (!retry_window_admit(write, decoded.retry_until_ms, &stamp) ||
+    if (!admit_touches(write, &decoded) ||
+        !retry_window_admit(write, decoded.retry_until_ms, &stamp) ||
         !turn_await(write, decoded.costly_bit)) {
         return;
     }

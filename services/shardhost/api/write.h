@@ -16,8 +16,8 @@
  *
  * A deferred write has had no effect yet. It is rejected with NK_BUSY when only a quarter of its
  * timeout remains, because committing also takes time. It is rejected immediately if the host shuts
- * down, the replica is quarantined or loses leadership, or the log is not writable. Every write
- * except a delete is also rejected if the disk is full.
+ * down, the replica is quarantined or loses leadership, or the log is not writable. A write that
+ * stores a value or touches a large one is also rejected if the disk is full.
  *
  * Once the host has NK_DEFER_REQUESTS_MAX waiting requests or uses half of memory.pending_bytes,
  * writes are rejected with NK_BUSY instead of being deferred. */

@@ -437,7 +437,7 @@ static void describe_request(const struct kv_command *command, struct kv_request
     for (size_t i = 0; i < command->op_count; i++) {
         const struct kv_key_op *op = &command->ops[i];
         out_request->keys[i] = op->key;
-        out_request->adds_data |= op->type != KV_KEY_DELETE && op->type != KV_KEY_CHECK;
+        out_request->adds_data |= op->type == KV_KEY_PUT || op->type == KV_KEY_INCREMENT;
         out_request->has_touch |= op->type == KV_KEY_TOUCH;
     }
     const write_message *write = command->keyspace;

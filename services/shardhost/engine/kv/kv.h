@@ -162,7 +162,7 @@ void kv_skip_to(struct kv *kv, struct lsm_sequence position);
 struct kv_request {
     enum kv_op op;
 
-    /* Whether the request has a put, an increment, a touch or records to restore. Always false for
+    /* Whether the request has a put, an increment or records to restore. Always false for
      * KV_OP_KEYSPACE, because only applying a transaction shows whether it selects a put. */
     bool adds_data;
 

@@ -640,14 +640,38 @@ static enum nk_err send_and_settle(struct test_host *node, Norikv__Internal__V1_
     return test_host_err(node, id);
 }
 
+/* Leaves 3 MiB of a reserve of more than 5 MiB free. */
+static void fill_disk_with_other_files(struct test_host *node)
+{
+    sim_fs_limit_space(node->fake.fs, sim_fs_used_bytes(node->fake.fs) + 3 * NK_MIB);
+    sim_fs_set_foreign_bytes(node->fake.fs, 40 * NK_MIB);
+    disk_measure_space(&((struct host *)node->role)->disk);
+}
+
+/* The values are only on disk, so their sizes are unknown when the touches arrive. */
+Test(shardhost_writes, a_full_disk_accepts_only_touches_of_small_values)
+{
+    struct test_host node;
+    test_host_open_cold(&node);
+    (void)test_host_send_put(&node, "large", test_host_large_value());
+    test_host_settle(&node);
+    test_host_restart_cold(&node);
+    fill_disk_with_other_files(&node);
+    const Norikv__Internal__V1__ShardOp op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH;
+    Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
+    touch.ttl_ms = 60000;
+    touch.key = test_host_key(&node, "k0");
+    cr_expect_eq(send_and_settle(&node, op, &touch.base), NK_OK);
+    touch.key = test_host_key(&node, "large");
+    cr_expect_eq(send_and_settle(&node, op, &touch.base), NK_NO_SPACE);
+    test_host_close(&node);
+}
+
 Test(shardhost_writes, a_full_disk_accepts_the_writes_that_store_no_value)
 {
     struct test_host node;
     test_host_open_leading(&node);
-    uint64_t used_bytes = sim_fs_used_bytes(node.fake.fs);
-    sim_fs_limit_space(node.fake.fs, used_bytes + 3 * NK_MIB);
-    sim_fs_set_foreign_bytes(node.fake.fs, 40 * NK_MIB);
-    disk_measure_space(&((struct host *)node.role)->disk);
+    fill_disk_with_other_files(&node);
     Norikv__V1__DeleteRequest deletion = NORIKV__V1__DELETE_REQUEST__INIT;
     Norikv__V1__CheckRequest check = NORIKV__V1__CHECK_REQUEST__INIT;
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
@@ -671,10 +695,12 @@ Test(shardhost_writes, a_full_disk_accepts_the_writes_that_store_no_value)
     other_op.increment = &increment;
     cr_expect_eq(send_and_settle(&node, op, &txn.base), NK_NO_SPACE);
     Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
-    touch.key = put.key;
+    touch.key = test_host_key(&node, "first");
     other_op.op_case = NORIKV__V1__OP__OP_TOUCH;
     other_op.touch = &touch;
-    cr_expect_eq(send_and_settle(&node, op, &txn.base), NK_NO_SPACE);
+    txn.ops = (Norikv__V1__Op *[]){&other_op};
+    txn.n_ops = 1;
+    cr_expect_eq(send_and_settle(&node, op, &txn.base), NK_OK);
 
     Norikv__Internal__V1__RestoreCommand restore = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
     restore.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE;

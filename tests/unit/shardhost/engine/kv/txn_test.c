@@ -117,8 +117,8 @@ Test(kv_txn, description_covers_every_operation)
         struct request last_op;
         bool adds_data;
     } cases[] = {
-        {{.op = KV_OP_PUT, .key = "b"}, true},   {{.op = KV_OP_INCREMENT, .key = "b"}, true},
-        {{.op = KV_OP_TOUCH, .key = "b"}, true}, {{.op = KV_OP_DELETE, .key = "b"}, false},
+        {{.op = KV_OP_PUT, .key = "b"}, true},    {{.op = KV_OP_INCREMENT, .key = "b"}, true},
+        {{.op = KV_OP_TOUCH, .key = "b"}, false}, {{.op = KV_OP_DELETE, .key = "b"}, false},
         {{.is_check = true, .key = "b"}, false},
     };
     struct store store;
