@@ -6,7 +6,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-/* The upper-level inputs of a compaction are limited to 1/FREE_SHARE of the free disk space. */
+/* The upper-level inputs of a compaction are limited to 1/FREE_SHARE of the free disk space. So are
+ * all inputs of concurrent compactions, because each pins the tables that the others replace. */
 #define FREE_SHARE           4
 
 /* Each subcompaction requires this many times table_bytes of free disk space. */
@@ -66,8 +67,8 @@ static void build_pick_input(const struct lsm_db *db, const struct lsm_table_met
     input->subcompactions_max = 1;
     input->request = db->request;
     input->stagger = db->stagger;
-    input->upper_max = (db->engine->free_bytes + FREE_SHARE - 1) / FREE_SHARE;
-    input->overwrites = db->engine->space_short;
+    input->upper_max = db->engine->free_bytes / FREE_SHARE + 1;
+    input->overwrites = db->engine->reclaim_cost > LSM_RECLAIM_COST_MAX;
 }
 
 static size_t count_idle_subcompaction_jobs(const struct lsm_db *db)
@@ -98,10 +99,8 @@ static bool pick_and_update_stats(struct lsm_db *db, uint64_t cost_max, struct l
     input.cost_max = cost_max;
     size_t subcompactions_free =
         db->engine->options.max_background_jobs - db->engine->subcompactions_open;
-    if (db->engine->free_bytes > 0) {
-        uint64_t fit = db->engine->free_bytes / (SUBCOMPACTION_TABLES * settings.table_bytes);
-        subcompactions_free = (size_t)nk_min_u64(subcompactions_free, fit);
-    }
+    uint64_t fit = db->engine->free_bytes / (SUBCOMPACTION_TABLES * settings.table_bytes);
+    subcompactions_free = (size_t)nk_min_u64(subcompactions_free, fit);
     input.subcompactions_max =
         nk_max_size(nk_min_size(subcompactions_free, count_idle_subcompaction_jobs(db)), 1);
     lsm_pick_next(&settings, &input, out_pick);
@@ -132,8 +131,8 @@ static bool pick_and_update_stats(struct lsm_db *db, uint64_t cost_max, struct l
 void lsm_db_update_score(struct lsm_db *db)
 {
     struct lsm_pick pick;
-    db->due_score =
-        pick_and_update_stats(db, lsm_engine_reclaim_cost(db->engine), &pick) ? pick.score : 0;
+    db->due_score = pick_and_update_stats(db, db->engine->reclaim_cost, &pick) ? pick.score : 0;
+    db->due_bytes = pick.bytes;
     lsm_db_changed(db);
 }
 
@@ -200,7 +199,7 @@ static struct lsm_table_meta active_as_table(const struct lsm_db *db)
     };
 }
 
-bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min, uint64_t cost_max)
+uint64_t lsm_db_reclaimable_bytes(const struct lsm_db *db, uint64_t freed_min, uint64_t cost_max)
 {
     struct lsm_pick_settings settings = settings_of(db->engine);
     const struct lsm_table_meta **metas = nk_alloc(
@@ -216,9 +215,9 @@ bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min, uint6
     input.time_ms = lsm_compaction_time_ms(&db->engine->options, &db->position);
     input.freed_min = freed_min;
     input.cost_max = cost_max;
-    bool frees = lsm_pick_frees_space(&settings, &input);
+    uint64_t bytes = lsm_pick_reclaimable_bytes(&settings, &input);
     nk_free(metas);
-    return frees;
+    return bytes;
 }
 
 /* Returns the next log time at which a compaction of the table becomes worthwhile, either for an
@@ -226,14 +225,14 @@ bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min, uint6
 static uint64_t table_reclaim_time_ms(const struct lsm_db *db, const struct lsm_table_meta *meta)
 {
     uint64_t now_ms = db->position.time_ms;
-    return nk_min_u64(lsm_reclaim_table_time_ms(meta, lsm_engine_reclaim_cost(db->engine), now_ms),
+    return nk_min_u64(lsm_reclaim_table_time_ms(meta, db->engine->reclaim_cost, now_ms),
                       lsm_reclaim_table_time_ms(meta, LSM_RECLAIM_COST_MAX_IDLE, now_ms));
 }
 
 uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
 {
     uint64_t now_ms = db->position.time_ms;
-    bool space_short = db->engine->space_short;
+    bool space_short = lsm_engine_space_is_short(db->engine);
     const struct lsm_memtable_totals *totals = lsm_memtable_totals(db->active);
     struct lsm_table_meta active = {
         .record_count = lsm_memtable_count(db->active),
@@ -258,6 +257,13 @@ uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
 
 /* ---- Starting and finishing ---- */
 
+bool lsm_db_next_compaction_fits(const struct lsm_db *db)
+{
+    const struct lsm_engine *engine = db->engine;
+    return engine->compacting_bytes == 0 ||
+           engine->compacting_bytes + db->due_bytes <= engine->free_bytes / FREE_SHARE;
+}
+
 bool lsm_db_start_compaction(struct lsm_db *db, uint64_t cost_max)
 {
     struct lsm_pick pick;
@@ -270,6 +276,7 @@ bool lsm_db_start_compaction(struct lsm_db *db, uint64_t cost_max)
     lsm_compaction_new(&db->versions, &db->engine->options, &pick, db->engine->now_us, &compaction);
     nk_list_append(&db->compactions, &compaction->node);
     db->compaction_count++;
+    db->engine->compacting_bytes += pick.bytes;
     for (size_t i = 0; i < compaction->subcompaction_count; i++) {
         struct lsm_subcompaction *sub = &compaction->subcompactions[i];
         sub->job = lsm_job_idle_subcompaction(db->jobs);
@@ -304,6 +311,7 @@ static void finish_compaction(struct lsm_db *db, struct lsm_compaction *compacti
     nk_histogram_observe(&db->engine->stats.compaction_us[compaction->pick.to][!installed],
                          db->engine->now_us - compaction->started_us);
     db->compaction_count--;
+    db->engine->compacting_bytes -= compaction->pick.bytes;
     lsm_compaction_free(&compaction, !installed);
     lsm_db_update_score(db);
 }
@@ -383,6 +391,7 @@ void lsm_db_free_compactions(struct lsm_db *db)
         for (size_t i = 0; i < compaction->subcompaction_count; i++) {
             uncount_subcompaction(db, &compaction->subcompactions[i]);
         }
+        db->engine->compacting_bytes -= compaction->pick.bytes;
         lsm_compaction_free(&compaction, false);
     }
 }

@@ -105,10 +105,16 @@ struct lsm_engine {
     /* The total size of the current tables of all databases. */
     uint64_t table_bytes;
 
-    /* See lsm_engine_set_space_short, lsm_engine_set_idle and lsm_engine_set_free_bytes. */
-    bool space_short;
+    /* The total input size of the running compactions. */
+    uint64_t compacting_bytes;
+
+    /* See lsm_engine_set_idle and lsm_engine_set_space. */
     bool idle;
     uint64_t free_bytes;
+
+    /* The number of bytes that a compaction may write for each byte that it reclaims, unless the
+     * disk is idle. */
+    uint64_t reclaim_cost;
 
     /* The time at which the memtables were last checked for reclaimable space. */
     uint64_t swept_us;
@@ -194,8 +200,9 @@ struct lsm_db {
     struct lsm_pick_request request;
     struct lsm_skipped skipped;
 
-    /* The score of the next compaction, or 0 if no compaction is needed. */
+    /* The score and the input size of the next compaction, or 0 if no compaction is needed. */
     uint64_t due_score;
+    uint64_t due_bytes;
 
     /* The mean size of the records in the tables. */
     uint64_t record_bytes_mean;
@@ -295,17 +302,19 @@ void lsm_db_update_score(struct lsm_db *db);
  * request. */
 void lsm_db_request_compaction(struct lsm_db *db, uint64_t table_number);
 
-/* Returns the number of bytes that a compaction may write for each byte that it reclaims, unless
- * the disk is idle. */
-static inline uint64_t lsm_engine_reclaim_cost(const struct lsm_engine *engine)
+/* Returns whether so little space remains that dead records must be reclaimed within seconds. */
+static inline bool lsm_engine_space_is_short(const struct lsm_engine *engine)
 {
-    return engine->space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;
+    return engine->reclaim_cost == LSM_RECLAIM_COST_MAX_SHORT;
 }
 
-/* Returns whether flushing now would allow a compaction to reclaim more than `freed_min` bytes,
- * while writing at most `cost_max` bytes for each. A flush can enable this by adding tombstones or
- * by advancing the durable log time. */
-bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min, uint64_t cost_max);
+/* Estimates the space that compactions would reclaim if the active memtable were flushed now, which
+ * adds its records and advances the durable log time. Counts only the compactions that reclaim more
+ * than `freed_min` bytes, and write at most `cost_max` bytes for each. */
+uint64_t lsm_db_reclaimable_bytes(const struct lsm_db *db, uint64_t freed_min, uint64_t cost_max);
+
+/* Returns whether the running compactions leave enough disk space for the one that is due. */
+bool lsm_db_next_compaction_fits(const struct lsm_db *db);
 
 /* Starts the next compaction, leaving its subcompactions waiting for workers. To reclaim space, it
  * may write `cost_max` bytes per byte. Returns false if no compaction is needed. */

@@ -72,6 +72,8 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
     struct lsm_engine *engine = nk_alloc_zero(1, sizeof *engine);
     engine->options = *options;
     set_defaults(&engine->options);
+    engine->free_bytes = UINT64_MAX;
+    engine->reclaim_cost = LSM_RECLAIM_COST_MAX;
     lsm_chunk_pool_init(&engine->chunks, options->write_buffer_total_bytes,
                         &engine->stats.memtable_bytes);
     engine->io.fs = fs;
@@ -110,25 +112,48 @@ void lsm_engine_close(struct lsm_engine **engine)
     *engine = NULL;
 }
 
-void lsm_engine_set_space_short(struct lsm_engine *engine, bool is_short)
+/* A compaction that frees a byte for every `cost` bytes that it writes has found dead records that
+ * amount to 1/cost of the live ones. With a limit of data / spare, compactions therefore stop when
+ * the dead records take up no more space than remains spare. */
+void lsm_engine_set_space(struct lsm_engine *engine, uint64_t free_bytes, uint64_t spare_bytes)
 {
-    if (engine->space_short == is_short) {
-        return;
+    uint64_t previous_cost = engine->reclaim_cost;
+    uint64_t cost =
+        spare_bytes > 0 ? (engine->table_bytes + engine->memtable_bytes) / spare_bytes : UINT64_MAX;
+    engine->reclaim_cost =
+        nk_min_u64(nk_max_u64(cost, LSM_RECLAIM_COST_MAX), LSM_RECLAIM_COST_MAX_SHORT);
+    engine->free_bytes = free_bytes;
+
+    /* If the limit has fallen, an outdated score is corrected before its compaction starts. */
+    if (engine->reclaim_cost > previous_cost) {
+        NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
+            lsm_db_update_score(db);
+        }
     }
-    engine->space_short = is_short;
-    NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
-        lsm_db_update_score(db);
+}
+
+bool lsm_engine_can_reclaim(struct lsm_engine *engine, uint64_t bytes)
+{
+    lsm_engine_adopt_opened(engine);
+    uint64_t found_bytes = 0;
+    NK_LIST_FOR_EACH (const struct lsm_db, db, &engine->databases, databases_node) {
+        if (found_bytes >= bytes) {
+            break;
+        }
+
+        /* The effect of an immutable memtable is known only after its flush. */
+        if (!db->paused) {
+            found_bytes += db->immutable_count > 0
+                               ? db->table_bytes + db->memtable_bytes
+                               : lsm_db_reclaimable_bytes(db, 0, engine->reclaim_cost);
+        }
     }
+    return found_bytes >= bytes;
 }
 
 void lsm_engine_set_idle(struct lsm_engine *engine, bool is_idle)
 {
     engine->idle = is_idle;
-}
-
-void lsm_engine_set_free_bytes(struct lsm_engine *engine, uint64_t free_bytes)
-{
-    engine->free_bytes = free_bytes;
 }
 
 struct lsm_space lsm_engine_space(struct lsm_engine *engine)
@@ -137,6 +162,7 @@ struct lsm_space lsm_engine_space(struct lsm_engine *engine)
     return (struct lsm_space){
         .table_bytes = engine->table_bytes,
         .file_bytes = (uint64_t)nk_gauge_get(&engine->stats.file_bytes),
+        .pinned_bytes = (uint64_t)nk_gauge_get(&engine->stats.pinned_bytes),
         .memtable_bytes = engine->memtable_bytes,
     };
 }
@@ -270,7 +296,7 @@ static bool can_flush_to_reclaim(const struct lsm_db *db, uint64_t freed_min, ui
 {
     return can_switch_memtable(db) &&
            db->position.applied.index > db->versions.durable.applied.index &&
-           lsm_db_flush_frees_space(db, freed_min, cost_max);
+           lsm_db_reclaimable_bytes(db, freed_min, cost_max) > 0;
 }
 
 /* Periodically flushes the memtables that would allow a compaction to reclaim space. Deletes and
@@ -279,15 +305,15 @@ static bool can_flush_to_reclaim(const struct lsm_db *db, uint64_t freed_min, ui
  * accepts any amount, and queues the databases for pick_idle_work. */
 static void sweep_memtables(struct lsm_engine *engine)
 {
-    uint64_t every_us = engine->space_short ? SWEEP_SHORT_US : SWEEP_US;
-    if (engine->now_us - engine->swept_us < every_us) {
+    bool space_short = lsm_engine_space_is_short(engine);
+    if (engine->now_us - engine->swept_us < (space_short ? SWEEP_SHORT_US : SWEEP_US)) {
         return;
     }
     engine->swept_us = engine->now_us;
     engine->sweep_count++;
-    bool any = engine->space_short || engine->sweep_count % FULL_SWEEP_PERIOD == 0;
+    bool any = space_short || engine->sweep_count % FULL_SWEEP_PERIOD == 0;
     NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
-        if (can_flush_to_reclaim(db, any ? 0 : SWEEP_FREED_MIN, lsm_engine_reclaim_cost(engine))) {
+        if (can_flush_to_reclaim(db, any ? 0 : SWEEP_FREED_MIN, engine->reclaim_cost)) {
             lsm_db_switch_memtable(db);
         }
         if (any) {
@@ -400,10 +426,10 @@ static struct lsm_db *pick_compaction(struct lsm_engine *engine)
                 highest = db;
             }
         }
-        if (highest == NULL) {
+        if (highest == NULL || !lsm_db_next_compaction_fits(highest)) {
             return NULL;
         }
-        if (lsm_db_start_compaction(highest, lsm_engine_reclaim_cost(engine))) {
+        if (lsm_db_start_compaction(highest, engine->reclaim_cost)) {
             return schedule_job(highest, lsm_db_runnable_subcompaction(highest, true));
         }
         update_changed(engine);

@@ -132,6 +132,9 @@ struct lsm_stats {
 
     /* The size of all table files on disk, including unfinished and obsolete ones. */
     struct nk_gauge file_bytes;
+
+    /* The size of the obsolete tables that cannot be deleted yet, because they are in use. */
+    struct nk_gauge pinned_bytes;
     struct nk_gauge cache_bytes;
     struct nk_gauge cache_capacity_bytes;
 
@@ -363,21 +366,26 @@ NK_MUST_CHECK enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool 
  * the same clock as lsm_engine_pick. */
 void lsm_work_ended(struct lsm_db *db, uint64_t now_us);
 
-/* Sets whether disk space is low. While it is, the engine reclaims dead records within seconds
- * instead of minutes, at the cost of higher write amplification. */
-void lsm_engine_set_space_short(struct lsm_engine *engine, bool is_short);
-
 /* Sets whether the caller's clients leave the disk idle. The engine then also reclaims dead records
  * that would otherwise cost too many writes, with one flush or compaction at a time. */
 void lsm_engine_set_idle(struct lsm_engine *engine, bool is_idle);
 
-/* Sets the amount of free disk space, or 0 if it is unknown. The engine limits the size of new
- * compactions accordingly. A compaction that runs out of space would leave duplicate records in two
- * levels, and thus even less space for the next attempt. */
-void lsm_engine_set_free_bytes(struct lsm_engine *engine, uint64_t free_bytes);
+/* Describes the disk, which is assumed to be unlimited before the first call.
+ *
+ * `free_bytes` limits the size and the number of new compactions. A compaction that runs out of
+ * space would leave duplicate records in two levels, and thus even less space for the next attempt.
+ *
+ * `spare_bytes` is the amount by which the data may still grow. The smaller it is relative to the
+ * data, the more the engine writes to reclaim deleted, expired and overwritten records. */
+void lsm_engine_set_space(struct lsm_engine *engine, uint64_t free_bytes, uint64_t spare_bytes);
+
+/* Returns whether the flushes and compactions that the engine will run without further writes may
+ * reclaim `bytes` bytes. The estimate errs on the high side, and falls as that work proceeds. The
+ * call may visit every table. */
+bool lsm_engine_can_reclaim(struct lsm_engine *engine, uint64_t bytes);
 
 /* The disk usage of all databases. Once all memtables have been flushed and the running compactions
- * have finished, at most table_bytes + memtable_bytes are on disk. */
+ * have finished, at most table_bytes + memtable_bytes + pinned_bytes are on disk. */
 struct lsm_space {
     /* The size of the tables in the current versions, without the records that a running compaction
      * has installed but not yet removed from its inputs. */
@@ -385,6 +393,9 @@ struct lsm_space {
 
     /* The size of all table files, including unfinished and obsolete ones. */
     uint64_t file_bytes;
+
+    /* The size of the obsolete tables that snapshots, checkpoints or compactions still use. */
+    uint64_t pinned_bytes;
 
     /* The size of the memtables, which have yet to be flushed. */
     uint64_t memtable_bytes;

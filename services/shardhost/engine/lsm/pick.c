@@ -4,8 +4,9 @@
  *      the trigger, and for the other levels, it is the size divided by the target. The level with
  *      the highest score of at least 1 is compacted, and level 0 takes precedence once it reaches
  *      the slowdown threshold.
- *   2. If no level is due, tables with many dead records are compacted, provided that the reclaimed
- *      space justifies the writes. They are rewritten in place if no deeper table overlaps them.
+ *   2. If no level is due, the tables that free the most space per byte written are compacted,
+ *      provided that the space justifies the writes. They are rewritten in place if no deeper table
+ *      overlaps them.
  *   3. A requested compaction proceeds regardless of cost.
  *   4. A long run of small tables in the last level is merged in place.
  *
@@ -550,13 +551,19 @@ static uint64_t own_dead_bytes(const struct picker *picker, const struct lsm_tab
     return table->tombstone_count == table->record_count && !below ? table->size_bytes : dead;
 }
 
-/* Returns whether the compaction would write at most cost_max bytes for each byte that it reclaims.
- * The cost includes all levels down to the deepest level that overlaps the key range. Tombstones
- * are written only for live keys, so each tombstone is assumed to free one record of average size,
- * either in a deeper level or in an older input table, unless the stated sizes are larger. */
-static bool frees_enough(const struct picker *picker, const struct lsm_pick *pick,
-                         struct range range)
+/* Returns the space that the compaction would reclaim, and sets its score. Returns 0 if it would
+ * write more than cost_max bytes for each of those bytes. The cost includes all levels down to the
+ * deepest level that overlaps the key range.
+ *
+ * Tombstones are written only for live keys, so each tombstone is assumed to free one record of
+ * average size, either in a deeper level or in an older input table, unless the stated sizes are
+ * larger. An overwrite is assumed to free its own size. At the highest cost, it also counts like a
+ * tombstone, because a small value may have replaced a large one. */
+static uint64_t estimate_freed_bytes(const struct picker *picker, struct lsm_pick *pick,
+                                     struct range range)
 {
+    const struct lsm_pick_input *input = picker->input;
+    bool counts_overwrites = input->overwrites && input->cost_max >= LSM_RECLAIM_COST_MAX_SHORT;
     struct amount below = amount_below(picker, pick->from, range);
     struct amount shadowed = below;
     uint64_t all_bytes = below.bytes;
@@ -567,12 +574,10 @@ static bool frees_enough(const struct picker *picker, const struct lsm_pick *pic
     uint64_t replacing = below.tombstones;
     uint64_t stated_bytes = below.shadowed_bytes;
     for (size_t i = 0; i < pick->upper_count; i++) {
-        const struct lsm_table_meta *table =
-            picker->input->levels[pick->from].tables[pick->upper[i]];
+        const struct lsm_table_meta *table = input->levels[pick->from].tables[pick->upper[i]];
         freed += own_dead_bytes(picker, table, below.bytes > 0);
-        replacing += picker->input->overwrites && pick->from == 0 ? table->record_count
-                                                                  : table->tombstone_count;
-        stated_bytes += table->shadowed_bytes;
+        replacing += counts_overwrites ? table->record_count : table->tombstone_count;
+        stated_bytes += table->shadowed_bytes + (input->overwrites ? table->size_bytes : 0);
         all_bytes += table->size_bytes;
 
         /* In level 0, the first table may shadow records in the other tables, which are older. */
@@ -583,7 +588,8 @@ static bool frees_enough(const struct picker *picker, const struct lsm_pick *pic
     uint64_t record_bytes = shadowed.bytes / nk_max_u64(shadowed.records, 1);
     freed += nk_min_u64(nk_max_u64(replacing * record_bytes, stated_bytes), shadowed.bytes);
     freed = nk_min_u64(freed, all_bytes);
-    return freed > picker->input->freed_min && all_bytes - freed <= freed * picker->input->cost_max;
+    pick->score = nk_max_u64(freed * SCORE_DUE / all_bytes, 1);
+    return freed > input->freed_min && all_bytes - freed <= freed * input->cost_max ? freed : 0;
 }
 
 /* Completes the description of a compaction whose purpose is to reclaim space. If the input tables
@@ -602,54 +608,66 @@ static void complete_dead(const struct picker *picker, struct lsm_pick *pick, st
     }
 }
 
-static bool pick_dead_table(const struct picker *picker, uint32_t number, size_t at,
-                            struct lsm_pick *out_pick)
+/* The result of a search for dead records. */
+struct dead_search {
+    /* The compaction with the highest score that can start now, and the key range of its upper
+     * inputs. The score is 0 if there is no such compaction. */
+    struct lsm_pick best;
+    struct range range;
+
+    /* The sum of estimate_freed_bytes over all candidates. */
+    uint64_t freed_bytes;
+};
+
+static void add_candidate(const struct picker *picker, struct lsm_pick *pick, struct range range,
+                          struct dead_search *search)
 {
-    const struct lsm_table_meta *table = picker->input->levels[number].tables[at];
-    struct range range = range_of(table);
-    if (dead_records(picker, table) == 0) {
-        return false;
+    uint64_t freed_bytes = estimate_freed_bytes(picker, pick, range);
+    bool reserved_for_l0 = picker->l0_blocked && pick->from == picker->targets.base;
+    search->freed_bytes += freed_bytes;
+    if (freed_bytes > 0 && pick->score > search->best.score && !reserved_for_l0 &&
+        add_lower_inputs(picker, range, pick)) {
+        search->best = *pick;
+        search->range = range;
     }
-    struct lsm_pick pick = {.from = number, .to = number, .upper_count = 1};
-    pick.upper[0] = (uint32_t)at;
-    if (overlaps_below(picker, number, range)) {
-        pick.to = number + 1;
-    }
-    if (!frees_enough(picker, &pick, range) || !add_lower_inputs(picker, range, &pick)) {
-        return false;
-    }
-    *out_pick = pick;
-    complete_dead(picker, out_pick, range);
-    return true;
 }
 
-static bool pick_dead_l0(const struct picker *picker, struct lsm_pick *out_pick)
+static struct dead_search search_dead(const struct picker *picker)
 {
-    size_t seed = picker->input->levels[0].count;
+    struct dead_search search = {0};
     struct lsm_pick pick;
     struct range range;
-    while (next_cluster(picker, &seed, &pick, &range)) {
-        if (frees_enough(picker, &pick, range) && add_lower_inputs(picker, range, &pick)) {
-            *out_pick = pick;
-            trim_l0_pick(picker, out_pick);
-            complete_dead(picker, out_pick, range);
-            return true;
+    for (uint32_t number = 1; number < LSM_LEVEL_COUNT; number++) {
+        const struct lsm_pick_level *level = &picker->input->levels[number];
+        bool overwrites = picker->input->overwrites && number < picker->targets.bottom;
+        for (uint32_t i = 0; i < level->count; i++) {
+            if (overwrites || dead_records(picker, level->tables[i]) > 0) {
+                range = range_of(level->tables[i]);
+                uint32_t to = number + overlaps_below(picker, number, range);
+                pick = (struct lsm_pick){.from = number, .to = to, .upper = {i}, .upper_count = 1};
+                add_candidate(picker, &pick, range, &search);
+            }
         }
     }
-    return false;
+    size_t seed = picker->input->levels[0].count;
+    while (next_cluster(picker, &seed, &pick, &range)) {
+        add_candidate(picker, &pick, range, &search);
+    }
+    return search;
 }
 
 static bool pick_dead(const struct picker *picker, struct lsm_pick *out_pick)
 {
-    for (uint32_t number = 1; number < LSM_LEVEL_COUNT; number++) {
-        bool reserved_for_l0 = picker->l0_blocked && number == picker->targets.base;
-        for (size_t i = 0; i < picker->input->levels[number].count && !reserved_for_l0; i++) {
-            if (pick_dead_table(picker, number, i, out_pick)) {
-                return true;
-            }
-        }
+    struct dead_search search = search_dead(picker);
+    if (search.best.score == 0) {
+        return false;
     }
-    return pick_dead_l0(picker, out_pick);
+    *out_pick = search.best;
+    if (out_pick->from == 0) {
+        trim_l0_pick(picker, out_pick);
+    }
+    complete_dead(picker, out_pick, search.range);
+    return true;
 }
 
 /* ---- Requested compactions ---- */
@@ -831,13 +849,12 @@ uint64_t lsm_pick_debt(const struct lsm_pick_settings *settings, const struct ls
     return debt;
 }
 
-bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,
-                          const struct lsm_pick_input *input)
+uint64_t lsm_pick_reclaimable_bytes(const struct lsm_pick_settings *settings,
+                                    const struct lsm_pick_input *input)
 {
     struct picker picker;
-    struct lsm_pick pick;
     picker_init(&picker, settings, input);
-    return pick_dead(&picker, &pick);
+    return search_dead(&picker).freed_bytes;
 }
 
 bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,
@@ -865,7 +882,6 @@ void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pi
     }
     if (pick_dead(&picker, out_pick)) {
         out_pick->reason = LSM_PICK_FREE_SPACE;
-        out_pick->score = SCORE_DUE;
         return;
     }
     if (input->request.index > 0 && !picker.l0_blocked && pick_requested(&picker, out_pick)) {

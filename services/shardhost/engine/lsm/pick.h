@@ -52,7 +52,7 @@ struct lsm_pick_input {
     /* A compaction is picked to reclaim space only if it frees more than this many bytes. */
     uint64_t freed_min;
 
-    /* Whether to assume that every level-0 record overwrites an older record. */
+    /* Whether to assume that every record within the range of a deeper table overwrites one. */
     bool overwrites;
 
     /* The maximum total size of the upper-level inputs, or 0 for no limit. A single table is always
@@ -92,7 +92,8 @@ struct lsm_pick {
     enum lsm_pick_kind kind;
     enum lsm_pick_reason reason;
 
-    /* The urgency in thousandths. A compaction is due when its score is at least 1000. */
+    /* The urgency in thousandths, which is at least 1000 if a level is due. For a compaction that
+     * reclaims space, it is the share of its inputs that it is expected to free. */
     uint64_t score;
     uint32_t from;
     uint32_t to;
@@ -120,9 +121,10 @@ struct lsm_pick {
 void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,
                    struct lsm_pick *out_pick);
 
-/* Returns whether any compaction would reclaim enough space to justify its cost. */
-bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,
-                          const struct lsm_pick_input *input);
+/* Estimates the total space that the compactions which justify their cost would reclaim. A dead
+ * record may be counted once for each level above it. */
+uint64_t lsm_pick_reclaimable_bytes(const struct lsm_pick_settings *settings,
+                                    const struct lsm_pick_input *input);
 
 /* Returns whether any table remains to be compacted for input->request. */
 bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,

@@ -6,7 +6,7 @@
 #include "services/shardhost/engine/lsm/table.h"
 
 /* The maximum number of bytes that a compaction may write for each byte that it reclaims. The
- * higher limits apply when the disk is idle and when its space is low. An idle disk may spend about
+ * limit rises from the first value to the last as the disk fills up. An idle disk may spend about
  * as many writes on removing a record as a very large database spends on storing it. */
 #define LSM_RECLAIM_COST_MAX       3
 #define LSM_RECLAIM_COST_MAX_IDLE  20

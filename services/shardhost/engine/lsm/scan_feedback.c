@@ -145,7 +145,7 @@ void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_k
     /* While disk space is low, it is reserved for the compactions that reclaim the most. */
     struct lsm_db *db = snapshot->db;
     if (db->skipped.flush_index != 0 || lsm_compaction_pending(db) || db->paused ||
-        db->ingest != NULL || db->engine->space_short) {
+        db->ingest != NULL || lsm_engine_space_is_short(db->engine)) {
         return;
     }
     struct lsm_table *table = find_due_table(db, range);

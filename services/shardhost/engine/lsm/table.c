@@ -202,6 +202,7 @@ void lsm_table_release(struct lsm_table **table)
         return;
     }
     if (t->obsolete != NULL) {
+        nk_gauge_add(&t->io->stats->pinned_bytes, -(int64_t)t->meta.size_bytes);
         (void)nk_mpsc_push(&t->obsolete->tables, &t->obsolete_node);
     } else {
         close_table(t);
@@ -213,6 +214,7 @@ void lsm_table_discard(struct lsm_table *table, struct lsm_obsolete *obsolete)
 {
     NK_ASSERT(table->obsolete == NULL);
     table->obsolete = obsolete;
+    nk_gauge_add(&table->io->stats->pinned_bytes, (int64_t)table->meta.size_bytes);
 }
 
 bool lsm_table_is_obsolete(const struct lsm_table *table)

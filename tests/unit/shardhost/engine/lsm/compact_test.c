@@ -804,7 +804,7 @@ Test(lsm_compact, incremental_installs_do_not_count_as_new_data, .fini = teardow
  * the next call, and other work continues. */
 static void work_for_a_second(uint64_t space)
 {
-    lsm_engine_set_free_bytes(rig.engine, space - sim_fs_used_bytes(rig.sim));
+    lsm_engine_set_space(rig.engine, space - sim_fs_used_bytes(rig.sim), UINT64_MAX);
     lsm_resume_work(rig.db);
     while (lsm_engine_pick(rig.engine, 0) != NULL) {
         bool more = false;
