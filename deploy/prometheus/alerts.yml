@@ -254,6 +254,15 @@ groups:
           action: "Enlarge the disk or delete keys."
           runbook: deploy/docs/troubleshooting.md#a-disk-is-full
 
+      - alert: NorikvPutsWaitForSpace
+        expr: rate(shardhost_space_waits_total[5m]) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "puts on {{ $labels.node_id }} keep waiting for disk space to be reclaimed"
+          action: "Enlarge the disks or delete keys."
+          runbook: deploy/docs/troubleshooting.md#a-disk-is-full
+
       - alert: NorikvDiskStalled
         expr: shardhost_disk_stalled == 1
         for: 10s

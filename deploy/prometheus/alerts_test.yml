@@ -417,6 +417,21 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-disk-is-full
 
   - interval: 1m
+    name: NorikvPutsWaitForSpace
+    input_series:
+      - {series: 'shardhost_space_waits_total{node_id="node0"}', values: '0+10x60'}
+      - {series: 'shardhost_space_waits_total{node_id="node1"}', values: '0+10x10 100x50'}
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: NorikvPutsWaitForSpace
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "puts on node0 keep waiting for disk space to be reclaimed"
+              action: "Enlarge the disks or delete keys."
+              runbook: deploy/docs/troubleshooting.md#a-disk-is-full
+
+  - interval: 1m
     name: NorikvDiskStalled
     input_series:
       - {series: 'shardhost_disk_stalled{node_id="node0"}', values: '1x20'}

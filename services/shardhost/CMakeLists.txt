@@ -24,7 +24,7 @@ nk_library(shardhost LAYER 8
       control/group_change.c control/group_review.c control/leader_balance.c control/replica_move.c
       control/stalled_copies.c control/store_list.c
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
-      maintenance/expiration.c maintenance/keyspace_review.c
+      maintenance/disk_space.c maintenance/expiration.c maintenance/keyspace_review.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/startup.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
       lifecycle/lost_data.c lifecycle/remains.c

@@ -167,9 +167,6 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
     relay_tick(host->relay);
     clock_offsets_tick(host);
     destroy_log_summary(host);
-    uint64_t unreserved_bytes = host->disk.free_bytes + host->disk.reclaimable_bytes;
-    lsm_engine_set_space(host->engine, host->disk.free_bytes,
-                         unreserved_bytes - nk_min_u64(host->disk.reserve_bytes, unreserved_bytes));
     update_disk_idleness(host);
     log_truncation_check(host, now_us);
     if (shard_scan_is_due(host, now_us, wall_ms)) {

@@ -46,11 +46,13 @@
 #include "services/shardhost/api/dispatch.h"
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/maintenance/compaction.h"
+#include "services/shardhost/maintenance/disk_space.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/scan.h"
 #include "services/shardhost/api/keyspace.h"
 #include "services/shardhost/api/load.h"
+#include "services/shardhost/api/operations.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/change_history.h"
 #include "services/shardhost/replica/commit_records.h"
@@ -206,12 +208,12 @@ static uint64_t advance_replicas(struct host *host)
         next_us = registry_leader_tick(host);
         dispatch_resume(host);
         scan_resume(host);
-        (void)write_resume(host);
+        (void)write_resume(host, operation_serve);
         commit_records_tick(host);
         group_commit_begin(host->group_commit);
 
         /* Starting a group commit frees capacity for deferred writes. */
-    } while (notify_durable_replicas(host) || write_resume(host));
+    } while (notify_durable_replicas(host) || write_resume(host, operation_serve));
     return next_us;
 }
 
@@ -238,18 +240,6 @@ static bool notify_durable_replicas(struct host *host)
     } while (count == NK_WARM_GROUP_MAX);
     replica_id_writer_run(host);
     return notified;
-}
-
-/* Estimates the effect of pending flushes and compactions on free space. They temporarily need
- * extra space, because their output is written before the log segments and tables that it replaces
- * are deleted. */
-static void estimate_space(struct host *host)
-{
-    struct lsm_space space = lsm_engine_space(host->engine);
-    uint64_t obsolete_bytes = space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes);
-    disk_set_usage(&host->disk, space.table_bytes + space.memtable_bytes, space.memtable_bytes,
-                   log_truncation_reclaimable_bytes(host, space.memtable_bytes) + obsolete_bytes);
-    disk_set_fetched_bytes(&host->disk, copy_space_fetched_bytes(host));
 }
 
 static uint64_t update_health(struct host *host)
@@ -303,7 +293,6 @@ static uint64_t check_fencing(struct host *host)
 static uint64_t check_disk(struct host *host)
 {
     disk_check_calls(&host->disk, host->tick_us);
-    estimate_space(host);
     copy_space_release_finished(host);
     return disk_next_check_us(&host->disk, host->tick_us);
 }
@@ -364,6 +353,7 @@ static const struct module modules[] = {
     /* Update the state of this host before heartbeats report it and Raft timers fire. */
     {.tick = check_fencing},
     {.tick = check_disk},
+    {.tick = disk_space_tick},
     {.open = evacuation_open, .tick = evacuation_tick, .close = evacuation_close},
     {.tick = peer_messages_tick, .deadline = peer_messages_next_tick_us},
     {.tick = run_timers, .deadline = work_queues_next_timer_us, .close = lifecycle_close},
@@ -660,7 +650,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *outer_context
         lost_data_load(host);
         missed_writes_load(host);
         set_aside_load(host);
-        estimate_space(host);
+        disk_space_update(host);
         disk_measure_space(&host->disk);
     } else {
         shardhost_deinit(out_role);
@@ -716,6 +706,7 @@ static void open_engine(struct host *host)
         .random_seed = nk_xxh64(nk_bytes_of_string("lsm"), host->env->random_seed),
     };
     lsm_engine_open(disk_stall_fs(host->disk.stall), &options, &host->engine);
+    disk_set_engine(&host->disk, host->engine);
 }
 
 static void open_member(struct shardhost *shardhost)

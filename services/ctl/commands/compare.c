@@ -93,7 +93,7 @@ static struct reason_name describe_reason(const Norikv__V1__ComparedReplica *rep
     case REASON(UNREACHABLE):
         return (struct reason_name){"unreachable", "the node is down or unreachable"};
     case REASON(DISK_FULL):
-        return (struct reason_name){"disk_full", "the node's disk is full"};
+        return (struct reason_name){"disk_full", "the node has too little disk space"};
     case REASON(CATCHING_UP):
         return (struct reason_name){"catching_up", "the replica is catching up or being rebuilt"};
     default:

@@ -29,6 +29,10 @@ static const void *unpack_request(const struct request *request,
 static Norikv__V1__ComparedReplica__Reason explain_missing_hash(const struct replica *replica,
                                                                 const struct raft_member *member)
 {
+    size_t position = raft_member_position(raft_current_configuration(replica->raft), member->id);
+    if ((replica->comparison.data.yielded_members >> position & 1) != 0) {
+        return REASON(DISK_FULL);
+    }
     if (comparison_is_responsive(replica, member)) {
         return REASON(NO_RESPONSE);
     }

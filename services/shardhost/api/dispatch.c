@@ -268,7 +268,7 @@ static void dispatch_to_replica(const struct request *request)
     } else if (request_is_write(request) && !replica->is_leader) {
         replies_not_leader(host->replies, request->caller, replica_leader_node(replica));
     } else {
-        operation_of(request->op)->serve_replica(request);
+        operation_serve(request);
     }
 }
 

@@ -229,7 +229,7 @@ static void build_placement_report(const struct host *host, struct report_arrays
     out->data_limit_bytes =
         limit_bytes - nk_min_u64(copy_space_shortage(host).excess_bytes, limit_bytes);
     out->repair_limit_bytes = copy_space_repair_limit_bytes(host);
-    out->data_bytes = host->disk.data_bytes;
+    out->data_bytes = host->disk.usage.data_bytes;
 }
 
 static void free_arrays(struct report_arrays *arrays)

@@ -70,6 +70,8 @@ static void serve_without_puts(const struct request *write, enum nk_err err, con
                     request->command_case == NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_CHUNK;
     if (request == NULL || !(is_chunk || remove_values(request))) {
         write_serve(write);
+    } else if (err == NK_BUSY) {
+        write_await_space(write);
     } else if (is_chunk || err != NK_NO_SPACE) {
         read_reject(write, err, message);
     } else {

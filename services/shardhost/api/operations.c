@@ -118,3 +118,8 @@ const struct operation *operation_of(Norikv__Internal__V1__ShardOp op)
 {
     return &operations[(size_t)op < NK_COUNT_OF(operations) ? op : OP(NONE)];
 }
+
+void operation_serve(const struct request *request)
+{
+    operation_of(request->op)->serve_replica(request);
+}

@@ -27,3 +27,6 @@ struct operation {
 /* Returns the entry for `op`, which may be any number. The entry of an unknown operation has no
  * handler. */
 const struct operation *operation_of(Norikv__Internal__V1__ShardOp op);
+
+/* Passes a request to the `serve_replica` handler of its operation. */
+void operation_serve(const struct request *request);

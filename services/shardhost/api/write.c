@@ -55,8 +55,10 @@ struct write {
 static enum nk_err check_write_admission(const struct request *write, const char **out_message);
 static bool host_accepts_write(struct host *host);
 static bool shard_accepts_write(const struct replica *replica);
-static enum nk_err defer_write(const struct request *write, const char **out_message);
+static void defer_write(const struct request *write,
+                        void (*enqueue)(const struct request *write, uint64_t reject_us));
 static void reject_deferred_writes(struct host *host);
+static bool resume_writes_with_space(struct host *host, void (*serve)(const struct request *write));
 static void propose_write(const struct request *write);
 static void prefetch_blocks(const struct request *write, struct nk_bytes keys);
 
@@ -86,23 +88,32 @@ void write_serve(const struct request *write)
 {
     const char *message;
     enum nk_err err = check_write_admission(write, &message);
-    if (err == NK_OK && shard_accepts_write(write->replica) && host_admits_new_write(write)) {
-        propose_write(write);
-        return;
-    }
-    if (err == NK_OK) {
-        err = defer_write(write, &message);
-    }
-    if (err != NK_OK) {
+    if (err == NK_WOULD_BLOCK) {
+        write_await_space(write);
+    } else if (err != NK_OK) {
         reject_write(write, err, message);
+    } else if (shard_accepts_write(write->replica) && host_admits_new_write(write)) {
+        propose_write(write);
+    } else {
+        defer_write(write, replica_defer_write);
     }
 }
 
-bool write_resume(struct host *host)
+void write_await_space(const struct request *write)
+{
+    if (write->replica->host->stopping) {
+        reject_write(write, NK_UNAVAILABLE, HOST_STOPPING_TEXT);
+        return;
+    }
+    nk_counter_add(&write->replica->host->metrics.space_waits, 1);
+    defer_write(write, replica_await_space);
+}
+
+bool write_resume(struct host *host, void (*serve)(const struct request *write))
 {
     reject_deferred_writes(host);
     host->write->throttled_until_us = UINT64_MAX;
-    bool resumed = false;
+    bool resumed = resume_writes_with_space(host, serve);
 
     /* The replicas up to and including `blocked` cannot accept writes now. */
     const struct replica *blocked = NULL;
@@ -170,10 +181,10 @@ static bool commit_is_overdue(const struct replica *replica)
     return now_us >= lan_deadline_us + COMMIT_ROUND_TRIPS * round_trip_us;
 }
 
-/* Returns NK_OK, or the error with which a lack of disk space rejects the write. Writes that add no
- * data are accepted on a full disk, because they free space or keep locks alive. So are the writes
- * to the system shard, because a repair may depend on them, and the writes to a keyspace, whose
- * puts keyspace.c has already disabled. */
+/* Returns NK_OK, NK_WOULD_BLOCK if the write must wait for disk space, or the error with which a
+ * lack of space rejects it. Writes that add no data are accepted on a full disk, because they free
+ * space or keep locks alive. So are the writes to the system shard, because a repair may depend on
+ * them, and the writes to a keyspace, whose puts keyspace.c has already disabled. */
 static enum nk_err check_disk_space(const struct request *write, const char **out_message)
 {
     struct replica *replica = write->replica;
@@ -186,12 +197,13 @@ static enum nk_err check_disk_space(const struct request *write, const char **ou
     struct kv_request decoded;
     if (err != NK_OK && may_add_data &&
         kv_request_decode(replica->kv, op, write->bytes, &decoded) == NK_OK && !decoded.adds_data) {
-        err = disk_pressure_check_write(replica, false, out_message);
+        return disk_pressure_check_write(replica, false, out_message);
     }
-    return err;
+    return err == NK_BUSY && may_add_data ? NK_WOULD_BLOCK : err;
 }
 
-/* Returns NK_OK, or the error with which the write must be rejected immediately. */
+/* Returns NK_OK, NK_WOULD_BLOCK if the write must wait for disk space, or the error with which the
+ * write must be rejected immediately. */
 static enum nk_err check_write_admission(const struct request *write, const char **out_message)
 {
     struct host *host = write->replica->host;
@@ -251,17 +263,48 @@ static bool shard_accepts_write(const struct replica *replica)
 
 /* ---- Deferred writes ---- */
 
-static enum nk_err defer_write(const struct request *write, const char **out_message)
+static void defer_write(const struct request *write,
+                        void (*enqueue)(const struct request *write, uint64_t reject_us))
 {
-    struct replica *replica = write->replica;
-    struct host *host = replica->host;
+    struct host *host = write->replica->host;
     if (host->pending.count >= NK_DEFER_REQUESTS_MAX ||
         host_bytes(host) >= host->config->memory.pending_bytes / NK_DEFER_DIVISOR) {
-        *out_message = "OVERLOADED: too many pending writes";
-        return NK_BUSY;
+        reject_write(write, NK_BUSY, "OVERLOADED: too many pending writes");
+    } else {
+        enqueue(write, write->deadline_us - (write->deadline_us - write->received_us) / 4);
     }
-    replica_defer_write(write, write->deadline_us - (write->deadline_us - host_now_us(host)) / 4);
-    return NK_OK;
+}
+
+/* Removes a write from its queue, and passes it to `serve`. Its copy no longer counts as pending
+ * during that call, so that the write cannot be rejected for the memory that it occupies itself. */
+static void serve_again(struct pending *pending, void (*serve)(const struct request *write))
+{
+    struct pending_table *table = &pending->request.replica->host->pending;
+    struct request write = pending->request;
+    struct nk_buf bytes = {0};
+    nk_buf_append(&bytes, write.bytes);
+    write.bytes = nk_buf_bytes(&bytes);
+    pending_free(table, &pending);
+    serve(&write);
+    nk_buf_deinit(&bytes);
+}
+
+/* Serves the writes that need not wait for space any longer, which rejects them if the disks have
+ * turned out to be full. Returns whether there were any. */
+static bool resume_writes_with_space(struct host *host, void (*serve)(const struct request *write))
+{
+    bool resumed = false;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_SPACE) {
+        const char *message;
+        struct pending *pending;
+        while ((pending = pending_first(&replica->requests.awaiting_space)) != NULL &&
+               (host->stopping || disk_pressure_check_write(replica, true, &message) != NK_BUSY)) {
+            serve_again(pending, serve);
+            resumed = true;
+        }
+        work_queue_set(replica, WORK_SPACE, pending != NULL);
+    }
+    return resumed;
 }
 
 static void reject_inadmissible_writes(struct replica *replica)
@@ -270,7 +313,9 @@ static void reject_inadmissible_writes(struct replica *replica)
     NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.deferred, link) {
         const char *message;
         enum nk_err err = check_write_admission(&pending->request, &message);
-        if (err != NK_OK) {
+        if (err == NK_WOULD_BLOCK) {
+            serve_again(pending, write_await_space);
+        } else if (err != NK_OK) {
             reject_write(&pending->request, err, message);
             pending_free(&host->pending, &pending);
         }
@@ -297,7 +342,9 @@ static void reject_deferred_writes(struct host *host)
                          "the shard's leadership is being transferred");
         } else {
             reject_write(&pending->request, NK_BUSY,
-                         "OVERLOADED: the disk cannot keep up with the write rate");
+                         pending->awaits_space
+                             ? DISK_PRESSURE_WAITING_TEXT
+                             : "OVERLOADED: the disk cannot keep up with the write rate");
         }
         pending_free(&host->pending, &pending);
     }
@@ -306,7 +353,7 @@ static void reject_deferred_writes(struct host *host)
 /* ---- Proposing ---- */
 
 /* Treats a request like a put if it touches large values, whose size is known once they have been
- * prefetched. Returns false after rejecting it. */
+ * prefetched. Returns false if the request must wait or has been rejected. */
 static bool admit_touches(const struct request *write, const struct kv_request *decoded)
 {
     struct replica *replica = write->replica;
@@ -316,7 +363,11 @@ static bool admit_touches(const struct request *write, const struct kv_request *
     if (err == NK_OK || kv_rewrite_bytes(replica->kv, decoded) <= RENEWAL_BYTES_MAX) {
         return true;
     }
-    reject_write(write, err, message);
+    if (err == NK_BUSY) {
+        write_await_space(write);
+    } else {
+        reject_write(write, err, message);
+    }
     return false;
 }
 

@@ -9,6 +9,7 @@
  *     host (lsm_engine_memory_wait_us, lsm_engine_debt_wait_us).
  *   - Level 0 of the shard's tree is full.
  *   - The shard has REPLICA_ENTRY_BYTES_MAX of unapplied entries.
+ *   - The write stores a value, and the disks have yet to reclaim the space for it.
  *
  * The deferred writes of a shard are proposed in arrival order. Shards are served round-robin, so a
  * slow shard does not delay the others. New writes can overtake the deferred writes if they are
@@ -27,9 +28,13 @@
 /* Executes a write on the shard's leader. The response may be sent after the function returns. */
 void write_serve(const struct request *write);
 
+/* Defers a write for which disk_pressure_check_write has returned NK_BUSY. When that result
+ * changes, write_resume serves the write again. */
+void write_await_space(const struct request *write);
+
 /* Resumes deferred writes. Returns true if any were resumed, in which case there may be new records
- * for the next group commit. */
-bool write_resume(struct host *host);
+ * for the next group commit. The writes that have waited for disk space are passed to `serve`. */
+bool write_resume(struct host *host, void (*serve)(const struct request *write));
 
 /* Returns the monotonic time in microseconds at which write_resume must be called again. */
 uint64_t write_next_us(const struct host *host);

@@ -757,7 +757,10 @@ static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
  * case compactions wait until the copy has been deleted. */
 static bool blocks_compactions(const struct snapshot_fetch *fetch)
 {
-    return fetch->installed_bytes != 0 && copy_space_is_short(fetch->replica->host);
+    const struct host *host = fetch->replica->host;
+    return fetch->installed_bytes != 0 &&
+           (host->disk.nearly_full ||
+            copy_space_spare_bytes(host) < (int64_t)fetch->installed_bytes);
 }
 
 /* Even a nearly full disk keeps an installed copy until the replica's tables change, because the

@@ -171,26 +171,16 @@ static void release_checkpoint(struct checkpoint *checkpoint)
     }
 }
 
-/* Returns whether the disk is too full to keep obsolete tables for an idle reader. `nearly_full`
- * alone would trigger too late, because it counts them as free even while a checkpoint pins
- * them. */
-static bool lacks_space(const struct host *host)
-{
-    return host->disk.nearly_full || host->disk.free_bytes < 2 * host->disk.reserve_bytes;
-}
-
 static bool has_expired(const struct checkpoint *checkpoint)
 {
     const struct replica *replica = checkpoint->replica;
     uint64_t idle_us = host_now_us(replica->host) - checkpoint->active_us;
     if (!is_for_backup(checkpoint)) {
         /* A follower that returns can resume its fetch only if the checkpoint still exists. */
-        uint64_t grace_us =
-            lacks_space(replica->host) ? 0 : copy_grace_us(checkpoint->snapshot.size_bytes);
+        uint64_t grace_us = copy_grace_us(checkpoint->snapshot.size_bytes);
         return idle_us >= FOLLOWER_IDLE_US + grace_us && checkpoint->tables != NULL;
     }
-    return idle_us >= BACKUP_IDLE_US || replica->state != REPLICA_RUNNING ||
-           (lacks_space(replica->host) && lsm_checkpoint_pins_obsolete_tables(checkpoint->tables));
+    return idle_us >= BACKUP_IDLE_US || replica->state != REPLICA_RUNNING;
 }
 
 void snapshot_source_expire(struct host *host)
@@ -201,6 +191,31 @@ void snapshot_source_expire(struct host *host)
             release_checkpoint(checkpoint);
         }
     }
+}
+
+static bool yield_checkpoint(struct host *host, bool for_backup)
+{
+    NK_LIST_FOR_EACH (struct checkpoint, checkpoint, &host->snapshot_source->checkpoints, link) {
+        if (is_for_backup(checkpoint) == for_backup && checkpoint->tables != NULL &&
+            !checkpoint->released && lsm_checkpoint_pins_obsolete_tables(checkpoint->tables)) {
+            if (for_backup) {
+                checkpoint->replica->source.yielded_backup_id = checkpoint->snapshot.id;
+            }
+            release_checkpoint(checkpoint);
+            return true;
+        }
+    }
+    return false;
+}
+
+bool snapshot_source_yield_backup(struct host *host)
+{
+    return yield_checkpoint(host, true);
+}
+
+bool snapshot_source_yield_follower(struct host *host)
+{
+    return yield_checkpoint(host, false);
 }
 
 /* ---- Chunk reads ---- */
@@ -378,16 +393,6 @@ static void submit_deferred_reads(struct checkpoint *checkpoint)
     }
 }
 
-/* Returns whether the checkpoint keeps obsolete tables on a disk whose free space has fallen below
- * the reserve. The follower then receives a new checkpoint, and reuses the tables that have not
- * changed. */
-static bool uses_reserve(const struct checkpoint *checkpoint)
-{
-    const struct disk *disk = &checkpoint->replica->host->disk;
-    return disk->free_bytes < disk->reserve_bytes &&
-           lsm_checkpoint_pins_obsolete_tables(checkpoint->tables);
-}
-
 /* Returns whether the log has a configuration for a snapshot of the applied entries. The log of a
  * salvaged replica has none before the entry with which a recovery has restarted its group. */
 static bool has_applied_configuration(const struct replica *replica)
@@ -417,8 +422,7 @@ void snapshot_source_run(struct replica *replica)
         }
     } else if (!verification_permits_copy(replica) ||
                (checkpoint->tables != NULL &&
-                (wanted || offered == NULL || offered->id != checkpoint->snapshot.id ||
-                 uses_reserve(checkpoint)))) {
+                (wanted || offered == NULL || offered->id != checkpoint->snapshot.id))) {
         release_checkpoint(checkpoint);
     } else {
         if (checkpoint->tables == NULL) {
@@ -566,7 +570,8 @@ enum nk_err snapshot_source_read_backup(struct replica *replica, struct caller c
         return NK_INVALID;
     }
     if (!is_readable(replica->source.backup, request->checkpoint)) {
-        return lacks_space(replica->host) ? NK_NO_SPACE : NK_NOT_FOUND;
+        return request->checkpoint == replica->source.yielded_backup_id ? NK_NO_SPACE
+                                                                        : NK_NOT_FOUND;
     }
     return submit_read(create_read(replica->source.backup, caller, request->file, request->offset,
                                    request->check ? 0 : request->size, request->check));

@@ -17,8 +17,13 @@ void snapshot_source_close(struct host *host);
 void snapshot_source_close_replica(struct replica *replica);
 
 /* Releases idle checkpoints, because their tables use disk space. Also releases a backup's
- * checkpoint if the disk is nearly full or the replica has stopped. Call it once per second. */
+ * checkpoint if the replica has stopped. Call it once per second. */
 void snapshot_source_expire(struct host *host);
+
+/* Release one checkpoint that pins obsolete tables, and return false if there is none. A follower
+ * then receives a new checkpoint, and reuses the tables that have not changed. */
+bool snapshot_source_yield_backup(struct host *host);
+bool snapshot_source_yield_follower(struct host *host);
 
 /* Returns NK_OK if a new checkpoint would contain all entries up to `index`. Otherwise, requests a
  * flush and returns NK_WOULD_BLOCK, or NK_NO_SPACE if the last flush failed because the disk was
@@ -55,7 +60,7 @@ NK_MUST_CHECK enum nk_err snapshot_source_pin_backup(struct replica *replica, ui
 
 /* Starts reading a chunk of a backup's checkpoint, or verifying a file, on a worker. On NK_OK, the
  * response is sent to `caller` when the worker has finished. Returns NK_INVALID or NK_BUSY, or, if
- * the checkpoint was released, NK_NO_SPACE on a nearly full disk and NK_NOT_FOUND otherwise. */
+ * the checkpoint was released, NK_NO_SPACE if it has yielded and NK_NOT_FOUND otherwise. */
 NK_MUST_CHECK enum nk_err
 snapshot_source_read_backup(struct replica *replica, struct caller caller,
                             const Norikv__Internal__V1__ReadCheckpointRequest *request);

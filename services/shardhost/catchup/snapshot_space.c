@@ -24,10 +24,11 @@ static struct free_space measure_free_space(const struct replica *replica)
 {
     const struct disk *disk = &replica->host->disk;
     uint64_t own_bytes = copy_space_is_reserved(replica) ? replica->reservation.bytes : 0;
-    uint64_t others_bytes =
-        saturating_subtract(copy_space_used_bytes(replica->host) - disk->data_bytes, own_bytes);
-    uint64_t bytes = disk->full ? saturating_subtract(disk->free_bytes, disk->reserve_bytes / 2)
-                                : saturating_subtract(disk_data_max_bytes(disk), disk->data_bytes);
+    uint64_t others_bytes = saturating_subtract(
+        copy_space_used_bytes(replica->host) - disk->usage.data_bytes, own_bytes);
+    uint64_t bytes = disk->full
+                         ? saturating_subtract(disk->free_bytes, disk->reserve_bytes / 2)
+                         : saturating_subtract(disk_data_max_bytes(disk), disk->usage.data_bytes);
     uint64_t kept_bytes =
         others_bytes + (others_bytes > 0 && own_bytes == 0 ? disk_margin_bytes(disk) : 0);
     return (struct free_space){saturating_subtract(bytes, kept_bytes), bytes};

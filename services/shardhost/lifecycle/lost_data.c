@@ -514,7 +514,7 @@ void lost_data_tick(struct host *host)
 
 static bool lacks_space(const struct host *host)
 {
-    return host->disk.full || copy_space_blocks_repair(host) || copy_space_shortage(host).bytes > 0;
+    return host->disk.full || host->disk.usage.copy_is_blocked;
 }
 
 bool lost_data_awaits_operator(const struct host *host)

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "services/shardhost/maintenance/disk_space.h"
 #include "services/shardhost/replica/scan_snapshots.h"
 
 /* Work is divided into slices, so that a long compaction does not delay the flushes of other
@@ -96,15 +97,17 @@ static void compaction_job_done(struct nk_job *job)
         replica_quarantine(replica, err, "flushing or compacting", lsm_last_fault(replica->db));
     }
     if (replica->source.checkpoint != NULL || replica->installer.fetch != NULL) {
-        /* A snapshot keeps the compaction's inputs, so the free space can fall quickly. */
-        disk_check_space(&host->disk);
         work_queue_add(replica, WORK_SNAPSHOT);
-    } else if (!nk_list_empty(&replica->scan_snapshots.list)) {
-        disk_check_space(&host->disk);
     }
     struct lsm_sequence durable = lsm_durable(replica->db);
     raftlog_release(host->log, replica->shard_id, durable.index, durable.term);
     work_queues_request_housekeeping(host);
+
+    /* The free space changes quickly if the inputs are pinned, and puts may be waiting for it. */
+    disk_space_update(host);
+    if (host->disk.usage.pinned_bytes > 0 || disk_is_reclaiming(&host->disk)) {
+        disk_check_space(&host->disk);
+    }
 }
 
 void compaction_retry(struct host *host)

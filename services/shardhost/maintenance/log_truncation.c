@@ -59,6 +59,9 @@ struct log_truncation {
     /* Until this time, segments are retained for members that are offline. */
     uint64_t retain_us;
 
+    /* The value last passed to raftlog_set_retained_max. */
+    uint64_t retained_max;
+
     /* Whether memtables are being flushed until no memtable pins a closed segment. */
     bool flushing;
 
@@ -211,7 +214,8 @@ uint64_t log_truncation_tick(struct host *host)
     if (!host->log_truncation->flushing) {
         limit_log_to_free_space(host);
     }
-    if (host->log_truncation->flushing && host->disk.free_bytes < 2 * host->disk.flush_bytes) {
+    if (host->log_truncation->flushing &&
+        host->disk.free_bytes < 2 * host->disk.usage.flush_bytes) {
         /* Flush one memtable at a time, because concurrent flushes could fill the disk before they
          * free a segment. */
         host->log_truncation->flushing = flush_oldest(host, is_quarantined);
@@ -295,18 +299,35 @@ static bool is_log_awaited(const struct host *host)
     return awaited;
 }
 
+static void set_retained_max(struct host *host, uint64_t bytes)
+{
+    host->log_truncation->retained_max = bytes;
+    raftlog_set_retained_max(host->log, bytes);
+}
+
 void log_truncation_update_retention(struct host *host, uint64_t now_us)
 {
     if (is_log_awaited(host)) {
         host->log_truncation->retain_us = now_us + RETAIN_US;
     }
-    uint64_t max_bytes = 0;
-    if (now_us < host->log_truncation->retain_us && !host->disk.nearly_full) {
-        max_bytes = nk_min_u64(host->config->raft.retained_log_bytes,
-                               host->disk.total_bytes / RETAIN_DISK_SHARE);
-        max_bytes = nk_min_u64(max_bytes, bytes_above_reserve(&host->disk));
-    }
-    raftlog_set_retained_max(host->log, max_bytes);
+    bool retains =
+        now_us < host->log_truncation->retain_us && !disk_needs_pinned_space(&host->disk);
+    uint64_t max_bytes = nk_min_u64(host->config->raft.retained_log_bytes,
+                                    host->disk.total_bytes / RETAIN_DISK_SHARE);
+    set_retained_max(host, retains ? max_bytes : 0);
+}
+
+uint64_t log_truncation_pinned_bytes(const struct host *host)
+{
+    size_t segments;
+    return nk_min_u64(raftlog_retained(host->log, &segments), host->log_truncation->retained_max);
+}
+
+bool log_truncation_yield(struct host *host)
+{
+    bool pins_segments = log_truncation_pinned_bytes(host) > 0;
+    set_retained_max(host, 0);
+    return pins_segments;
 }
 
 void log_truncation_checkpoint(struct host *host)

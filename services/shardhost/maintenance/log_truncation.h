@@ -24,8 +24,8 @@
  *
  * Segments that an offline member needs (log_sender.h) are retained while it is offline and for one
  * more minute. The same applies while a member fetches the snapshot of a large shard. The segments
- * are limited to raft.retained_log_bytes, a tenth of the disk, and the space that remains free
- * above the reserve. No segments are retained while the disk is nearly full. */
+ * are limited to raft.retained_log_bytes and a tenth of the disk, and yield like all pinned files
+ * (disk_space.h). */
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -36,6 +36,12 @@ struct host;
  * log_truncation_check, and must also be called when a peer becomes unreachable, because under
  * heavy load segments can be deleted before the next check. */
 void log_truncation_update_retention(struct host *host, uint64_t now_us);
+
+/* Returns the size of the segments that are being retained. */
+uint64_t log_truncation_pinned_bytes(const struct host *host);
+
+/* Lets the next group commit drop the retained segments. Returns false if there are none. */
+bool log_truncation_yield(struct host *host);
 
 /* Evaluates the flush and retention rules, and stages a checkpoint if a flush has made the last one
  * outdated. Call it once per second. */

@@ -290,6 +290,15 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_gauge(registry, "disk_free_bytes",
                       "Free space in bytes on the file system that contains data_dir.",
                       &metrics->disk_free_bytes);
+    nk_registry_gauge(registry, "shardhost_disk_pinned_bytes",
+                      "Size in bytes of the obsolete files that background work retains.",
+                      &metrics->disk_pinned_bytes);
+    nk_registry_counter(registry, "shardhost_space_yields_total",
+                        "Total number of times that background work was canceled to free space.",
+                        &metrics->space_yields);
+    nk_registry_counter(registry, "shardhost_space_waits_total",
+                        "Total number of writes that waited for disk space to be reclaimed.",
+                        &metrics->space_waits);
     nk_registry_gauge(
         registry, "kv_keys_estimated",
         "Estimated number of keys in the replicas hosted by this process. The estimate may include "

@@ -41,6 +41,9 @@ struct metrics {
     struct nk_counter released_copies;
     struct nk_gauge retained_bytes;
     struct nk_gauge disk_free_bytes;
+    struct nk_gauge disk_pinned_bytes;
+    struct nk_counter space_yields;
+    struct nk_counter space_waits;
     struct nk_gauge disk_stalled;
     struct nk_gauge penalty;
     struct nk_gauge election_backoff_us;

@@ -301,6 +301,23 @@ static void publish_data_hash(struct replica *replica, const uint64_t *hash)
     replica->host->hooks->data_hashed(replica);
 }
 
+static void record_yield(struct replica *replica, raft_id id)
+{
+    const struct raft_configuration *group = raft_current_configuration(replica->raft);
+    replica->comparison.data.yielded_members |= 1u << raft_member_position(group, id);
+}
+
+/* The message is also a progress report, because version 0.11.0 would otherwise take it for a
+ * sample. */
+static void publish_yield(struct replica *replica)
+{
+    peer_digest message = NORIKV__INTERNAL__V1__PEER_DIGEST__INIT;
+    message.data_round = replica->comparison.data.id;
+    message.progress = message.yielded = true;
+    send_to_members(replica, &message);
+    record_yield(replica, replica->replica_id);
+}
+
 static void take_sample(struct replica *replica, enum comparison_kind kind)
 {
     if (comparison_requires_rebuild(replica)) {
@@ -317,6 +334,7 @@ static void take_sample(struct replica *replica, enum comparison_kind kind)
                                  .urgent = round->urgent,
                                  .report = publish_data_hash,
                                  .progress_interval_us = ROUND_TIMEOUT_US / 2,
+                                 .report_yield = publish_yield,
                              });
 }
 
@@ -358,7 +376,9 @@ void comparison_receive(struct replica *replica, uint64_t store, const peer_dige
         return;
     }
     if (message->progress) {
-        if (message->data_round == state->data.id) {
+        if (message->data_round == state->data.id && message->yielded) {
+            record_yield(replica, message->from);
+        } else if (message->data_round == state->data.id) {
             extend_data_round(replica);
         }
     } else if (message->request) {

@@ -140,13 +140,16 @@ static void hash_slice_done(struct nk_job *job)
     }
 }
 
-/* Returns whether the snapshot keeps compacted tables on a disk that needs their space. An urgent
- * hash continues until the disk is full, because it may precede the move that frees the disk. */
-static bool wastes_scarce_space(const struct data_hash *computation)
+bool data_hash_yield(struct host *host)
 {
-    const struct disk *disk = &computation->replica->host->disk;
-    return (computation->request.urgent ? disk->full : disk->nearly_full) &&
-           lsm_snapshot_pins_obsolete_tables(computation->reader.snapshot);
+    NK_LIST_FOR_EACH (struct data_hash, computation, &host->data_hashes->queue, link) {
+        if (lsm_snapshot_pins_obsolete_tables(computation->reader.snapshot)) {
+            computation->request.report_yield(computation->replica);
+            data_hash_cancel(computation->replica);
+            return true;
+        }
+    }
+    return false;
 }
 
 uint64_t data_hash_tick(struct host *host)
@@ -154,7 +157,7 @@ uint64_t data_hash_tick(struct host *host)
     struct data_hashes *hashes = host->data_hashes;
     struct data_hash *next = NULL;
     NK_LIST_FOR_EACH_SAFE (struct data_hash, computation, &hashes->queue, link) {
-        if (!is_hashable(computation->replica) || wastes_scarce_space(computation)) {
+        if (!is_hashable(computation->replica)) {
             data_hash_cancel(computation->replica);
             continue;
         }

@@ -26,10 +26,13 @@ struct data_hash_request {
 
     /* Called with a NULL `hash` once per `progress_interval_us` while the host's worker is making
      * progress, and then once with the result. There is no final call if the computation is
-     * canceled, which happens if the replica stops running, if a read fails, or if the snapshot
-     * occupies space that the disk needs. A corrupt replica is also quarantined. */
+     * canceled, which happens if the replica stops running or a read fails. A corrupt replica is
+     * also quarantined. */
     void (*report)(struct replica *replica, const uint64_t *hash);
     uint64_t progress_interval_us;
+
+    /* Called before data_hash_yield cancels the computation. */
+    void (*report_yield)(struct replica *replica);
 };
 
 void data_hash_open(struct host *host);
@@ -41,6 +44,9 @@ void data_hash_begin(struct replica *replica, const struct data_hash_request *re
 
 /* Cancels the replica's computation, if it has one. */
 void data_hash_cancel(struct replica *replica);
+
+/* Cancels one computation that pins obsolete tables. Returns false if there is none. */
+bool data_hash_yield(struct host *host);
 
 /* Submits the next slice, and reports the progress. Returns the monotonic time at which the next
  * slice is due, or UINT64_MAX. */

@@ -73,7 +73,7 @@ static uint64_t add_size(uint64_t total_bytes, uint64_t bytes)
 
 uint64_t copy_space_used_bytes(const struct host *host)
 {
-    uint64_t bytes = host->disk.data_bytes;
+    uint64_t bytes = host->disk.usage.data_bytes;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_RESERVATION) {
         bytes = add_size(bytes, replica->reservation.bytes);
     }
@@ -95,12 +95,6 @@ int64_t copy_space_spare_bytes(const struct host *host)
     int64_t bytes =
         (int64_t)disk_data_max_bytes(&host->disk) - (int64_t)copy_space_used_bytes(host);
     return bytes < 0 || (bytes > 0 && !host->disk.full) ? bytes : -1;
-}
-
-bool copy_space_is_short(const struct host *host)
-{
-    return host->disk.nearly_full ||
-           copy_space_spare_bytes(host) < (int64_t)disk_nearly_full_bytes(&host->disk);
 }
 
 uint64_t copy_space_unplaced_bytes(const struct host *host)
@@ -187,13 +181,14 @@ struct copy_space_shortage copy_space_shortage(const struct host *host)
     return shortage;
 }
 
-uint64_t copy_space_fetched_bytes(const struct host *host)
+void copy_space_add_usage(const struct host *host, struct disk_usage *usage)
 {
-    uint64_t bytes = 0;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_RESERVATION) {
-        bytes += nk_min_u64(replica->installer.fetched_bytes, replica->reservation.bytes);
+        uint64_t bytes = nk_min_u64(replica->installer.fetched_bytes, replica->reservation.bytes);
+        usage->fetched_bytes += bytes;
+        usage->reserved_bytes = add_size(usage->reserved_bytes, replica->reservation.bytes - bytes);
     }
-    return bytes;
+    usage->copy_is_blocked = copy_space_shortage(host).bytes > 0 || copy_space_blocks_repair(host);
 }
 
 void copy_space_reserve(struct replica *replica, uint64_t bytes, raft_index index)

@@ -50,9 +50,6 @@ uint64_t copy_space_available_bytes(const struct host *host);
  * is full, and is never 0, which in a heartbeat means that the space is unknown. */
 int64_t copy_space_spare_bytes(const struct host *host);
 
-/* Returns whether the disk is nearly full, or will be when the reserved copies have arrived. */
-bool copy_space_is_short(const struct host *host);
-
 /* Returns the total size of the replicas that the cluster lacks, according to the leaders. */
 uint64_t copy_space_unplaced_bytes(const struct host *host);
 
@@ -81,9 +78,9 @@ struct copy_space_shortage {
 };
 struct copy_space_shortage copy_space_shortage(const struct host *host);
 
-/* Returns the reserved space that unfinished snapshots already occupy. It must not count as other
- * files too, which would lower the watermark while a snapshot arrives. */
-uint64_t copy_space_fetched_bytes(const struct host *host);
+/* Adds the copies to `usage`. The reserved space that unfinished snapshots already occupy must not
+ * count as other files too, which would lower the watermark while a snapshot arrives. */
+void copy_space_add_usage(const struct host *host, struct disk_usage *usage);
 
 /* Reserves `bytes` until the replica has applied the entry at `index`, even if the space is not
  * available. This replaces an earlier reservation of the replica. */

@@ -7,9 +7,6 @@
 
 #define MESSAGE_BYTES_MAX   ((size_t)128)
 
-static const char waiting_text[] =
-    "OVERLOADED: waiting for flushes to free disk space, or for a lagging replica";
-
 /* Returns the disk state of a member for the purpose of replication. A member that is unreachable
  * or far behind is treated as DISK_UNRESPONSIVE, because it will not acknowledge entries soon. */
 static enum disk_state disk_state_for_entries(const struct replica *replica,
@@ -40,7 +37,7 @@ static enum disk_state disk_state_for_votes(const struct replica *replica,
 }
 
 /* Returns the disk state that disk_state_for_entries will return once the member has caught up and
- * its pending flushes have finished. */
+ * has reclaimed its space. */
 static enum disk_state disk_state_after_waiting(const struct replica *replica,
                                                 const struct raft_member *member)
 {
@@ -119,7 +116,7 @@ enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put
     bool local_accepts = disk_state(disk) < (is_put ? DISK_CRITICAL : DISK_EXHAUSTED);
     if (has_quorum(replica, is_put ? DISK_AVAILABLE : DISK_CRITICAL)) {
         /* If this disk is full, leadership is about to be transferred. */
-        *out_message = disk->full ? "NOT_LEADER" : waiting_text;
+        *out_message = disk->full ? "NOT_LEADER" : DISK_PRESSURE_WAITING_TEXT;
         return local_accepts ? NK_OK : disk->full ? NK_NOT_LEADER : NK_BUSY;
     }
     /* If the responsive members do not form a quorum regardless of disk space, do not report the
@@ -129,7 +126,7 @@ enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put
     }
     if ((!disk->full && !has_quorum(replica, DISK_EXHAUSTED)) ||
         has_quorum_by(replica, disk_state_after_waiting, DISK_AVAILABLE)) {
-        *out_message = waiting_text;
+        *out_message = DISK_PRESSURE_WAITING_TEXT;
         return NK_BUSY;
     }
     *out_message = disk->full ? disk_full_message(disk) : describe_full_disks(replica);

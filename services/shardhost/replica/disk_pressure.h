@@ -12,17 +12,20 @@
  *     compactions.
  *   - Such a follower also misses deletes. Once the data has shrunk enough to fit on its disk, its
  *     replicas are replaced (replica_repair.c), which frees the space of their old tables.
- *   - A put that needs a disk on which flushes are about to free space, or a follower that is
- *     catching up, is rejected with OVERLOADED instead of DISK_FULL, because a retry will succeed
- *     without an operator's action.
+ *   - A put that needs a disk which is reclaiming space, or a follower that is catching up, waits
+ *     instead of failing with DISK_FULL, because it can succeed without an operator's action.
  *
  * All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
+#define DISK_PRESSURE_WAITING_TEXT                                                                 \
+    "OVERLOADED: waiting for disk space to be reclaimed, or for a lagging replica"
+
 /* Returns NK_OK if the leader may accept the write now. Otherwise, returns the error for the client
  * and sets *out_message, which is valid until the next call or proposal. NK_NOT_LEADER means that a
- * quorum has disk space but this host does not, so leadership is about to be transferred. */
+ * quorum has disk space but this host does not, so leadership is about to be transferred. NK_BUSY
+ * means that the write may wait. */
 NK_MUST_CHECK enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put,
                                                     const char **out_message);
 

@@ -32,6 +32,10 @@ struct replica_requests {
     /* Writes that have not been proposed yet. */
     struct nk_list deferred;
 
+    /* Writes that store values and wait for disk space. Deletes and renewals do not queue behind
+     * them. */
+    struct nk_list awaiting_space;
+
     /* Requests of any type that are waiting for an election, and reads that are waiting for the end
      * of a leader transfer, in order of arrival. */
     struct nk_list awaiting_leader;
@@ -323,6 +327,9 @@ struct replica_source {
     /* The checkpoints for this leader's followers and for a backup. Either may be NULL. */
     struct checkpoint *checkpoint;
     struct checkpoint *backup;
+
+    /* The ID of the last checkpoint of a backup that was released to free disk space, or 0. */
+    uint64_t yielded_backup_id;
 };
 
 /* The state of snapshot_installer.c. */
@@ -380,6 +387,9 @@ struct data_round {
     /* The monotonic times of the request and of the last sample. */
     uint64_t started_us;
     uint64_t sampled_us;
+
+    /* A bit for the position of each member that has canceled its hash to free disk space. */
+    uint32_t yielded_members;
 };
 
 /* The state of comparison.c. */
@@ -731,6 +741,9 @@ void replica_record_applied(struct replica *replica, raft_index index);
 /* Queues a copy of a write that cannot be proposed yet, and adds the replica to WORK_PROPOSE. The
  * write is to be rejected if it is still waiting at the monotonic time `reject_us`. */
 void replica_defer_write(const struct request *write, uint64_t reject_us);
+
+/* Queues a write like replica_defer_write, but in `awaiting_space` and WORK_SPACE. */
+void replica_await_space(const struct request *write, uint64_t reject_us);
 
 /* Returns a lower bound on the monotonic times at which the waiting writes were deferred, or
  * UINT64_MAX if no write is deferred. */

@@ -9,6 +9,7 @@ static void fail_requests(struct replica *replica, struct nk_list *list);
 void replica_init_requests(struct replica *replica)
 {
     nk_list_init(&replica->requests.deferred);
+    nk_list_init(&replica->requests.awaiting_space);
     nk_list_init(&replica->requests.awaiting_leader);
     nk_list_init(&replica->requests.awaiting_apply);
     pending_queue_init(&replica->requests.awaiting_read_index);
@@ -30,6 +31,16 @@ void replica_defer_write(const struct request *write, uint64_t reject_us)
     pending_wait(table, write->blocks_prefetched ? deferred->next : deferred, pending);
     pending_set_reject_time(table, pending, reject_us);
     work_queue_add(replica, WORK_PROPOSE);
+}
+
+void replica_await_space(const struct request *write, uint64_t reject_us)
+{
+    struct pending_table *table = &write->replica->host->pending;
+    struct pending *pending = pending_new(table, write);
+    pending->awaits_space = true;
+    pending_wait(table, &write->replica->requests.awaiting_space, pending);
+    pending_set_reject_time(table, pending, reject_us);
+    work_queue_add(write->replica, WORK_SPACE);
 }
 
 uint64_t replica_deferred_since_us(struct replica *replica)
@@ -129,6 +140,7 @@ void replica_reject_deferred_writes(struct replica *replica)
 {
     struct pending *pending;
     while ((pending = pending_first(&replica->requests.deferred)) != NULL ||
+           (pending = pending_first(&replica->requests.awaiting_space)) != NULL ||
            (pending = pending_first(&replica->requests.awaiting_turn)) != NULL) {
         replica_redirect_pending(replica, pending);
     }
@@ -161,6 +173,7 @@ void replica_reject_request(const struct replica *replica, struct caller caller)
 void replica_fail_requests(struct replica *replica)
 {
     fail_requests(replica, &replica->requests.deferred);
+    fail_requests(replica, &replica->requests.awaiting_space);
     fail_requests(replica, &replica->requests.awaiting_leader);
     fail_requests(replica, &replica->requests.awaiting_read_index.list);
     fail_requests(replica, &replica->requests.awaiting_tables);
@@ -205,7 +218,7 @@ void replica_expire_requests(struct replica *replica, uint64_t now_us)
         &replica->requests.deferred,        &replica->requests.awaiting_leader,
         &replica->requests.awaiting_apply,  &replica->requests.awaiting_read_index.list,
         &replica->requests.awaiting_tables, &replica->requests.awaiting_events,
-        &replica->requests.awaiting_turn};
+        &replica->requests.awaiting_turn,   &replica->requests.awaiting_space};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);
     }

@@ -194,12 +194,22 @@ static void evict_snapshot(struct host *host, enum resource resource)
     nk_counter_add(&host->metrics.evicted_scan_snapshots, 1);
 }
 
-/* The disk monitor regards obsolete tables as free space, so they must be released long before
- * writes need that space. They may occupy as much as remains free above the reserve. */
-static uint64_t disk_limit_bytes(const struct disk *disk)
+static void measure_replicas(struct scan_snapshots *snapshots)
 {
-    return disk->nearly_full ? 0
-                             : disk->free_bytes - nk_min_u64(disk->reserve_bytes, disk->free_bytes);
+    NK_LIST_FOR_EACH_SAFE (struct replica, replica, &snapshots->unmeasured,
+                           scan_snapshots.unmeasured_link) {
+        measure_replica(replica);
+    }
+}
+
+bool scan_snapshots_yield(struct host *host)
+{
+    measure_replicas(host->scan_snapshots);
+    bool pins_tables = host->scan_snapshots->usage[RESOURCE_DISK] > 0;
+    if (pins_tables) {
+        evict_snapshot(host, RESOURCE_DISK);
+    }
+    return pins_tables;
 }
 
 uint64_t scan_snapshots_tick(struct host *host)
@@ -211,25 +221,12 @@ uint64_t scan_snapshots_tick(struct host *host)
         }
         free_snapshot(snapshot);
     }
-    NK_LIST_FOR_EACH_SAFE (struct replica, replica, &snapshots->unmeasured,
-                           scan_snapshots.unmeasured_link) {
-        measure_replica(replica);
-    }
+    measure_replicas(snapshots);
     const uint64_t *usage = snapshots->usage;
     nk_gauge_set(&host->metrics.scan_snapshots, (int64_t)usage[RESOURCE_SLOTS]);
     nk_gauge_set(&host->metrics.scan_snapshot_disk_bytes, (int64_t)usage[RESOURCE_DISK]);
     const struct scan_snapshot *oldest = NK_LIST_FIRST(struct scan_snapshot, &snapshots->all, link);
-    if (oldest == NULL) {
-        return UINT64_MAX;
-    }
-
-    /* Each eviction requires a new measurement, so a tick evicts only one snapshot. */
-    if (usage[RESOURCE_DISK] > disk_limit_bytes(&host->disk)) {
-        evict_snapshot(host, RESOURCE_DISK);
-    } else {
-        return oldest->used_us + SCAN_SNAPSHOT_IDLE_US;
-    }
-    return 0;
+    return oldest != NULL ? oldest->used_us + SCAN_SNAPSHOT_IDLE_US : UINT64_MAX;
 }
 
 /* ---- Scans ---- */

@@ -3,8 +3,8 @@
 /* Retains the snapshots of scans between their pages (README.md, "Scans from one snapshot").
  *
  * A snapshot is released when it has been idle for SCAN_SNAPSHOT_IDLE_US, when its replica stops
- * serving or its data is replaced, and when the snapshots together exceed a limit. All functions
- * must be called on the event loop thread. */
+ * serving or its data is replaced, when the snapshots together exceed a limit, and when the disk
+ * needs the space of its obsolete tables. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
@@ -52,6 +52,9 @@ void scan_snapshots_release(struct replica *replica);
 
 /* Notes that background work may have replaced memtables or tables of the replica. */
 void scan_snapshots_invalidate_usage(struct replica *replica);
+
+/* Evicts one snapshot that pins obsolete tables. Returns false if there is none. */
+bool scan_snapshots_yield(struct host *host);
 
 /* Releases idle snapshots and enforces the limits. Returns the deadline for the next call. */
 uint64_t scan_snapshots_tick(struct host *host);

@@ -15,6 +15,9 @@ enum work_queue {
     /* Replicas with writes that have not been proposed yet (write_resume). */
     WORK_PROPOSE,
 
+    /* Leaders with writes that are waiting for disk space (write_resume). */
+    WORK_SPACE,
+
     /* Leaders with appends to send in this tick (peer_messages_flush). */
     WORK_SEND,
 

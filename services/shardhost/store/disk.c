@@ -2,42 +2,42 @@
 
 #include <inttypes.h>
 
+#include "common/base/assert.h"
 #include "common/base/text.h"
 #include "common/base/units.h"
 #include "services/shardhost/metrics/log_messages.h"
 
 /* The disk is considered nearly full if the free space exceeds the reserve by less than this amount
  * or a quarter of the reserve, whichever is larger. */
-#define NEARLY_FULL_BYTES      ((uint64_t)(64 * NK_MIB))
+#define NEARLY_FULL_BYTES   ((uint64_t)(64 * NK_MIB))
 
-/* Free space is measured again after the log has grown by this much. */
-#define MEASURE_INTERVAL_BYTES ((uint64_t)(4 * NK_MIB))
+/* Free space is measured again after the log has grown by the reserve divided by this value. */
+#define MEASURE_DIVISOR     16
 
 /* An I/O call that takes this long is considered stalled. */
-#define STALLED_US             (5 * NK_US_PER_SEC)
-#define SHORTAGE_LOG_US        (10 * NK_US_PER_SEC)
+#define STALLED_US          (5 * NK_US_PER_SEC)
+#define SHORTAGE_LOG_US     (10 * NK_US_PER_SEC)
 
 /* A group commit that takes this long triggers leader transfers and suppresses elections. */
-#define SLOW_COMMIT_US         NK_US_PER_SEC
+#define SLOW_COMMIT_US      NK_US_PER_SEC
 
 /* The disk is DISK_CRITICAL when less than the reserve divided by this value is free. */
-#define CRITICAL_DIVISOR       2
+#define CRITICAL_DIVISOR    2
 
-/* If flushes have not freed their space after this time, for example because a quarantined replica
- * pins the log, the disk is reported as full. */
-#define RECLAIM_TIMEOUT_US     (30 * NK_US_PER_SEC)
+/* If a disk has had no space for puts and its tables have not shrunk for this long, for example
+ * because a quarantined replica pins the log, the disk is reported as full. */
+#define RECLAIM_TIMEOUT_US  (30 * NK_US_PER_SEC)
 
 /* Even if other files fill the disk beyond the high watermark, replicas may use the remaining space
  * divided by this value. A small cluster can therefore run on a large disk that is 90% full. */
-#define SHARED_DISK_DIVISOR    10
+#define SHARED_DISK_DIVISOR 10
 
 /* The approximate number of group commits in the moving average. */
-#define MEAN_SAMPLES           ((uint64_t)32)
+#define MEAN_SAMPLES        ((uint64_t)32)
 
 static void apply_space_measurement(struct disk *disk);
 static void set_reserve(struct disk *disk, uint64_t total_bytes);
 static void update_full_state(struct disk *disk);
-static bool is_nearly_full(const struct disk *disk);
 static void check_for_stall(const struct disk *disk, const char *files, const char *call,
                             uint64_t since_us, uint64_t now_us, uint64_t *stalled_us);
 
@@ -48,6 +48,11 @@ void disk_open(struct disk *disk, const struct nk_service_context *context, stru
     disk->context = context;
     disk->metrics = metrics;
     disk_stall_open(&context->env->fs, &context->env->clock, &disk->stall);
+}
+
+void disk_set_engine(struct disk *disk, struct lsm_engine *engine)
+{
+    disk->engine = engine;
 }
 
 void disk_close(struct disk *disk)
@@ -68,10 +73,14 @@ static void measure_space_done(struct nk_job *job)
     disk->space_job_running = false;
     job_counter_end(disk->jobs);
     apply_space_measurement(disk);
+    if (disk->space_job_repeats) {
+        disk_check_space(disk);
+    }
 }
 
 void disk_check_space(struct disk *disk)
 {
+    disk->space_job_repeats = disk->space_job_running;
     if (disk->space_job_running) {
         return;
     }
@@ -79,7 +88,7 @@ void disk_check_space(struct disk *disk)
     /* On NK_BUSY, the next call retries. */
     if (nk_worker_submit(&disk->context->env->worker, NK_LANE_READ, &disk->space_job) == NK_OK) {
         disk->unmeasured_bytes = 0;
-        disk->reclaimable_peak_bytes = disk->reclaimable_bytes;
+        disk->obsolete_peak_bytes = disk->usage.obsolete_bytes;
         disk->space_job_running = true;
         job_counter_begin(disk->jobs);
     }
@@ -96,16 +105,45 @@ static uint64_t saturating_subtract(uint64_t a, uint64_t b)
     return a > b ? a - b : 0;
 }
 
+/* Returns whether `bytes` of pinned or reserved space leave no space for puts. A flush also needs
+ * space, because it writes its table before it frees the log. */
+static bool lacks_space(const struct disk *disk, uint64_t bytes)
+{
+    return disk->headroom_bytes < (int64_t)nk_min_u64(bytes, INT64_MAX) ||
+           disk->free_bytes < disk->usage.flush_bytes + disk->reserve_bytes / 4;
+}
+
+bool disk_needs_pinned_space(const struct disk *disk)
+{
+    const struct disk_usage *usage = &disk->usage;
+    return disk->full || (disk->total_bytes > 0 &&
+                          (lacks_space(disk, usage->pinned_bytes + usage->reserved_bytes) ||
+                           disk->free_bytes < usage->flush_bytes + usage->compacting_bytes));
+}
+
 /* Updates `reclaim_deadline_us`, and returns whether the deadline has passed. */
-static bool track_pending_flushes(struct disk *disk)
+static bool track_reclaiming(struct disk *disk)
 {
     uint64_t now_us = nk_mono_us(&disk->context->env->clock);
-    if (disk->free_bytes >= disk->flush_bytes + disk->reserve_bytes / 4) {
+    uint64_t table_bytes = disk->usage.data_bytes - disk->usage.flush_bytes;
+    bool has_progressed = table_bytes < disk->table_bytes && !disk->below_reserve;
+    disk->table_bytes = table_bytes;
+    if (!lacks_space(disk, disk->usage.pinned_bytes)) {
         disk->reclaim_deadline_us = 0;
-    } else if (disk->reclaim_deadline_us == 0) {
+    } else if (disk->reclaim_deadline_us == 0 || has_progressed) {
         disk->reclaim_deadline_us = now_us + RECLAIM_TIMEOUT_US;
     }
     return disk->reclaim_deadline_us != 0 && now_us >= disk->reclaim_deadline_us;
+}
+
+/* Returns whether the data would exceed the reserve even without its dead records. A full disk
+ * remains full until it has space, because the writes that it still receives would otherwise make
+ * the estimate, and with it the node's health, alternate. */
+static bool live_data_exceeds_reserve(const struct disk *disk)
+{
+    return disk->headroom_bytes < 0 &&
+           (disk->below_reserve ||
+            !lsm_engine_can_reclaim(disk->engine, (uint64_t)-disk->headroom_bytes));
 }
 
 static void apply_space_measurement(struct disk *disk)
@@ -113,29 +151,40 @@ static void apply_space_measurement(struct disk *disk)
     if (disk->space_err != NK_OK) {
         return;
     }
+    const struct disk_usage *usage = &disk->usage;
     disk->free_bytes = disk->space_free_bytes;
     disk->total_bytes = disk->space_total_bytes;
     set_reserve(disk, disk->space_total_bytes);
     disk->other_bytes =
         saturating_subtract(saturating_subtract(disk->total_bytes, disk->free_bytes),
-                            disk->data_bytes + disk->fetched_bytes + disk->reclaimable_bytes);
-    bool flushes_overdue = track_pending_flushes(disk);
+                            usage->data_bytes + usage->fetched_bytes + usage->obsolete_bytes);
 
     /* Files that were deleted during the measurement may be missing from the free space, although
-     * they are no longer reclaimable. That uncertainty must not change the state. */
-    uint64_t reclaimable_bytes =
-        disk->below_reserve ? disk->reclaimable_bytes : disk->reclaimable_peak_bytes;
-    disk->below_reserve =
-        disk->free_bytes + reclaimable_bytes < disk->reserve_bytes || flushes_overdue;
+     * they are no longer in the usage. That uncertainty must not change the state. */
+    uint64_t obsolete_bytes =
+        disk->below_reserve ? usage->obsolete_bytes : disk->obsolete_peak_bytes;
+    disk->headroom_bytes = (int64_t)nk_min_u64(disk->free_bytes + obsolete_bytes, INT64_MAX) -
+                           (int64_t)disk->reserve_bytes;
+
+    /* Pinned files do not concern the engine, because more compactions would only add to them. */
+    uint64_t spare_bytes =
+        disk->headroom_bytes < 0 || usage->copy_is_blocked
+            ? 0
+            : saturating_subtract((uint64_t)disk->headroom_bytes, usage->reserved_bytes);
+    lsm_engine_set_space(disk->engine, disk->free_bytes, spare_bytes);
+    disk->below_reserve = track_reclaiming(disk) || live_data_exceeds_reserve(disk);
     update_full_state(disk);
-    disk->nearly_full = is_nearly_full(disk);
+    disk->nearly_full =
+        disk_state(disk) != DISK_AVAILABLE ||
+        disk->headroom_bytes < (int64_t)nk_max_u64(disk->reserve_bytes / 4, NEARLY_FULL_BYTES);
     nk_gauge_set(&disk->metrics->disk_free_bytes, (int64_t)disk->free_bytes);
+    nk_gauge_set(&disk->metrics->disk_pinned_bytes, (int64_t)usage->pinned_bytes);
 }
 
 void disk_log_written(struct disk *disk, uint64_t bytes)
 {
     disk->unmeasured_bytes += bytes;
-    if (disk->unmeasured_bytes >= MEASURE_INTERVAL_BYTES) {
+    if (disk->unmeasured_bytes >= disk->reserve_bytes / MEASURE_DIVISOR) {
         disk_check_space(disk);
     }
 }
@@ -246,19 +295,12 @@ void disk_count_full_tree(struct disk *disk, bool full)
     update_full_state(disk);
 }
 
-void disk_set_usage(struct disk *disk, uint64_t data_bytes, uint64_t flush_bytes,
-                    uint64_t reclaimable_bytes)
+void disk_set_usage(struct disk *disk, const struct disk_usage *usage)
 {
-    disk->data_bytes = data_bytes;
-    disk->flush_bytes = flush_bytes;
-    disk->reclaimable_bytes = reclaimable_bytes;
-    disk->reclaimable_peak_bytes =
-        nk_max_u64(disk->space_job_running ? disk->reclaimable_peak_bytes : 0, reclaimable_bytes);
-}
-
-void disk_set_fetched_bytes(struct disk *disk, uint64_t bytes)
-{
-    disk->fetched_bytes = bytes;
+    NK_ASSERT(usage->flush_bytes <= usage->data_bytes);
+    disk->usage = *usage;
+    disk->obsolete_peak_bytes =
+        nk_max_u64(disk->space_job_running ? disk->obsolete_peak_bytes : 0, usage->obsolete_bytes);
 }
 
 void disk_set_commit_start(struct disk *disk, uint64_t since_us)
@@ -273,7 +315,7 @@ const char *disk_full_message(struct disk *disk)
     nk_text_printf(&text, "DISK_FULL: %" PRIu64 " bytes are free, the reserve is %" PRIu64,
                    disk->free_bytes, disk->reserve_bytes);
     if (disk->below_reserve && disk->free_bytes >= disk->reserve_bytes) {
-        nk_text_printf(&text, ", flushes need %" PRIu64, disk->flush_bytes);
+        nk_text_printf(&text, ", flushes need %" PRIu64, disk->usage.flush_bytes);
     }
     return disk->full_message;
 }
@@ -311,18 +353,6 @@ void disk_report_shortage(struct disk *disk, const char *operation)
                     NK_LOG_TEXT("operation", operation),
                     NK_LOG_NUMBER("open_files_max", env->open_files_max));
     }
-}
-
-uint64_t disk_nearly_full_bytes(const struct disk *disk)
-{
-    return nk_max_u64(disk->reserve_bytes / 4, NEARLY_FULL_BYTES);
-}
-
-static bool is_nearly_full(const struct disk *disk)
-{
-    uint64_t margin = disk_nearly_full_bytes(disk);
-    return disk_state(disk) != DISK_AVAILABLE ||
-           disk->free_bytes + disk->reclaimable_bytes < disk->reserve_bytes + margin;
 }
 
 /* Individual calls are timed rather than whole jobs, because a large compaction can legitimately

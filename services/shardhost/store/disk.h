@@ -1,6 +1,6 @@
 #pragma once
 
-/* Monitors the disk for low space and stalls.
+/* Monitors the disk for stalls, and keeps the account of its space (README.md, "Disk space").
  *
  * After a write has failed for lack of space, only a successful write of the same kind clears the
  * condition, because a smaller write may succeed while the disk is still full. All functions must
@@ -31,6 +31,30 @@ enum disk_state {
     DISK_UNRESPONSIVE = 4,
 };
 
+/* The space that the shardhost uses or has promised. */
+struct disk_usage {
+    /* The size of the replicas' tables and memtables, and of the memtables alone. */
+    uint64_t data_bytes;
+    uint64_t flush_bytes;
+
+    /* The size of the files that contain no further data. These are the log segments and tables
+     * that flushes and compactions have replaced or are about to replace. */
+    uint64_t obsolete_bytes;
+
+    /* The part of `obsolete_bytes` that background work retains. */
+    uint64_t pinned_bytes;
+
+    /* An upper bound on the output of the running compactions. */
+    uint64_t compacting_bytes;
+
+    /* The size of the unfinished snapshots, and the space that remains reserved for copies. */
+    uint64_t fetched_bytes;
+    uint64_t reserved_bytes;
+
+    /* Set if a snapshot or a repair is waiting for space. */
+    bool copy_is_blocked;
+};
+
 /* Other modules may read the fields, but only disk.c writes them. */
 struct disk {
     const struct nk_service_context *context;
@@ -38,14 +62,16 @@ struct disk {
 
     /* Wraps the file system of the LSM trees. */
     struct disk_stall *stall;
+    struct lsm_engine *engine;
 
     /* The host's job count, which includes space_job. A graceful shutdown waits for it to reach
      * zero. */
     struct job_counter *jobs;
 
-    /* Measures the free space. */
+    /* Measures the free space. It is repeated if a measurement is requested while it is running. */
     struct nk_job space_job;
     bool space_job_running;
+    bool space_job_repeats;
 
     /* The results of space_job. */
     enum nk_err space_err;
@@ -63,32 +89,28 @@ struct disk {
      * exceeds half of the disk. The minimum is 64 MiB, or an eighth of a small disk. */
     uint64_t reserve_bytes;
 
-    /* The bytes that pending flushes will write, and the bytes that will be freed when those
-     * flushes and the running compactions finish. */
-    uint64_t flush_bytes;
-    uint64_t reclaimable_bytes;
+    struct disk_usage usage;
 
-    /* The highest value of `reclaimable_bytes` since the running measurement started. */
-    uint64_t reclaimable_peak_bytes;
+    /* The highest value of `usage.obsolete_bytes` since the running measurement started. */
+    uint64_t obsolete_peak_bytes;
 
-    /* The current size of the replicas' tables and memtables. */
-    uint64_t data_bytes;
+    /* The space that would have been free above the reserve without the obsolete files, and the
+     * size of the tables, at the last measurement. */
+    int64_t headroom_bytes;
+    uint64_t table_bytes;
 
-    /* The size of the unfinished snapshots for which space has been reserved. */
-    uint64_t fetched_bytes;
-
-    /* The space that was neither used by replicas or those snapshots nor about to be reclaimed at
-     * the last measurement. It includes the files of other programs. */
+    /* The space that was used neither by replicas and unfinished snapshots nor by obsolete files
+     * at the last measurement. It includes the files of other programs. */
     uint64_t other_bytes;
 
-    /* While pending flushes need nearly all of the free space, the time by which they are expected
-     * to have freed the log segments that they replace. Otherwise 0. */
+    /* While the disk has no space for puts, the time by which flushes, compactions or background
+     * work must have freed some. Otherwise 0. */
     uint64_t reclaim_deadline_us;
 
     /* Set if puts are rejected because of `below_reserve`, `log_full` or `trees_full`. */
     bool full;
 
-    /* Set if free space will drop below the reserve, or if `reclaim_deadline_us` has passed. */
+    /* Set if the live data leaves less than the reserve, or if `reclaim_deadline_us` has passed. */
     bool below_reserve;
 
     /* Set if the last group commit failed for lack of space. */
@@ -97,8 +119,7 @@ struct disk {
     /* The number of shards whose last flush or compaction failed for lack of space. */
     size_t trees_full;
 
-    /* Set if the disk is full or close to the reserve. Space is then reclaimed more
-     * aggressively. */
+    /* Set if the disk is full or close to the reserve. The log is then kept small. */
     bool nearly_full;
 
     /* The buffer that disk_full_message returns. */
@@ -142,8 +163,8 @@ static inline bool disk_is_slow(const struct disk *disk)
            condition_is_active(&disk->sync_latency.slower_than_peers);
 }
 
-/* Returns whether the disk lacks space only until the pending flushes have finished. disk_state
- * then restricts writes as for a full disk, but the disk is not reported as full. */
+/* Returns whether the disk lacks space only until dead records and obsolete files are gone.
+ * disk_state then restricts writes as for a full disk, but the disk is not reported as full. */
 static inline bool disk_is_reclaiming(const struct disk *disk)
 {
     return disk->reclaim_deadline_us != 0 && !disk->full;
@@ -151,17 +172,18 @@ static inline bool disk_is_reclaiming(const struct disk *disk)
 
 enum disk_state disk_state(const struct disk *disk);
 
-/* Returns the value of `data_bytes` at which the disk is full, or INT64_MAX if the disk has not
- * been measured. */
+/* Returns whether background work must release the files that it pins, because puts, compactions
+ * or copies need their space. Changes of the usage take effect without a measurement. */
+bool disk_needs_pinned_space(const struct disk *disk);
+
+/* Returns the size of the data at which the disk is full, or INT64_MAX if the disk has not been
+ * measured. */
 uint64_t disk_data_max_bytes(const struct disk *disk);
 
 /* Returns the space above the reserve that copies normally leave free for writes. */
 uint64_t disk_margin_bytes(const struct disk *disk);
 
-/* Returns the free space, excluding the reserve, below which the disk is nearly full. */
-uint64_t disk_nearly_full_bytes(const struct disk *disk);
-
-/* Returns the value of `data_bytes` at which the disk reaches its high watermark, or UINT64_MAX if
+/* Returns the size of the data at which the disk reaches its high watermark, or UINT64_MAX if
  * the disk has not been measured. The watermark is always below the usage at which puts are
  * rejected. Adding or removing a replica does not change the result. */
 uint64_t disk_data_limit_bytes(const struct disk *disk);
@@ -171,6 +193,9 @@ enum disk_state disk_reported_state(const struct disk *disk, uint64_t now_us);
 
 void disk_open(struct disk *disk, const struct nk_service_context *context, struct metrics *metrics,
                struct job_counter *jobs);
+
+/* Sets the engine that reclaims space. Call it before the first measurement. */
+void disk_set_engine(struct disk *disk, struct lsm_engine *engine);
 
 /* Releases the monitor. No table I/O may be in progress. */
 void disk_close(struct disk *disk);
@@ -204,12 +229,8 @@ void disk_set_log_full(struct disk *disk, bool full);
  * that they no longer fail. The caller must report each change once. */
 void disk_count_full_tree(struct disk *disk, bool full);
 
-/* Sets the fields of the same names. The last two take effect at the next measurement. */
-void disk_set_usage(struct disk *disk, uint64_t data_bytes, uint64_t flush_bytes,
-                    uint64_t reclaimable_bytes);
-
-/* Sets `fetched_bytes`, which takes effect at the next measurement. */
-void disk_set_fetched_bytes(struct disk *disk, uint64_t bytes);
+/* Sets the usage, which changes the disk's state at the next measurement. */
+void disk_set_usage(struct disk *disk, const struct disk_usage *usage);
 
 /* Returns the DISK_FULL message for rejected requests, which includes the free space and the
  * reserve. The message is valid until the next call. */
@@ -225,7 +246,7 @@ void disk_report_shortage(struct disk *disk, const char *operation);
 void disk_measure_space(struct disk *disk);
 
 /* Measures the free space on a worker. Call it once per second. A measurement also starts whenever
- * the log has grown by a few MiB, so that fast writers cannot exhaust the reserve. */
+ * the log has grown by a part of the reserve, so that fast writers cannot exhaust the reserve. */
 void disk_check_space(struct disk *disk);
 void disk_log_written(struct disk *disk, uint64_t bytes);
 

@@ -83,8 +83,9 @@ struct pending {
     /* The pointer that pending_free sets to NULL (pending_clear_on_free), or NULL. */
     struct pending **reference;
 
-    /* For a deferred write, its node in table->deferred. */
+    /* For a deferred write, its node in table->deferred, and whether it waits for disk space. */
     struct nk_heap_node defer;
+    bool awaits_space;
 
     uint8_t copy[];
 };

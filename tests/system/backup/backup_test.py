@@ -329,7 +329,7 @@ class Targets(backups.Test):
         self.assertEqual(self.files(), files)
         cluster.json("backup", "verify", first)
 
-    def test_nearly_full_disk_is_backed_up_but_keeps_no_obsolete_tables(self):
+    def test_nearly_full_disk_is_backed_up_but_a_full_one_keeps_no_obsolete_tables(self):
         cluster = self.create_cluster(1, 1, *self.settings, "disk.reserve_bytes=16MiB",
                                       "raft.segment_bytes=4MiB",
                                       "backup.rate_limit_bytes_per_s=64KiB")
@@ -347,8 +347,9 @@ class Targets(backups.Test):
         harness.wait_for(lambda: node.metric("backup_copied_bytes_total", "admin") > copied,
                          "the copy to start")
         pinned = set(node.data_dir.rglob("*.sst"))
-        cluster.fill(Values(10, 1000))
-        cluster.admin("CompactShards", shards=[0])
+        cluster.fill(Values(25, 100000))
+        (node.data_dir / "more ballast").write_bytes(
+            bytes(shutil.disk_usage(node.data_dir).free - (10 << 20)))
         harness.wait_for(lambda: not all(path.exists() for path in pinned),
                          "the obsolete tables to be deleted")
         self.assertEqual(cluster.json("operations", operation["id"], "--cancel")["state"],

@@ -397,6 +397,9 @@ struct lsm_space {
     /* The size of the obsolete tables that snapshots, checkpoints or compactions still use. */
     uint64_t pinned_bytes;
 
+    /* The size of the inputs of the running compactions, which bounds their output. */
+    uint64_t compacting_bytes;
+
     /* The size of the memtables, which have yet to be flushed. */
     uint64_t memtable_bytes;
 };

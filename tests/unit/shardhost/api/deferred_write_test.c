@@ -27,14 +27,12 @@ static void open_full(struct test_host *node)
     } while (test_host_reply(node, node->id_next - 1) == NULL);
 }
 
-/* Reduces the free disk space to less than the reserve, without running any queued jobs. */
+/* Reduces the free disk space to less than the reserve, without running any queued jobs. The
+ * shortage exceeds the data, so no flush or compaction could make up for it. */
 static void fall_below_reserve(struct test_host *node)
 {
-    uint64_t used = sim_fs_used_bytes(node->fake.fs);
-
-    /* The reserve must be less than half of the disk to take effect. */
-    node->fake.config.disk.reserve_bytes = used - used / 16;
-    sim_fs_limit_space(node->fake.fs, 2 * used - used / 10);
+    sim_fs_limit_space(node->fake.fs, sim_fs_used_bytes(node->fake.fs) + 8 * NK_MIB);
+    sim_fs_set_foreign_bytes(node->fake.fs, 100 * NK_MIB);
     disk_measure_space(&((struct host *)node->role)->disk);
 }
 

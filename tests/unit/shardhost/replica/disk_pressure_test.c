@@ -121,7 +121,8 @@ Test(shardhost_disk_pressure, followers_that_wait_for_flushes_are_not_reported_a
     for (size_t at = 1; at < TEST_CLUSTER_HOSTS; at++) {
         struct disk *disk = &((struct host *)cluster.hosts[at].role)->disk;
         sim_fs_limit_space(cluster.hosts[at].fake.fs, 100 * NK_MIB);
-        disk_set_usage(disk, 0, 100 * NK_MIB, 0);
+        disk_set_usage(
+            disk, &(struct disk_usage){.data_bytes = 100 * NK_MIB, .flush_bytes = 100 * NK_MIB});
         disk_measure_space(disk);
 
         /* Keep the result of that measurement. */

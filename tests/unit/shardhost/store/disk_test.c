@@ -160,7 +160,7 @@ static size_t fill_disk(struct test_host *node)
 Test(shardhost_disk, disk_full_message_explains_the_shortage)
 {
     struct disk disk = {
-        .free_bytes = 20, .reserve_bytes = 30, .flush_bytes = 50, .below_reserve = true};
+        .free_bytes = 20, .reserve_bytes = 30, .usage.flush_bytes = 50, .below_reserve = true};
     cr_expect_str_eq(disk_full_message(&disk), "DISK_FULL: 20 bytes are free, the reserve is 30");
     disk.free_bytes = 40;
     cr_expect_str_eq(disk_full_message(&disk),
@@ -193,27 +193,49 @@ Test(shardhost_disk, the_data_limit_respects_the_watermark_the_reserve_and_other
     }
 }
 
-/* Measures the disk as if a flush needed all of the free space, and sends a put. */
-static enum nk_err put_before_large_flush(struct test_host *node)
+/* Measures the disk as if a flush needed all of the free space. */
+static void measure_before_large_flush(struct test_host *node)
 {
     struct disk *disk = &((struct host *)node->role)->disk;
-    disk_set_usage(disk, 0, 40 * NK_MIB, 0);
+    disk_set_usage(disk,
+                   &(struct disk_usage){.data_bytes = 40 * NK_MIB, .flush_bytes = 40 * NK_MIB});
     disk_measure_space(disk);
-    uint64_t put = test_host_send_put(node, "a", "1");
-    test_host_tick(node);
-    return test_host_err(node, put);
+}
+
+Test(shardhost_disk, only_puts_wait_while_space_is_being_reclaimed)
+{
+    struct test_host node;
+    open_small_disk(&node, 16 * NK_MIB);
+    measure_before_large_flush(&node);
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    uint64_t deleted = test_host_send_delete(&node, "first");
+    test_host_settle(&node);
+    cr_expect_null(test_host_reply(&node, put));
+    cr_expect_eq(test_host_err(&node, deleted), NK_OK);
+    disk_measure_space(&((struct host *)node.role)->disk);
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_OK);
+    test_host_close(&node);
 }
 
 Test(shardhost_disk, a_disk_is_not_full_while_flushes_are_about_to_free_space)
 {
     struct test_host node;
     open_small_disk(&node, 16 * NK_MIB);
-    cr_expect_eq(put_before_large_flush(&node), NK_BUSY);
+    measure_before_large_flush(&node);
+    uint64_t put = test_host_send_put(&node, "a", "1");
+    fake_env_advance(&node.fake, 750);
+    test_host_tick(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_BUSY);
+    cr_expect_not_null(strstr(test_host_reply(&node, put)->message, "waiting for disk space"));
     cr_expect_eq(nk_health_status(node.fake.context.health), NK_HEALTHY);
 
     /* The flush never finishes. */
     fake_env_advance(&node.fake, 30000);
-    cr_expect_eq(put_before_large_flush(&node), NK_NO_SPACE);
+    put = test_host_send_put(&node, "a", "1");
+    measure_before_large_flush(&node);
+    test_host_tick(&node);
+    cr_expect_eq(test_host_err(&node, put), NK_NO_SPACE);
     cr_expect_eq(nk_health_status(node.fake.context.health), NK_DEGRADED);
     test_host_close(&node);
 }
@@ -227,9 +249,9 @@ Test(shardhost_disk, files_that_are_deleted_during_a_measurement_do_not_make_the
     sim_fs_set_foreign_bytes(node.fake.fs, 100 * NK_MIB);
 
     /* The result arrives after the obsolete tables that it includes have been deleted. */
-    disk_set_usage(disk, 0, 0, 8 * NK_MIB);
+    disk_set_usage(disk, &(struct disk_usage){.obsolete_bytes = 8 * NK_MIB});
     disk_check_space(disk);
-    disk_set_usage(disk, 0, 0, 0);
+    disk_set_usage(disk, &(struct disk_usage){0});
     (void)fake_env_run_jobs(&node.fake);
     cr_assert_lt(disk->free_bytes, disk->reserve_bytes);
     cr_expect_not(disk->full);

@@ -1,0 +1,160 @@
+/* Tests that dead records and pinned tables give up their space before puts fail. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "common/base/prng.h"
+#include "services/shardhost/catchup/snapshot_source.h"
+#include "services/shardhost/repair/data_hash.h"
+
+#include "tests/unit/shardhost/test_host.h"
+
+/* An eighth of the disk is reserved. */
+#define DISK_BYTES                (16 * NK_MIB)
+#define VALUE_BYTES               (16 * NK_KIB)
+
+#define KEYS_FOR_PERCENT(percent) (DISK_BYTES * (percent) / 100 / VALUE_BYTES)
+
+static struct test_host node;
+static struct nk_prng prng;
+
+static void setup(void)
+{
+    test_host_open(&node);
+    node.fake.config.lsm.memtable_bytes = 128 * NK_KIB;
+    node.fake.config.lsm.table_bytes = DISK_BYTES / 64;
+    node.fake.config.raft.segment_bytes = 256 * NK_KIB;
+    node.timeout_ms = 10000;
+    sim_fs_limit_space(node.fake.fs, DISK_BYTES);
+    test_host_restart_cold(&node);
+    nk_prng_init(&prng, 1);
+}
+
+static void teardown(void)
+{
+    cr_expect_eq(sim_fs_space_faults(node.fake.fs), 0);
+    test_host_close(&node);
+}
+
+TestSuite(shardhost_disk_space, .init = setup, .fini = teardown, .timeout = 120);
+
+static struct replica *replica(void)
+{
+    return ((struct host *)node.role)->by_shard[node.shard];
+}
+
+/* Writes an incompressible value, and waits for the result. */
+static enum nk_err put_value(uint64_t number)
+{
+    static char value[VALUE_BYTES];
+    for (size_t i = 0; i + 1 < sizeof value; i++) {
+        value[i] = (char)nk_prng_between(&prng, 1, 255);
+    }
+    char key[24];
+    (void)snprintf(key, sizeof key, "k%05u", (unsigned)number);
+    uint64_t id = test_host_send_put(&node, key, value);
+    for (test_host_settle(&node); test_host_reply(&node, id) == NULL; test_host_settle(&node)) {
+        fake_env_advance(&node.fake, 100);
+    }
+    return test_host_err(&node, id);
+}
+
+static void load_keys(uint64_t count)
+{
+    for (uint64_t i = 0; i < count; i++) {
+        cr_assert_eq(put_value(i), NK_OK, "key %u", (unsigned)i);
+    }
+}
+
+static void compact_shard(void)
+{
+    lsm_request_flush(replica()->db);
+    test_host_settle(&node);
+    lsm_request_compaction(replica()->db);
+    test_host_settle(&node);
+    cr_assert_not(lsm_compaction_pending(replica()->db));
+}
+
+static bool has_been_full(void)
+{
+    return condition_is_active(&((struct host *)node.role)->disk.fullness);
+}
+
+Test(shardhost_disk_space, overwrites_never_fill_the_disk)
+{
+    load_keys(KEYS_FOR_PERCENT(70));
+    for (uint64_t i = 0; i < KEYS_FOR_PERCENT(50); i++) {
+        cr_assert_eq(put_value(nk_prng_below(&prng, KEYS_FOR_PERCENT(70))), NK_OK, "put %u",
+                     (unsigned)i);
+    }
+    cr_expect_not(has_been_full());
+}
+
+/* The first rejection is final, so it must not be based on dead records. */
+Test(shardhost_disk_space, live_data_fills_the_disk_up_to_the_reserve)
+{
+    uint64_t count = 0;
+    enum nk_err err;
+    while ((err = put_value(count)) == NK_OK && (err = put_value(count / 2)) == NK_OK) {
+        count++;
+    }
+    cr_expect_eq(err, NK_NO_SPACE);
+    cr_expect_geq(count, KEYS_FOR_PERCENT(78));
+}
+
+static uint64_t pin_backup(void)
+{
+    uint64_t id;
+    const struct lsm_checkpoint *tables;
+    compact_shard();
+    cr_assert_eq(snapshot_source_pin_backup(replica(), 1, 0, &id, &tables), NK_OK);
+    return id;
+}
+
+Test(shardhost_disk_space, a_backup_keeps_obsolete_tables_that_fit)
+{
+    load_keys(KEYS_FOR_PERCENT(30));
+    (void)pin_backup();
+    compact_shard();
+    fake_env_advance(&node.fake, 1000);
+    test_host_settle(&node);
+    cr_expect_not_null(replica()->source.backup);
+    cr_expect_geq(fake_env_metric(&node.fake, "shardhost_disk_pinned_bytes"), DISK_BYTES / 4);
+}
+
+/* The clock does not advance, so the checkpoint must yield without a periodic check. */
+Test(shardhost_disk_space, a_backup_yields_before_its_tables_fill_the_disk)
+{
+    load_keys(KEYS_FOR_PERCENT(60));
+    Norikv__Internal__V1__ReadCheckpointRequest request =
+        NORIKV__INTERNAL__V1__READ_CHECKPOINT_REQUEST__INIT;
+    request.checkpoint = pin_backup();
+    compact_shard();
+    cr_expect_not(has_been_full());
+    cr_expect_eq(snapshot_source_read_backup(replica(), (struct caller){0}, &request), NK_NO_SPACE);
+}
+
+static size_t yield_count;
+
+static void ignore_report(struct replica *hashed, const uint64_t *hash)
+{
+    (void)hashed;
+    (void)hash;
+}
+
+static void count_yield(struct replica *hashed)
+{
+    (void)hashed;
+    yield_count++;
+}
+
+Test(shardhost_disk_space, a_comparison_yields_before_its_tables_fill_the_disk)
+{
+    load_keys(KEYS_FOR_PERCENT(60));
+    compact_shard();
+    data_hash_begin(replica(), &(struct data_hash_request){.report = ignore_report,
+                                                           .report_yield = count_yield});
+    compact_shard();
+    cr_expect_not(has_been_full());
+    cr_expect_eq(yield_count, 1);
+}
