@@ -71,7 +71,10 @@ static void complete_call(struct call *call, struct etcd_error error,
 static void fail_with_shard_error(struct part *part)
 {
     const struct gateway_request *failed = &part->shard.internal.request;
-    complete_call(part->call, ETCD_ERROR(failed->err, failed->text), NULL);
+
+    /* A shardhost rejects a chunk that does not fit with NK_CONFLICT, which ends a restore. */
+    enum nk_err err = failed->err == NK_CONFLICT ? NK_NO_SPACE : failed->err;
+    complete_call(part->call, ETCD_ERROR(err, failed->text), NULL);
 }
 
 /* ---- Listing ---- */

@@ -36,7 +36,7 @@ static size_t list_space(const struct replica *replica,
 {
     const struct host *host = replica->host;
     const char *message;
-    bool rejects_puts = disk_pressure_check_write(replica, true, &message) == NK_NO_SPACE;
+    bool rejects_puts = disk_pressure_check_write(replica, true, &message) != NK_OK;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     size_t count = 0;
     for (size_t i = 0; i < members->count; i++) {
@@ -52,11 +52,10 @@ static size_t list_space(const struct replica *replica,
     return count;
 }
 
-/* Checks one import of a key range, whose total size is not known in advance. Returns false after
- * responding if the import does not fit. The error is not NK_NO_SPACE, which the admin process
- * would retry. A failure leaves the range partly restored, so it must be based on measurements that
- * were taken after the shortage was first seen. */
-static bool admit_range_import(const struct request *request)
+/* The error is not NK_NO_SPACE, which the admin process would retry. A failure discards much work,
+ * or leaves a range partly restored, so it must be based on measurements that were taken after the
+ * shortage was first seen. */
+bool backup_ops_admit_import(const struct request *request)
 {
     struct host *host = request->replica->host;
     Norikv__Internal__V1__NodeSpace space[RAFT_MEMBERS_MAX];
@@ -74,8 +73,8 @@ static bool admit_range_import(const struct request *request)
     } else if (now_us - *since_us >= NK_SPACE_REPORT_AGE_US_MAX) {
         *since_us = 0;
         replies_add(host->replies, request->caller, NK_CONFLICT,
-                    "DISK_FULL: the restore would fill the disk of a node; free disk space and "
-                    "repeat the restore",
+                    "DISK_FULL: the restore or import would fill the disk of a node; free disk "
+                    "space and repeat it",
                     NULL);
         return false;
     }
@@ -222,7 +221,7 @@ bool backup_ops_admit_restore(const struct request *request)
                     "cannot restore a key range into a shard that is waiting for a restore", NULL);
         return false;
     }
-    if (command->operation == 0 && command->n_records > 0 && !admit_range_import(request)) {
+    if (command->operation == 0 && command->n_records > 0 && !backup_ops_admit_import(request)) {
         return false;
     }
     if (command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__CLOSE &&

@@ -17,6 +17,11 @@ void backup_ops_prepare_read_point(const struct request *request);
 /* Responds to a SHARD_OP_READ_POINT request whose read index has been applied. */
 void backup_ops_respond_read_point(const struct request *request);
 
+/* Returns whether the disks have space for one command of an import into a shard that serves
+ * clients. The total size of such an import is not known in advance, so it stops a margin before
+ * puts would have to wait. If the result is false, the response has already been sent. */
+bool backup_ops_admit_import(const struct request *request);
+
 /* Returns whether the leader may propose a SHARD_OP_RESTORE now. If not, the response has already
  * been sent. */
 bool backup_ops_admit_restore(const struct request *request);

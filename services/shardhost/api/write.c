@@ -14,6 +14,7 @@
 
 #include "common/base/limits.h"
 #include "common/base/round_trip.h"
+#include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/maintenance/keyspace_review.h"
@@ -380,7 +381,8 @@ static void propose_write(const struct request *write)
         reject_write(write, NK_INVALID, "the request is malformed or exceeds a size limit");
         return;
     }
-    if (!ownership_require_keys(write, decoded.keys, decoded.key_count)) {
+    if (!ownership_require_keys(write, decoded.keys, decoded.key_count) ||
+        (decoded.is_chunk && !backup_ops_admit_import(write))) {
         return;
     }
     struct kv_stamp stamp = replica_stamp(replica);

@@ -50,7 +50,7 @@ struct replica_requests {
     /* Requests for which a worker is reading tables. */
     struct nk_list awaiting_tables;
 
-    /* The time since which the imports of a key range have lacked disk space, or 0. */
+    /* The time since which imports of a key range or a keyspace have lacked disk space, or 0. */
     uint64_t import_lacks_space_us;
 
     /* The polls that a leader holds until a keyspace changes. */

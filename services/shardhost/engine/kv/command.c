@@ -441,6 +441,7 @@ static void describe_request(const struct kv_command *command, struct kv_request
         out_request->has_touch |= op->type == KV_KEY_TOUCH;
     }
     const write_message *write = command->keyspace;
+    out_request->is_chunk = write != NULL && write->command_case == KEYSPACE_COMMAND(CHUNK);
     if (write != NULL) {
         out_request->key_count = 1;
         out_request->keys[0] = nk_bytes_of_binary(write->keyspace);

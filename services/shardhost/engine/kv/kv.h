@@ -169,6 +169,9 @@ struct kv_request {
     /* Whether the request has a touch. Otherwise, kv_rewrite_bytes returns 0. */
     bool has_touch;
 
+    /* Whether the request imports a chunk of a keyspace. */
+    bool is_chunk;
+
     /* The request's `retry_until_ms` field, or 0. The state machine ignores the field, because the
      * leader enforces it and derives the stamp from it. */
     uint64_t retry_until_ms;

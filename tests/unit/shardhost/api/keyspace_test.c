@@ -385,6 +385,32 @@ static write_message *delete_or_put(void)
                  {.guard = -1, .put = "a", .value = "2"});
 }
 
+/* The disk has 32 MiB, of which 4 MiB are reserved, and 1 MiB is the margin for writes. */
+Test(shardhost_keyspace, an_import_leaves_the_last_space_to_the_clients)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    uint64_t limit_bytes = sim_fs_used_bytes(node.fake.fs) + 4 * NK_MIB + NK_MIB / 2;
+    sim_fs_limit_space(node.fake.fs, limit_bytes);
+    sim_fs_set_foreign_bytes(node.fake.fs, 32 * NK_MIB - limit_bytes);
+    run_for(&node, 1100);
+    Norikv__Internal__V1__KeyspaceChunk chunk = NORIKV__INTERNAL__V1__KEYSPACE_CHUNK__INIT;
+    chunk.revision = 1;
+    write_message import = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+    import.command_case = KEYSPACE_COMMAND(CHUNK);
+    import.chunk = &chunk;
+    import.copy_id = 1;
+    static const enum nk_err errors[] = {NK_BUSY, NK_CONFLICT};
+    for (size_t i = 0; i < NK_COUNT_OF(errors); i++) {
+        uint64_t id = send_write(&node, &import);
+        run_for(&node, 2000);
+        cr_expect_eq(test_host_err(&node, id), errors[i]);
+    }
+    cr_expect_str_eq(await_result(&node, send_write(&node, WRITE({.put = "a", .value = "1"}))),
+                     "2:");
+    test_host_close(&node);
+}
+
 Test(shardhost_keyspace, only_the_selected_puts_fail_on_full_disks)
 {
     struct test_cluster cluster;
