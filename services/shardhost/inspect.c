@@ -3,6 +3,10 @@
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/shardhost.h"
 
+/* Upper bounds on the metadata of a record and of a table. */
+#define RECORD_OVERHEAD_BYTES 64
+#define TABLE_OVERHEAD_BYTES  512
+
 static_assert(SHARDHOST_MEMBERS_MAX == RAFT_MEMBERS_MAX, "the member limits must match");
 
 bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *out_replica)
@@ -58,6 +62,36 @@ bool shardhost_check_keyspaces(const void *role, uint32_t id, struct nk_text *pr
     enum nk_err err = kv_check_keyspaces(snapshot, problem);
     lsm_snapshot_release(&snapshot);
     return err != NK_CORRUPT;
+}
+
+static uint64_t count_dead_bytes(const struct replica *replica)
+{
+    struct lsm_shape shape;
+    lsm_get_shape(replica->db, &shape);
+    uint64_t live_bytes = shape.table_count * TABLE_OVERHEAD_BYTES;
+    struct kv_reader reader;
+    struct kv_records records;
+    struct kv_record record;
+    kv_reader_acquire(replica->kv, &reader);
+    kv_records_open(&reader, (struct nk_bytes){0}, &records);
+    enum nk_err err;
+    while ((err = kv_records_next(&records, &record)) == NK_OK) {
+        live_bytes += record.live ? record.key.size + record.value.size + RECORD_OVERHEAD_BYTES : 0;
+    }
+    kv_records_close(&records);
+    kv_reader_release(&reader);
+    return err == NK_NOT_FOUND ? shape.table_bytes - nk_min_u64(live_bytes, shape.table_bytes) : 0;
+}
+
+uint64_t shardhost_dead_bytes(const void *role)
+{
+    uint64_t bytes = 0;
+    NK_LIST_FOR_EACH (const struct replica, replica, &((const struct host *)role)->replicas, link) {
+        if (replica->state == REPLICA_RUNNING && !replica->installer.installing) {
+            bytes += count_dead_bytes(replica);
+        }
+    }
+    return bytes;
 }
 
 void shardhost_inspect_store(const void *role, struct shardhost_store *out_store)

@@ -1,5 +1,6 @@
 /* The actions that change the placement of the replicas, or that force the cluster to change it. */
 
+#include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/operator/faults.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
@@ -10,6 +11,9 @@
  * leaves a fortieth of the capacity to the workload. */
 #define CAPACITY_BYTES (40 * WORKLOAD_BYTES)
 #define RESERVE_BYTES  (CAPACITY_BYTES / 8)
+
+/* A disk with more dead records is not enlarged, because the shardhost must reclaim them. */
+#define DEAD_BYTES_MAX (WORKLOAD_BYTES / 4)
 
 /* The shardhosts measure their disks once per second. */
 #define MEASURED_MS    1100
@@ -241,6 +245,13 @@ void actions_enlarge_disks(struct swarm *swarm, machine_set machines)
 {
     swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
     for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &machines)) != NULL;) {
+        const void *role = machine_shardhost(machine);
+        uint64_t dead_bytes = role != NULL ? shardhost_dead_bytes(role) : 0;
+        if (dead_bytes > DEAD_BYTES_MAX) {
+            sim_trace(swarm->scenario.world, "disk-has-dead-data", machine->node->node_id,
+                      dead_bytes);
+            continue;
+        }
         sim_trace(swarm->scenario.world, "enlarge-disk", machine->node->node_id, WORKLOAD_BYTES);
         sim_fs_add_space(machine->node->fs, WORKLOAD_BYTES);
     }

@@ -566,7 +566,7 @@ void actions_cause_outage(struct swarm *swarm);
 void actions_shrink_disks(struct swarm *swarm);
 
 /* Adds about as much space to the disks as the clients need, which may not be enough for a
- * repair. */
+ * repair. Skips the disks on which dead records occupy a large part of that amount. */
 void actions_enlarge_disks(struct swarm *swarm, machine_set machines);
 
 /* ---- jobs.c ---- */
@@ -723,6 +723,9 @@ void writers_step(struct swarm *swarm);
 
 /* Makes the client of a shard write about `bytes` of values that are never read. */
 void writers_add_ballast(struct swarm *swarm, uint32_t shard, uint64_t bytes);
+
+/* Makes the clients overwrite those values about twice, which creates only dead records. */
+void writers_overwrite_ballast(struct swarm *swarm);
 
 /* Returns whether the clients have written their counters and their ballast. */
 bool writers_are_idle(struct swarm *swarm);

@@ -45,6 +45,7 @@ struct write {
 enum request_kind {
     REQUEST_COUNTER,
     REQUEST_BALLAST,
+    REQUEST_OVERWRITE,
     REQUEST_PUT,
     REQUEST_SCAN,
 };
@@ -68,6 +69,9 @@ struct shard_writer {
     bool has_counter;
     uint64_t ballast_written;
     uint64_t ballast_wanted;
+
+    /* The number of values of the ballast that remain to be overwritten. */
+    uint64_t overwrite_count;
 
     /* The version of the last acknowledged write, even if it was lost later. */
     struct position latest;
@@ -255,12 +259,14 @@ static void send_put(struct swarm *swarm, struct shard_writer *writer, enum requ
     if (kind == REQUEST_COUNTER) {
         request.key = nk_binary_of(nk_bytes_of_string(writer->prefix));
         request.value = nk_binary_of(nk_bytes_of_string(DIVERGENCE_COUNTER));
-    } else if (kind == REQUEST_BALLAST) {
+    } else if (kind == REQUEST_BALLAST || kind == REQUEST_OVERWRITE) {
+        uint64_t number = writer->ballast_written / BALLAST_VALUE_BYTES;
+        number = kind == REQUEST_OVERWRITE ? nk_prng_below(swarm->scenario.prng, number) : number;
         for (size_t i = 0; i < NK_COUNT_OF(ballast); i++) {
             ballast[i] = nk_prng_next(swarm->scenario.prng);
         }
         (void)snprintf(key, sizeof key, "%.*sb%08u", (int)strlen(writer->prefix) - 1,
-                       writer->prefix, (unsigned)writer->ballast_written);
+                       writer->prefix, (unsigned)number);
         request.key = nk_binary_of(nk_bytes_of_string(key));
         request.value = nk_binary_of(nk_bytes_of(ballast, sizeof ballast));
     } else {
@@ -286,6 +292,8 @@ static void record_put(struct swarm *swarm, uint32_t shard, const Norikv__V1__Pu
         writer->has_counter = true;
     } else if (writer->kind == REQUEST_BALLAST) {
         writer->ballast_written += BALLAST_VALUE_BYTES;
+    } else if (writer->kind == REQUEST_OVERWRITE) {
+        writer->overwrite_count--;
     } else {
         writer->writes[writer->count - 1].acknowledged = true;
 
@@ -304,6 +312,14 @@ struct position writers_last_acknowledged(const struct swarm *swarm, uint32_t sh
 void writers_add_ballast(struct swarm *swarm, uint32_t shard, uint64_t bytes)
 {
     swarm->writers[shard].ballast_wanted += bytes;
+}
+
+void writers_overwrite_ballast(struct swarm *swarm)
+{
+    for (uint32_t shard = 0; shard < swarm->total_shards; shard++) {
+        struct shard_writer *writer = &swarm->writers[shard];
+        writer->overwrite_count += 2 * writer->ballast_written / BALLAST_VALUE_BYTES;
+    }
 }
 
 /* ---- Scans ---- */
@@ -448,6 +464,8 @@ void writers_step(struct swarm *swarm)
             send_put(swarm, writer, REQUEST_BALLAST);
         } else if (writer->count < SWARM_WRITES_MAX && swarm_chance(swarm, 6)) {
             send_put(swarm, writer, REQUEST_PUT);
+        } else if (writer->overwrite_count > 0) {
+            send_put(swarm, writer, REQUEST_OVERWRITE);
         }
     }
 }
