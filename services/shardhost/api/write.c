@@ -224,7 +224,8 @@ static enum nk_err check_write_admission(const struct request *write, const char
     if (err != NK_OK && op_of(write) != KV_OP_RESTORE) {
         return err;
     }
-    err = disk_pressure_is_restricted(host) ? check_disk_space(write, out_message) : NK_OK;
+    err =
+        disk_pressure_may_delay_puts(write->replica) ? check_disk_space(write, out_message) : NK_OK;
     if (err == NK_OK) {
         err = group_commit_check_writable(host->group_commit, out_message);
     }

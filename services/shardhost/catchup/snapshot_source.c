@@ -54,6 +54,9 @@ struct checkpoint {
     /* Set once a follower has requested a chunk. */
     bool fetch_started;
 
+    /* Set if the previous checkpoint for a follower has recently yielded its space. */
+    bool is_repeated;
+
     /* A released checkpoint is freed when its reads in progress have finished. */
     size_t read_count;
     bool released;
@@ -155,6 +158,9 @@ static void release_checkpoint(struct checkpoint *checkpoint)
         return;
     }
     checkpoint->released = true;
+    if (!is_for_backup(checkpoint)) {
+        checkpoint->replica->source.paces_puts = false;
+    }
     NK_LIST_FOR_EACH_SAFE (struct chunk_read, read, &checkpoint->deferred, link) {
         nk_list_remove(&read->link);
         nk_free(read);
@@ -200,6 +206,8 @@ static bool yield_checkpoint(struct host *host, bool for_backup)
             !checkpoint->released && lsm_checkpoint_pins_obsolete_tables(checkpoint->tables)) {
             if (for_backup) {
                 checkpoint->replica->source.yielded_backup_id = checkpoint->snapshot.id;
+            } else {
+                checkpoint->replica->source.repeats_until_us = host_now_us(host) + FOLLOWER_IDLE_US;
             }
             release_checkpoint(checkpoint);
             return true;
@@ -367,7 +375,9 @@ static void start_follower_checkpoint(struct replica *replica, struct copy_budge
     struct checkpoint *checkpoint = create_checkpoint(replica);
     checkpoint->min_index = status.applied;
     checkpoint->budget = budget;
+    checkpoint->is_repeated = host_now_us(replica->host) < replica->source.repeats_until_us;
     replica->source.checkpoint = checkpoint;
+    replica->source.put_credit_bytes = 0;
     mark_active(checkpoint);
     (void)replica_step(replica, &(struct raft_event){.type = RAFT_EVENT_SNAPSHOT_STARTED}, NULL);
     offer_when_flushed(checkpoint);
@@ -401,6 +411,26 @@ static bool has_applied_configuration(const struct replica *replica)
     return raftlog_configuration(replica->host->log, replica->shard_id, applied).size > 0;
 }
 
+/* On a disk that cannot hold the shard twice, compactions make a checkpoint yield, and the follower
+ * never finishes if they rewrite tables faster than it fetches them. The puts of a shard that lacks
+ * redundancy are therefore paced by the transfer once an attempt has yielded. They are released if
+ * the follower goes idle. */
+static void update_pacing(struct checkpoint *checkpoint)
+{
+    struct replica *replica = checkpoint->replica;
+    replica->source.paces_puts = checkpoint->is_repeated && !checkpoint->released &&
+                                 checkpoint->charge != 0 && !checkpoint->snapshot.for_move;
+}
+
+/* Admits the writes whose compactions rewrite half as many bytes as the chunk has. */
+static void add_put_credit(struct replica *replica, size_t chunk_bytes)
+{
+    int64_t *credit = &replica->source.put_credit_bytes;
+    if (replica->source.paces_puts) {
+        *credit += (int64_t)(chunk_bytes / 2 / lsm_engine_reclaim_cost(replica->host->engine));
+    }
+}
+
 void snapshot_source_run(struct replica *replica)
 {
     struct host *host = replica->host;
@@ -432,6 +462,7 @@ void snapshot_source_run(struct replica *replica)
         if (host_now_us(host) - checkpoint->active_us >= CHARGE_TIMEOUT_US) {
             copy_budget_release(checkpoint->budget, &checkpoint->charge);
         }
+        update_pacing(checkpoint);
     }
 }
 
@@ -478,6 +509,7 @@ static void respond_to_follower(const struct chunk_read *read)
     message.read_us = host_now_us(host) - read->requested_us;
     if (read->err == NK_OK) {
         nk_counter_add(&host->metrics.snapshot_sent_bytes, read->data.size);
+        add_put_credit(read->checkpoint->replica, read->data.size);
         message.data = (ProtobufCBinaryData){read->data.size, read->data.data};
     }
     send_chunk(host, read->caller.peer, &message);

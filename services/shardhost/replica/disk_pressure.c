@@ -106,8 +106,7 @@ static const char *describe_full_disks(const struct replica *replica)
     return message;
 }
 
-enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put,
-                                      const char **out_message)
+static enum nk_err check_disks(const struct replica *replica, bool is_put, const char **out_message)
 {
     struct disk *disk = &replica->host->disk;
     if (!disk_pressure_is_restricted(replica->host)) {
@@ -131,6 +130,23 @@ enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put
     }
     *out_message = disk->full ? disk_full_message(disk) : describe_full_disks(replica);
     return NK_NO_SPACE;
+}
+
+bool disk_pressure_may_delay_puts(const struct replica *replica)
+{
+    return replica->source.paces_puts || disk_pressure_is_restricted(replica->host);
+}
+
+enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put,
+                                      const char **out_message)
+{
+    enum nk_err err = check_disks(replica, is_put, out_message);
+    if (err == NK_OK && is_put && replica->source.paces_puts &&
+        replica->source.put_credit_bytes <= 0) {
+        *out_message = DISK_PRESSURE_WAITING_TEXT;
+        return NK_BUSY;
+    }
+    return err;
 }
 
 bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store)

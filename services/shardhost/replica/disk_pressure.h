@@ -29,9 +29,11 @@
 NK_MUST_CHECK enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put,
                                                     const char **out_message);
 
-/* Returns whether disk_pressure_check_write might reject a write to any shard. This check is
- * cheap. */
+/* Returns whether the disk of any host restricts writes. This check is cheap. */
 bool disk_pressure_is_restricted(const struct host *host);
+
+/* Returns whether disk_pressure_check_write might delay or reject a put. This check is cheap. */
+bool disk_pressure_may_delay_puts(const struct replica *replica);
 
 /* Returns whether the leader is withholding entries from the replica on `store`. The entries are
  * sent with a later heartbeat, once that disk has space or the quorum needs the replica. */

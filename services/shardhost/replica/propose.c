@@ -27,6 +27,9 @@ enum nk_err replica_propose(const struct request *write, const struct kv_request
     }
     if (err == NK_OK) {
         lsm_engine_admit_write(host->engine, write->bytes.size + rewrite_bytes);
+        if (write->replica->source.paces_puts) {
+            write->replica->source.put_credit_bytes -= (int64_t)(write->bytes.size + rewrite_bytes);
+        }
 
         /* The entry cannot have been applied yet, because it must first go through a group
          * commit. */

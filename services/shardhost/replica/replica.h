@@ -330,6 +330,14 @@ struct replica_source {
 
     /* The ID of the last checkpoint of a backup that was released to free disk space, or 0. */
     uint64_t yielded_backup_id;
+
+    /* A checkpoint for a follower that starts before this time repeats one that has yielded. */
+    uint64_t repeats_until_us;
+
+    /* While `paces_puts` is set, a put waits until `put_credit_bytes` is positive. Sent chunks add
+     * to the credit, and proposed writes subtract from it. */
+    bool paces_puts;
+    int64_t put_credit_bytes;
 };
 
 /* The state of snapshot_installer.c. */

@@ -132,6 +132,11 @@ void lsm_engine_set_space(struct lsm_engine *engine, uint64_t free_bytes, uint64
     }
 }
 
+uint64_t lsm_engine_reclaim_cost(const struct lsm_engine *engine)
+{
+    return engine->reclaim_cost;
+}
+
 bool lsm_engine_can_reclaim(struct lsm_engine *engine, uint64_t bytes)
 {
     lsm_engine_adopt_opened(engine);

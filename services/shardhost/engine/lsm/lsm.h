@@ -379,6 +379,9 @@ void lsm_engine_set_idle(struct lsm_engine *engine, bool is_idle);
  * data, the more the engine writes to reclaim deleted, expired and overwritten records. */
 void lsm_engine_set_space(struct lsm_engine *engine, uint64_t free_bytes, uint64_t spare_bytes);
 
+/* Returns the number of bytes that compactions may currently write to reclaim one byte. */
+uint64_t lsm_engine_reclaim_cost(const struct lsm_engine *engine);
+
 /* Returns whether the flushes and compactions that the engine will run without further writes may
  * reclaim `bytes` bytes. The estimate errs on the high side, and falls as that work proceeds. The
  * call may visit every table. */

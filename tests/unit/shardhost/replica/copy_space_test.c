@@ -221,6 +221,53 @@ Test(shardhost_copy_space, a_voter_above_the_watermark_still_receives_a_snapshot
     test_cluster_close(&cluster);
 }
 
+/* The leader's disk cannot hold the shard twice, and without pacing, compactions would rewrite the
+ * tables of every snapshot faster than the network sends them. */
+Test(shardhost_copy_space, a_follower_gets_a_snapshot_although_the_first_one_yields)
+{
+    enum { KEY_COUNT = 600 };
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_kill(&cluster, at);
+        cluster.hosts[at].fake.config.raft.entry_cache_bytes = 0;
+        cluster.hosts[at].fake.config.raft.segment_bytes = 64 * NK_KIB;
+        cluster.hosts[at].fake.config.lsm.memtable_bytes = 32 * NK_KIB;
+    }
+    test_cluster_start(&cluster, 0);
+    test_cluster_start(&cluster, 1);
+    size_t at = test_cluster_leader(&cluster, 10000);
+    struct test_host *leader = &cluster.hosts[at];
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    char key[24], value[4 * NK_KIB] = "";
+    for (size_t i = 0; i + 1 < sizeof value; i++) {
+        value[i] = (char)nk_prng_between(&prng, 1, 255);
+    }
+    for (size_t i = 0; i < KEY_COUNT; i++) {
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(test_cluster_put(&cluster, at, key, value), NK_OK);
+    }
+    sim_fs_limit_space(leader->fake.fs, 4 * NK_MIB);
+    cluster.bytes_per_ms[at] = 500;
+    test_cluster_start(&cluster, 2);
+
+    struct fake_env *follower = &cluster.hosts[2].fake;
+    uint64_t put = 0;
+    for (size_t ms = 0; fake_env_metric(follower, "shardhost_snapshots_installed_total") == 0;
+         ms += 20) {
+        cr_assert_lt(ms, 40000, "the follower never finished a snapshot");
+        if (put == 0 || test_host_reply(leader, put) != NULL) {
+            cr_assert(put == 0 || test_host_err(leader, put) != NK_NO_SPACE);
+            (void)snprintf(key, sizeof key, "k%u", (unsigned)nk_prng_below(&prng, KEY_COUNT));
+            put = test_host_send_put(leader, key, value);
+        }
+        test_cluster_run(&cluster, 20);
+    }
+    cr_expect_gt(nk_counter_get(&host_at(&cluster, at)->metrics.space_yields), 0);
+    test_cluster_close(&cluster);
+}
+
 /* The retained copy has hard links to the installed tables, so a compaction would free nothing. */
 Test(shardhost_copy_space, a_nearly_full_disk_deletes_an_installed_copy_before_it_compacts)
 {
