@@ -1,0 +1,206 @@
+"""Overwrites the data on three small disks while all kinds of background work compete for the
+remaining space. Puts may be slowed down, but none may fail with DISK_FULL.
+
+The disks are tmpfs file systems, so the tests require root."""
+
+import collections
+import concurrent.futures
+import contextlib
+import random
+import shutil
+import time
+import unittest
+
+import grpc
+
+from support import clients, etcd, harness, keys, namespaces
+from support.cluster import Cluster
+
+DISK_MIB = 256 if harness.LONG else 64
+OVERWRITES = 5 if harness.LONG else 2
+VALUE_BYTES = 64 << 10
+LIVE_VALUES = (DISK_MIB << 20) * 70 // 100 // VALUE_BYTES
+WRITERS = 4
+
+# History is collected up to two minutes after its compaction, which follows a write within seconds.
+HISTORY_LIFETIME_S = 130
+
+
+def retry_unless_full(request):
+    """Repeats request() after the errors that a client retries without an operator's help."""
+    def attempt():
+        try:
+            return [request()]
+        except grpc.RpcError as error:
+            is_full = "DISK_FULL" in error.details() or "space exceeded" in error.details()
+            if is_full or error.code() not in clients.TRANSIENT_CODES:
+                raise
+            return None
+    return harness.wait_for(attempt, "a request to succeed")[0]
+
+
+class Overwrites(unittest.TestCase):
+    def start_cluster(self, shards):
+        # A follower that has missed a sixteenth of the disk needs snapshots.
+        flags = keys.settings(disk__reserve_bytes=0, raft__entry_cache_bytes=DISK_MIB << 16,
+                              raft__retained_log_bytes=0,
+                              backup__target=harness.make_directory(f"backups-{self.id()}"))
+        self.cluster = Cluster(self, *flags, shards=shards)
+        self.nodes = self.cluster.bootstrap(
+            lambda node: namespaces.mount_tmpfs(self, node.data_dir, f"{DISK_MIB}m"))
+        self.rng = random.Random(harness.SEED)
+        self.completed = collections.Counter()
+        self.written = {}
+        self.put_count = 0
+
+        # The first node serves the clients and is never stopped.
+        self.client = clients.connect(self, self.nodes[0].endpoint)
+        self.etcd = etcd.Client(self, self.nodes[0].endpoint)
+        for number in range(8):
+            retry_unless_full(lambda number=number: self.etcd.call(
+                "Put", key=b"small%d" % number, value=self.rng.randbytes(VALUE_BYTES // 8)))
+        self.small_backup = self.cluster.back_up()
+
+    # ---- Background work ----
+    #
+    # Each method returns whether the work has completed, and fails unless a refusal has a reason.
+
+    def run_command(self, *words, reasons):
+        result = self.cluster.ctl(*words, via=self.nodes[0])
+        if result.returncode != 0:
+            self.assertRegex(result.stdout + result.stderr, reasons)
+        return result.returncode == 0
+
+    def compact(self):
+        return self.run_command("compact", self.rng.randrange(self.cluster.shards),
+                                reasons="disk is too full|no healthy replica|a node is down")
+
+    def compare(self):
+        return self.run_command("compare", "--shards", self.rng.randrange(self.cluster.shards),
+                                reasons="disk space|catching up|is down|did not respond")
+
+    def back_up(self):
+        completed = self.run_command("backup", "create", reasons="disk is too full")
+        for backup in self.cluster.backups().keys() - {self.small_backup}:
+            self.cluster.json("backup", "delete", backup)
+        return completed
+
+    def restore(self):
+        return self.run_command("restore", self.small_backup, "--keyspace", "default", "--as",
+                                "second", "--replace", "--yes", reasons="DISK_FULL")
+
+    def list_keys(self):
+        fields = {"range": {"prefix": self.prefix}, "limit": 16, "prefer_snapshot": True}
+        token = b""
+        try:
+            while token := retry_unless_full(
+                    lambda: self.client.scan(page_token=token, **fields)).next_page_token:
+                pass
+        except grpc.RpcError as error:
+            self.assertIn("SNAPSHOT_LOST", error.details())
+            return False
+        return True
+
+    def send_snapshots(self):
+        """Stops a node until it has missed some writes. It must catch up under the load."""
+        node = self.rng.choice(self.nodes[1:])
+        self.cluster.stop(node)
+        missed_count = self.put_count + LIVE_VALUES // 5
+        harness.wait_for(lambda: self.put_count >= missed_count or self.writers.done(), "puts")
+        self.cluster.start(node)
+        self.cluster.wait_ok_to_stop(self.nodes[0])
+        return node.metric("shardhost_snapshots_installed_total") > 0
+
+    # ---- Runs ----
+
+    def overwrite(self, put, names, rounds, pause_s=0):
+        """Writes all keys `rounds` times with background work. Further rounds follow at a lower
+        rate until every kind of work has completed during the writes."""
+        def write(name):
+            value = random.randbytes(VALUE_BYTES)
+            retry_unless_full(lambda: put(name, value))
+            self.written[name] = value[:16]
+            self.put_count += 1
+            time.sleep(pause_s)
+
+        def run(work):
+            time.sleep(self.rng.uniform(0, 2))
+            self.completed[work.__name__] += work()
+
+        def all_work_has_completed():
+            write(random.choice(names))
+            return all(self.completed[work.__name__]
+                       for work in (*operations, *readers, self.send_snapshots))
+
+        def write_rounds():
+            for _ in range(rounds):
+                harness.concurrently(write, random.sample(names, len(names)), WRITERS)
+            print(f"completed at the full rate: {dict(self.completed)}", flush=True)
+            harness.wait_for(all_work_has_completed, "each kind of work to complete")
+
+        harness.concurrently(write, names, WRITERS)
+        operations = (self.compact, self.back_up, self.restore)
+        readers = (self.compare, self.list_keys)
+        with contextlib.ExitStack() as stack:
+            # The cluster runs one operation at a time in any case.
+            stack.enter_context(harness.repeating(
+                lambda: [run(work) for work in self.rng.sample(operations, len(operations))]))
+            for work in readers:
+                stack.enter_context(harness.repeating(lambda work=work: run(work)))
+            pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor(1))
+            self.writers = pool.submit(write_rounds)
+
+            # A node is killed when the thread that started it ends, so this thread restarts them.
+            while not self.writers.done():
+                run(self.send_snapshots)
+            self.writers.result()
+        self.cluster.wait_healthy()
+        harness.wait_for(lambda: self.cluster.ctl("compare", "--all").returncode == 0,
+                         "all replicas to be identical")
+        for node in self.nodes:
+            self.assertEqual(node.log_fields("disk full; rejecting puts"), [], node.node_id)
+        shutil.rmtree(harness.work_directory() / f"backups-{self.id()}")
+
+    def overwrite_native_keys(self, shards, prefix):
+        self.prefix = prefix
+        self.start_cluster(shards)
+        names = [prefix + b"%05d" % number for number in range(LIVE_VALUES)]
+        self.overwrite(lambda key, value: self.client.put(key=key, value=value), names, OVERWRITES)
+        for name, start in self.written.items():
+            self.assertEqual(retry_unless_full(
+                lambda name=name: self.client.get(key=name)).value[:16], start)
+
+    def test_under_one_hash_tag(self):
+        self.overwrite_native_keys(1, b"{tag}")
+
+    def test_across_all_shards(self):
+        self.overwrite_native_keys(16, b"key")
+
+    @harness.long_only("overwrites")
+    def test_in_a_keyspace_whose_client_compacts(self):
+        """A third of the 70% is live. The rate of the writes keeps the history within the rest."""
+        self.prefix = b"key"
+        self.start_cluster(1)
+        names = [b"%05d" % number for number in range(LIVE_VALUES // 3)]
+        pause_s = WRITERS * HISTORY_LIFETIME_S / (LIVE_VALUES - len(names))
+        compacted = [1]
+
+        def compact_history():
+            """Compacts at the current revision, after reading the revision of the last call."""
+            time.sleep(2)
+            response = retry_unless_full(
+                lambda: self.etcd.call("Range", key=names[0], revision=compacted[0]))
+            if response.header.revision > compacted[0]:
+                compacted[0] = response.header.revision
+                try:
+                    retry_unless_full(lambda: self.etcd.call("Compact", revision=compacted[0]))
+                except grpc.RpcError as error:
+                    # An attempt with an unknown outcome has succeeded.
+                    self.assertIn("has been compacted", error.details())
+        with harness.repeating(compact_history):
+            self.overwrite(lambda key, value: self.etcd.call("Put", key=key, value=value), names,
+                           OVERWRITES, pause_s)
+
+
+if __name__ == "__main__":
+    namespaces.main()
