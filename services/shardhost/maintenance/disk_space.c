@@ -28,7 +28,6 @@ void disk_space_update(struct host *host)
         .obsolete_bytes = space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes) +
                           log_truncation_reclaimable_bytes(host, space.memtable_bytes),
         .pinned_bytes = space.pinned_bytes + log_truncation_pinned_bytes(host),
-        .compacting_bytes = space.compacting_bytes,
     };
     copy_space_add_usage(host, &usage);
     disk_set_usage(&host->disk, &usage);

@@ -115,10 +115,13 @@ static bool lacks_space(const struct disk *disk, uint64_t bytes)
 
 bool disk_needs_pinned_space(const struct disk *disk)
 {
+    /* A compaction that drops records adds to the headroom as well as to the pinned files. */
     const struct disk_usage *usage = &disk->usage;
-    return disk->full || (disk->total_bytes > 0 &&
-                          (lacks_space(disk, usage->pinned_bytes + usage->reserved_bytes) ||
-                           disk->free_bytes < usage->flush_bytes + usage->compacting_bytes));
+    uint64_t dropped_bytes =
+        saturating_subtract(disk->table_bytes, usage->data_bytes - usage->flush_bytes);
+    uint64_t bytes =
+        saturating_subtract(usage->pinned_bytes, dropped_bytes) + usage->reserved_bytes;
+    return disk->full || (disk->total_bytes > 0 && lacks_space(disk, bytes));
 }
 
 /* Updates `reclaim_deadline_us`, and returns whether the deadline has passed. */

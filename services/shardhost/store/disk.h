@@ -44,9 +44,6 @@ struct disk_usage {
     /* The part of `obsolete_bytes` that background work retains. */
     uint64_t pinned_bytes;
 
-    /* An upper bound on the output of the running compactions. */
-    uint64_t compacting_bytes;
-
     /* The size of the unfinished snapshots, and the space that remains reserved for copies. */
     uint64_t fetched_bytes;
     uint64_t reserved_bytes;
@@ -172,8 +169,8 @@ static inline bool disk_is_reclaiming(const struct disk *disk)
 
 enum disk_state disk_state(const struct disk *disk);
 
-/* Returns whether background work must release the files that it pins, because puts, compactions
- * or copies need their space. Changes of the usage take effect without a measurement. */
+/* Returns whether background work must release the files that it pins, because puts or copies
+ * need their space. Changes of the usage take effect without a measurement. */
 bool disk_needs_pinned_space(const struct disk *disk);
 
 /* Returns the size of the data at which the disk is full, or INT64_MAX if the disk has not been

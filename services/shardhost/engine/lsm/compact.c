@@ -46,13 +46,14 @@
 
 /* ---- Creation and destruction ---- */
 
-static void list_inputs(struct lsm_compaction *compaction)
+static void list_inputs(struct lsm_compaction *compaction, const struct lsm_version *version)
 {
     const struct lsm_pick *pick = &compaction->pick;
-    const struct lsm_level *upper = &compaction->version->levels[pick->from];
-    const struct lsm_level *lower = &compaction->version->levels[pick->to];
+    const struct lsm_level *upper = &version->levels[pick->from];
+    const struct lsm_level *lower = &version->levels[pick->to];
     compaction->removed_count = pick->upper_count + pick->lower_count;
     compaction->removed = nk_alloc_zero(compaction->removed_count, sizeof *compaction->removed);
+    compaction->inputs = nk_alloc_zero(compaction->removed_count, sizeof(struct lsm_table *));
     struct lsm_level_table *next = compaction->removed;
     for (size_t i = 0; i < pick->upper_count; i++) {
         *next++ = (struct lsm_level_table){pick->from, upper->tables[pick->upper[i]]};
@@ -61,19 +62,20 @@ static void list_inputs(struct lsm_compaction *compaction)
         *next++ = (struct lsm_level_table){pick->to, lower->tables[pick->lower_first + i]};
     }
     for (size_t i = 0; i < compaction->removed_count; i++) {
-        const struct lsm_table_meta *meta = lsm_table_meta(compaction->removed[i].table);
+        compaction->inputs[i] = lsm_table_ref(compaction->removed[i].table);
+        const struct lsm_table_meta *meta = lsm_table_meta(compaction->inputs[i]);
         compaction->record_count += meta->record_count;
         compaction->tombstone_count += meta->tombstone_count;
         compaction->shadowed_bytes += meta->shadowed_bytes;
     }
 }
 
-/* Returns the version's slot for the lower table with index `i`. */
+/* Returns the slot of `inputs` for the lower table with index `i`. */
 static struct lsm_table **lower_table(const struct lsm_compaction *compaction, size_t i)
 {
     const struct lsm_pick *pick = &compaction->pick;
     NK_ASSERT(i < pick->lower_count);
-    return &compaction->version->levels[pick->to].tables[pick->lower_first + i];
+    return &compaction->inputs[pick->upper_count + i];
 }
 
 static const struct lsm_table_meta *lower_meta(const struct lsm_subcompaction *sub)
@@ -114,6 +116,35 @@ static void copy_pick_keys(struct lsm_compaction *compaction)
     }
 }
 
+/* Copies the extents of the tables of `level` that overlap the key range of `pick`. */
+static struct lsm_level_extents copy_extents(const struct lsm_level *level,
+                                             const struct lsm_pick *pick)
+{
+    size_t first = 0;
+    size_t count = 0;
+    size_t key_bytes = 0;
+    for (size_t i = 0; i < level->count; i++) {
+        const struct lsm_table_meta *meta = lsm_table_meta(level->tables[i]);
+        if (nk_bytes_compare(meta->largest, pick->smallest) < 0) {
+            first++;
+        } else if (nk_bytes_compare(meta->smallest, pick->largest) <= 0) {
+            count++;
+            key_bytes += meta->smallest.size + meta->largest.size;
+        }
+    }
+    if (count == 0) {
+        return (struct lsm_level_extents){0};
+    }
+    struct lsm_table_extent *tables = nk_alloc(count * sizeof *tables + key_bytes);
+    uint8_t *to = (uint8_t *)(tables + count);
+    for (size_t i = 0; i < count; i++) {
+        const struct lsm_table_meta *meta = lsm_table_meta(level->tables[first + i]);
+        tables[i] = (struct lsm_table_extent){meta->smallest, meta->largest, meta->size_bytes};
+        to = copy_key(copy_key(to, &tables[i].smallest), &tables[i].largest);
+    }
+    return (struct lsm_level_extents){tables, count};
+}
+
 uint64_t lsm_compaction_time_ms(const struct lsm_options *options,
                                 const struct lsm_position *position)
 {
@@ -135,8 +166,6 @@ void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_optio
     nk_list_init(&compaction->node);
     compaction->versions = versions;
     compaction->options = options;
-    struct lsm_change no_change = {0};
-    lsm_version_apply(versions->current, &no_change, &compaction->version);
     compaction->pick = *pick;
     copy_pick_keys(compaction);
     compaction->time_ms = lsm_compaction_time_ms(options, &versions->durable);
@@ -145,7 +174,10 @@ void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_optio
     atomic_init(&compaction->subcompactions_left, (uint32_t)subcompaction_count);
     atomic_init(&compaction->records_done, 0);
     atomic_init(&compaction->failed, false);
-    list_inputs(compaction);
+    list_inputs(compaction, versions->current);
+    for (uint32_t i = pick->to + 1; i < LSM_LEVEL_COUNT; i++) {
+        compaction->below[i] = copy_extents(&versions->current->levels[i], pick);
+    }
     for (size_t i = 0; i < subcompaction_count; i++) {
         struct lsm_subcompaction *sub = &compaction->subcompactions[i];
         sub->compaction = compaction;
@@ -200,7 +232,13 @@ void lsm_compaction_free(struct lsm_compaction **compaction_p, bool discard)
     nk_list_remove(&compaction->node);
     nk_free(compaction->removed);
     nk_free(compaction->keys);
-    lsm_version_release(&compaction->version);
+    for (size_t i = 0; i < compaction->pick.upper_count + compaction->pick.lower_count; i++) {
+        lsm_table_release(&compaction->inputs[i]);
+    }
+    nk_free(compaction->inputs);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        nk_free(compaction->below[i].tables);
+    }
     nk_free(compaction);
     *compaction_p = NULL;
 }
@@ -241,12 +279,11 @@ uint64_t lsm_compaction_duplicate_bytes(const struct lsm_compaction *compaction)
 /* Advances to the first table of the given level that does not end before `key`. */
 static void advance_below(struct lsm_subcompaction *sub, uint32_t number, struct nk_bytes key)
 {
-    const struct lsm_level *level = &sub->compaction->version->levels[number];
+    const struct lsm_level_extents *level = &sub->compaction->below[number];
     size_t *at = &sub->below_at[number];
-    while (*at < level->count &&
-           nk_bytes_compare(lsm_table_meta(level->tables[*at])->largest, key) < 0) {
+    while (*at < level->count && nk_bytes_compare(level->tables[*at].largest, key) < 0) {
         if (number == sub->compaction->pick.to + 1) {
-            sub->grandparent_bytes += lsm_table_meta(level->tables[*at])->size_bytes;
+            sub->grandparent_bytes += level->tables[*at].size_bytes;
             sub->passed_grandparent = true;
         }
         (*at)++;
@@ -256,11 +293,10 @@ static void advance_below(struct lsm_subcompaction *sub, uint32_t number, struct
 static bool key_may_exist_below(struct lsm_subcompaction *sub, struct nk_bytes key)
 {
     for (uint32_t i = sub->compaction->pick.to + 1; i < LSM_LEVEL_COUNT; i++) {
-        const struct lsm_level *level = &sub->compaction->version->levels[i];
+        const struct lsm_level_extents *level = &sub->compaction->below[i];
         advance_below(sub, i, key);
         size_t at = sub->below_at[i];
-        if (at < level->count &&
-            nk_bytes_compare(lsm_table_meta(level->tables[at])->smallest, key) <= 0) {
+        if (at < level->count && nk_bytes_compare(level->tables[at].smallest, key) <= 0) {
             return true;
         }
     }
@@ -292,14 +328,13 @@ static enum nk_err open_merge(struct lsm_subcompaction *sub)
 {
     const struct lsm_compaction *compaction = sub->compaction;
     const struct lsm_pick *pick = &compaction->pick;
-    const struct lsm_level *upper = &compaction->version->levels[pick->from];
     size_t lower_count = sub->lower_limit - sub->lower_first;
     size_t upper_sources = pick->from == 0 ? pick->upper_count : 1;
     size_t source_count = upper_sources + (lower_count > 0);
     size_t ahead = nk_max_size(READAHEAD_BYTES_TOTAL / source_count, READAHEAD_BYTES_MIN);
     lsm_merge_init(&sub->merge, source_count, nk_min_size(ahead, READAHEAD_BYTES_MAX));
     for (size_t i = 0; i < upper_sources; i++) {
-        lsm_merge_add_tables(&sub->merge, &upper->tables[pick->upper[i]],
+        lsm_merge_add_tables(&sub->merge, &compaction->inputs[i],
                              pick->from == 0 ? 1 : pick->upper_count);
     }
     if (lower_count > 0) {

@@ -17,6 +17,19 @@
 
 struct lsm_compaction;
 
+/* The key range and the size of a table below the output level. */
+struct lsm_table_extent {
+    struct nk_bytes smallest;
+    struct nk_bytes largest;
+    uint64_t size_bytes;
+};
+
+/* The extents of one level, in key order. Their keys follow them in the same allocation. */
+struct lsm_level_extents {
+    struct lsm_table_extent *tables;
+    size_t count;
+};
+
 /* The work on one key range of a compaction. */
 struct lsm_subcompaction {
     struct lsm_compaction *compaction;
@@ -96,9 +109,13 @@ struct lsm_compaction {
     struct lsm_version_set *versions;
     const struct lsm_options *options;
 
-    /* The version in which the compaction started, minus the tables that incremental installs have
-     * replaced. */
-    struct lsm_version *version;
+    /* References to the input tables, with those of the upper level first. An incremental install
+     * releases the tables that it has replaced. */
+    struct lsm_table **inputs;
+
+    /* For each level below the output level, the tables that overlapped the inputs when the
+     * compaction started. References would pin the files that other compactions replace. */
+    struct lsm_level_extents below[LSM_LEVEL_COUNT];
 
     /* The description of the compaction. Its keys point into `keys`. */
     struct lsm_pick pick;
@@ -108,7 +125,7 @@ struct lsm_compaction {
     uint64_t time_ms;
     uint64_t started_us;
 
-    /* The input tables, with those of the upper level first. */
+    /* The input tables and their levels, in the order of `inputs`. */
     struct lsm_level_table *removed;
     size_t removed_count;
 

@@ -6,8 +6,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-/* The upper-level inputs of a compaction are limited to 1/FREE_SHARE of the free disk space. So are
- * all inputs of concurrent compactions, because each pins the tables that the others replace. */
+/* The upper-level inputs of a compaction are limited to 1/FREE_SHARE of the free disk space.
+ * Concurrent compactions may use twice as much, so that a long one does not block all others. */
 #define FREE_SHARE           4
 
 /* Each subcompaction requires this many times table_bytes of free disk space. */
@@ -128,11 +128,21 @@ static bool pick_and_update_stats(struct lsm_db *db, uint64_t cost_max, struct l
     return out_pick->kind != LSM_PICK_NONE;
 }
 
+/* Returns the free space that a compaction occupies until it finishes. Its lower-level inputs are
+ * replaced incrementally. */
+static uint64_t working_bytes(const struct lsm_engine *engine, const struct lsm_pick *pick)
+{
+    uint64_t step_bytes =
+        (pick->split_count + 1) * SUBCOMPACTION_TABLES * engine->options.table_bytes;
+    return pick->kind == LSM_PICK_MERGE ? nk_min_u64(pick->upper_bytes + step_bytes, pick->bytes)
+                                        : 0;
+}
+
 void lsm_db_update_score(struct lsm_db *db)
 {
     struct lsm_pick pick;
     db->due_score = pick_and_update_stats(db, db->engine->reclaim_cost, &pick) ? pick.score : 0;
-    db->due_bytes = pick.bytes;
+    db->due_bytes = working_bytes(db->engine, &pick);
     lsm_db_changed(db);
 }
 
@@ -261,7 +271,7 @@ bool lsm_db_next_compaction_fits(const struct lsm_db *db)
 {
     const struct lsm_engine *engine = db->engine;
     return engine->compacting_bytes == 0 ||
-           engine->compacting_bytes + db->due_bytes <= engine->free_bytes / FREE_SHARE;
+           engine->compacting_bytes + db->due_bytes <= engine->free_bytes / FREE_SHARE * 2;
 }
 
 bool lsm_db_start_compaction(struct lsm_db *db, uint64_t cost_max)
@@ -276,7 +286,7 @@ bool lsm_db_start_compaction(struct lsm_db *db, uint64_t cost_max)
     lsm_compaction_new(&db->versions, &db->engine->options, &pick, db->engine->now_us, &compaction);
     nk_list_append(&db->compactions, &compaction->node);
     db->compaction_count++;
-    db->engine->compacting_bytes += pick.bytes;
+    db->engine->compacting_bytes += working_bytes(db->engine, &pick);
     for (size_t i = 0; i < compaction->subcompaction_count; i++) {
         struct lsm_subcompaction *sub = &compaction->subcompactions[i];
         sub->job = lsm_job_idle_subcompaction(db->jobs);
@@ -311,7 +321,7 @@ static void finish_compaction(struct lsm_db *db, struct lsm_compaction *compacti
     nk_histogram_observe(&db->engine->stats.compaction_us[compaction->pick.to][!installed],
                          db->engine->now_us - compaction->started_us);
     db->compaction_count--;
-    db->engine->compacting_bytes -= compaction->pick.bytes;
+    db->engine->compacting_bytes -= working_bytes(db->engine, &compaction->pick);
     lsm_compaction_free(&compaction, !installed);
     lsm_db_update_score(db);
 }
@@ -391,7 +401,7 @@ void lsm_db_free_compactions(struct lsm_db *db)
         for (size_t i = 0; i < compaction->subcompaction_count; i++) {
             uncount_subcompaction(db, &compaction->subcompactions[i]);
         }
-        db->engine->compacting_bytes -= compaction->pick.bytes;
+        db->engine->compacting_bytes -= working_bytes(db->engine, &compaction->pick);
         lsm_compaction_free(&compaction, false);
     }
 }

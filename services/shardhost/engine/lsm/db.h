@@ -105,7 +105,7 @@ struct lsm_engine {
     /* The total size of the current tables of all databases. */
     uint64_t table_bytes;
 
-    /* The total input size of the running compactions. */
+    /* The free space that the running compactions may occupy. */
     uint64_t compacting_bytes;
 
     /* See lsm_engine_set_idle and lsm_engine_set_space. */
@@ -200,7 +200,7 @@ struct lsm_db {
     struct lsm_pick_request request;
     struct lsm_skipped skipped;
 
-    /* The score and the input size of the next compaction, or 0 if no compaction is needed. */
+    /* The score of the next compaction and the free space that it needs, or 0 if none is due. */
     uint64_t due_score;
     uint64_t due_bytes;
 

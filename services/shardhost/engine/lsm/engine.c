@@ -168,7 +168,6 @@ struct lsm_space lsm_engine_space(struct lsm_engine *engine)
         .table_bytes = engine->table_bytes,
         .file_bytes = (uint64_t)nk_gauge_get(&engine->stats.file_bytes),
         .pinned_bytes = (uint64_t)nk_gauge_get(&engine->stats.pinned_bytes),
-        .compacting_bytes = engine->compacting_bytes,
         .memtable_bytes = engine->memtable_bytes,
     };
 }

@@ -397,11 +397,8 @@ struct lsm_space {
     /* The size of all table files, including unfinished and obsolete ones. */
     uint64_t file_bytes;
 
-    /* The size of the obsolete tables that snapshots, checkpoints or compactions still use. */
+    /* The size of the obsolete tables that snapshots and checkpoints still use. */
     uint64_t pinned_bytes;
-
-    /* The size of the inputs of the running compactions, which bounds their output. */
-    uint64_t compacting_bytes;
 
     /* The size of the memtables, which have yet to be flushed. */
     uint64_t memtable_bytes;

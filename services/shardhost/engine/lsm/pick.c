@@ -247,7 +247,8 @@ static void split_into_subcompactions(const struct picker *picker, struct lsm_pi
 static void complete_pick(const struct picker *picker, struct lsm_pick *pick)
 {
     const struct lsm_pick_level *lower = &picker->input->levels[pick->to];
-    pick->bytes = upper_bytes(picker, pick) + bytes_of(lower, pick->lower_first, pick->lower_count);
+    pick->upper_bytes = upper_bytes(picker, pick);
+    pick->bytes = pick->upper_bytes + bytes_of(lower, pick->lower_first, pick->lower_count);
     pick->kind = may_move(picker, pick) ? LSM_PICK_MOVE : LSM_PICK_MERGE;
     if (pick->kind == LSM_PICK_MERGE) {
         split_into_subcompactions(picker, pick);

@@ -114,8 +114,9 @@ struct lsm_pick {
     struct nk_bytes splits[LSM_PICK_SPLITS_MAX];
     size_t split_count;
 
-    /* The total size of all inputs. */
+    /* The total size of all inputs, and of those in level `from`. */
     uint64_t bytes;
+    uint64_t upper_bytes;
 };
 
 void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,

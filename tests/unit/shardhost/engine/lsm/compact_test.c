@@ -770,6 +770,26 @@ Test(lsm_compact, replaces_lower_tables_incrementally, .fini = teardown)
     cr_expect_eq(count_records(), 1000);
 }
 
+Test(lsm_compact, a_compaction_does_not_pin_the_inputs_of_others, .fini = teardown)
+{
+    struct lsm_options options = rig_options();
+    struct nk_prng prng;
+    options.table_bytes = 4 * NK_KIB;
+    options.max_background_jobs = 4;
+    rig_init(&rig, 1, &options);
+    rig_must_open(&rig);
+    nk_prng_init(&prng, 1);
+    for (size_t i = 0; i < 4000; i++) {
+        put_random(&prng, nk_prng_below(&prng, 2000));
+        if (lsm_engine_pick(rig.engine, rig.now_us) != NULL) {
+            bool more;
+            cr_assert_eq(lsm_work(rig.db, NK_KIB, &more), NK_OK);
+            lsm_work_ended(rig.db, rig.now_us);
+        }
+        cr_assert_eq(lsm_engine_space(rig.engine).pinned_bytes, 0);
+    }
+}
+
 /* The upper tables remain until the end of a compaction, so every step enlarges the version. */
 Test(lsm_compact, incremental_installs_do_not_count_as_new_data, .fini = teardown)
 {
