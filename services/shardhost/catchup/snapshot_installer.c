@@ -60,9 +60,9 @@
 /* A learner that needs another snapshot this long after it started its first is given priority. */
 #define PRIORITY_AFTER_US          (10 * NK_US_PER_SEC)
 
-/* A learner keeps its priority for this long after a fetch, so that the leader has time to offer
- * the next snapshot. */
-#define PRIORITY_GRACE_US          (5 * NK_US_PER_SEC)
+/* The time after a fetch within which the leader is expected to offer the next snapshot, if one is
+ * needed. */
+#define NEXT_OFFER_US              (5 * NK_US_PER_SEC)
 
 /* The learner that the other learners wait for. `until_us` is on the monotonic clock. */
 struct fetch_priority {
@@ -77,6 +77,10 @@ struct snapshot_installer {
     struct copy_budget moves;
     struct fetch_priority priority;
     struct snapshot_links *links;
+
+    /* The sums of these fields over all fetches. */
+    uint64_t pinned_bytes;
+    uint64_t unfinished_bytes;
 };
 
 enum stage {
@@ -120,8 +124,16 @@ struct snapshot_fetch {
     /* The local copy of `snapshot`. In STAGE_RETAIN, it is the most recent copy. */
     struct lsm_copy *copy;
 
-    /* The size of the replica's tables when `copy` was installed, or 0 if it has not been. */
+    /* The size of the installed tables to which `copy` or its predecessor has hard links, and the
+     * index of the snapshot that they came from. */
     uint64_t installed_bytes;
+    raft_index installed_index;
+
+    /* The part of `installed_bytes` that compactions have replaced. */
+    uint64_t pinned_bytes;
+
+    /* The size of the snapshot if the replica is stopped until it has been installed, or 0. */
+    uint64_t unfinished_bytes;
     struct chunk_request request;
     uint64_t requested_us;
 
@@ -233,7 +245,7 @@ static void renew_priority(const struct snapshot_fetch *fetch)
         host->snapshot_installer->priority = (struct fetch_priority){
             .shard = fetch->replica->shard_id,
             .for_move = fetch->snapshot.for_move,
-            .until_us = host_now_us(host) + PRIORITY_GRACE_US,
+            .until_us = host_now_us(host) + NEXT_OFFER_US,
         };
     }
 }
@@ -285,6 +297,68 @@ static void report_progress(struct replica *replica)
     }
 }
 
+/* ---- Disk usage ---- */
+
+static void set_usage(struct snapshot_fetch *fetch, uint64_t pinned_bytes,
+                      uint64_t unfinished_bytes)
+{
+    struct snapshot_installer *installer = fetch->replica->host->snapshot_installer;
+    installer->pinned_bytes += pinned_bytes - fetch->pinned_bytes;
+    installer->unfinished_bytes += unfinished_bytes - fetch->unfinished_bytes;
+    fetch->pinned_bytes = pinned_bytes;
+    fetch->unfinished_bytes = unfinished_bytes;
+}
+
+static uint64_t count_shared_bytes(const struct snapshot_fetch *fetch)
+{
+    const struct lsm_db *db = fetch->replica->db;
+    return fetch->installed_bytes != 0 && db != NULL
+               ? nk_min_u64(lsm_ingested_bytes(db), fetch->installed_bytes)
+               : 0;
+}
+
+/* The tables are counted only in STAGE_RETAIN, because they are not compacted during a fetch. */
+static void update_usage(struct snapshot_fetch *fetch)
+{
+    uint64_t pinned_bytes = fetch->stage == STAGE_RETAIN
+                                ? fetch->installed_bytes - count_shared_bytes(fetch)
+                                : fetch->pinned_bytes;
+    bool is_stopped = fetch->replica->state == REPLICA_REPAIRING;
+    set_usage(fetch, pinned_bytes, is_stopped ? fetch->snapshot.size_bytes : 0);
+}
+
+/* Records that the copy pins no obsolete table, and shares at most `bytes` with the replica. */
+static void set_installed_bytes(struct snapshot_fetch *fetch, uint64_t bytes)
+{
+    fetch->installed_bytes = bytes;
+    set_usage(fetch, 0, fetch->unfinished_bytes);
+}
+
+void snapshot_installer_add_usage(const struct host *host, struct disk_usage *usage)
+{
+    const struct snapshot_installer *installer = host->snapshot_installer;
+    usage->obsolete_bytes += installer->pinned_bytes;
+    usage->pinned_bytes += installer->pinned_bytes;
+    usage->uninspected_bytes += installer->unfinished_bytes;
+}
+
+bool snapshot_installer_yield(struct host *host)
+{
+    if (host->snapshot_installer->pinned_bytes == 0) {
+        return false;
+    }
+    NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
+        struct snapshot_fetch *fetch = replica->installer.fetch;
+        if (fetch != NULL && fetch->stage == STAGE_RETAIN && fetch->pinned_bytes > 0) {
+            fetch->stage = STAGE_REMOVE;
+            set_installed_bytes(fetch, 0);
+            work_queue_add(replica, WORK_SNAPSHOT);
+            return true;
+        }
+    }
+    return false;
+}
+
 /* ---- Starting and finishing a transfer ---- */
 
 static struct snapshot_fetch *create_fetch(struct replica *replica)
@@ -332,7 +406,6 @@ static void start_snapshot_fetch(struct snapshot_fetch *fetch)
     fetch->charge = copy_budget_acquire(budget_of(fetch), fetch->snapshot.size_bytes);
     fetch->retry_us = 0;
     fetch->commit = 0;
-    fetch->installed_bytes = 0;
     directory_of(replica->shard_id, ++fetch->number, directory);
     struct lsm_copy *previous = fetch->copy;
     lsm_copy_new(host->engine, directory, &previous, &fetch->copy);
@@ -363,6 +436,7 @@ static void free_fetch(struct snapshot_fetch *fetch)
 {
     retain_copy(fetch);
     hold_compactions(fetch->replica, false);
+    set_usage(fetch, 0, 0);
     fetch->replica->installer.fetch = NULL;
     lsm_copy_free(&fetch->copy);
     nk_buf_deinit(&fetch->data);
@@ -404,6 +478,9 @@ static void append_chunk_done(struct nk_job *job)
     struct host *host = fetch->replica->host;
     job_counter_end(&host->jobs);
     fetch->replica->installer.fetched_bytes += fetch->err == NK_OK ? fetch->data.size : 0;
+    if (fetch->pinned_bytes > 0 && !lsm_copy_has_previous(fetch->copy)) {
+        set_installed_bytes(fetch, count_shared_bytes(fetch));
+    }
     nk_buf_clear(&fetch->data);
     fetch->stage = STAGE_COPY;
     if (fetch->err == NK_OK) {
@@ -482,6 +559,7 @@ static bool acquire_space(struct snapshot_fetch *fetch)
             return action == SNAPSHOT_SPACE_FETCH;
         }
         fetch->deletes_tables = true;
+        set_installed_bytes(fetch, 0);
     }
     submit_stage_job(fetch, STAGE_REPLACE, replace_tables_run, replace_tables_done);
     return false;
@@ -634,15 +712,6 @@ static void notify_installed(struct snapshot_fetch *fetch)
     nk_counter_add(&replica->host->metrics.installed_checkpoints, 1);
 }
 
-static uint64_t table_bytes_of(const struct replica *replica)
-{
-    struct lsm_shape shape = {0};
-    if (replica->db != NULL) {
-        lsm_get_shape(replica->db, &shape);
-    }
-    return shape.table_bytes;
-}
-
 static void finish_install(struct snapshot_fetch *fetch)
 {
     struct replica *replica = fetch->replica;
@@ -657,6 +726,7 @@ static void finish_install(struct snapshot_fetch *fetch)
     }
     replica->installer.installing = false;
     retain_copy(fetch);
+    set_installed_bytes(fetch, 0);
     if (replica->state == REPLICA_REMOVED) {
         return;
     }
@@ -680,7 +750,8 @@ static void finish_install(struct snapshot_fetch *fetch)
     if (replica_reopen(replica, fetch->snapshot.index) != NK_OK) {
         return;
     }
-    fetch->installed_bytes = table_bytes_of(replica);
+    set_installed_bytes(fetch, lsm_ingested_bytes(replica->db));
+    fetch->installed_index = fetch->snapshot.index;
     verification_forget(replica);
     kv_set_independent(replica->kv, false);
     notify_installed(fetch);
@@ -752,29 +823,25 @@ static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
     }
 }
 
-/* An installed copy consists of hard links, so a compaction of the replica's tables frees none of
- * its inputs while the copy exists. Returns whether the disk lacks the space for that, in which
- * case compactions wait until the copy has been deleted. */
-static bool blocks_compactions(const struct snapshot_fetch *fetch)
+/* Returns whether another snapshot is likely to replace the installed tables. Compacting them would
+ * then free nothing, because the next copy links to most of them. */
+static bool awaits_next_snapshot(const struct snapshot_fetch *fetch)
 {
-    const struct host *host = fetch->replica->host;
-    return fetch->installed_bytes != 0 &&
-           (host->disk.nearly_full ||
-            copy_space_spare_bytes(host) < (int64_t)fetch->installed_bytes);
+    const struct replica *replica = fetch->replica;
+    if (fetch->installed_bytes == 0 || fetch->stage == STAGE_REMOVE ||
+        replica->state != REPLICA_RUNNING) {
+        return false;
+    }
+    return fetch->stage != STAGE_RETAIN ||
+           (replica_applied(replica).index == fetch->installed_index &&
+            host_now_us(replica->host) - fetch->retained_us < NEXT_OFFER_US);
 }
 
-/* Even a nearly full disk keeps an installed copy until the replica's tables change, because the
- * next snapshot could otherwise need the space of the tables again. */
 static bool should_retain(const struct snapshot_fetch *fetch)
 {
     const struct replica *replica = fetch->replica;
-    const struct host *host = replica->host;
-    bool lacks_space =
-        host->disk.full ||
-        (blocks_compactions(fetch) &&
-         (fetch->installed_bytes != table_bytes_of(replica) || lsm_compaction_is_due(replica->db)));
-    return host_now_us(host) - fetch->retained_us < RETAIN_US && !lacks_space &&
-           replica->state != REPLICA_REMOVED;
+    return host_now_us(replica->host) - fetch->retained_us < RETAIN_US &&
+           !replica->host->disk.full && replica->state != REPLICA_REMOVED;
 }
 
 static void run_stage(struct snapshot_fetch *fetch)
@@ -836,7 +903,13 @@ void snapshot_installer_run(struct replica *replica)
         (fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG || fetch->stage == STAGE_REMOVE)) {
         run_stage(fetch);
     }
-    hold_compactions(replica, blocks_compactions(fetch));
+    bool held = awaits_next_snapshot(fetch);
+    hold_compactions(replica, held);
+    if (held) {
+        /* The periodic review ends the hold if no snapshot is offered. */
+        work_queues_request_housekeeping(replica->host);
+    }
+    update_usage(fetch);
     renew_priority(fetch);
     if (fetch->stage == STAGE_RETAIN && fetch->copy == NULL) {
         free_fetch(fetch);

@@ -24,6 +24,12 @@ bool snapshot_installer_is_busy(const struct replica *replica);
  * periodically, and when the replica is removed. */
 void snapshot_installer_review_copy(struct replica *replica);
 
+/* Adds the obsolete tables that retained copies pin, and the snapshots of stopped replicas. */
+void snapshot_installer_add_usage(const struct host *host, struct disk_usage *usage);
+
+/* Starts deleting one retained copy that pins obsolete tables. Returns false if there is none. */
+bool snapshot_installer_yield(struct host *host);
+
 /* Processes a packed CheckpointChunk message. */
 void snapshot_installer_receive(struct host *host, struct nk_bytes chunk);
 

@@ -28,13 +28,15 @@ static struct free_space measure_free_space(const struct replica *replica)
         copy_space_used_bytes(replica->host) - disk->usage.data_bytes, own_bytes);
 
     /* Obsolete files can be used only once they are gone. A stopped replica may use the whole
-     * reserve, because it pins the log until its snapshot has been installed. */
+     * reserve, because it holds the log until its snapshot has been installed. */
+    uint64_t untouched_bytes = replica_applies_entries(replica) ? disk->reserve_bytes / 2 : 0;
     uint64_t free_bytes =
-        saturating_subtract(disk->total_bytes > 0 ? disk->free_bytes : UINT64_MAX,
-                            replica_applies_entries(replica) ? disk->reserve_bytes / 2 : 0);
-    uint64_t bytes = disk->full
-                         ? free_bytes
-                         : saturating_subtract(disk_data_max_bytes(disk), disk->usage.data_bytes);
+        saturating_subtract(disk->total_bytes > 0 ? disk->free_bytes : UINT64_MAX, untouched_bytes);
+    uint64_t excess_log_bytes =
+        saturating_subtract(disk->usage.held_log_bytes, disk->reserve_bytes - untouched_bytes);
+    uint64_t bytes = disk->full ? free_bytes
+                                : saturating_subtract(disk_data_max_bytes(disk),
+                                                      disk->usage.data_bytes + excess_log_bytes);
     uint64_t kept_bytes =
         others_bytes + (others_bytes > 0 && own_bytes == 0 ? disk_margin_bytes(disk) : 0);
     return (struct free_space){saturating_subtract(nk_min_u64(bytes, free_bytes), kept_bytes),

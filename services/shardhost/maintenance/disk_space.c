@@ -1,5 +1,6 @@
 #include "services/shardhost/maintenance/disk_space.h"
 
+#include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/repair/data_hash.h"
@@ -12,6 +13,7 @@ static const struct {
     const char *name;
     bool (*yield)(struct host *host);
 } holders[] = {
+    {"retained snapshot", snapshot_installer_yield},
     {"scan", scan_snapshots_yield},
     {"comparison", data_hash_yield},
     {"backup", snapshot_source_yield_backup},
@@ -22,13 +24,17 @@ static const struct {
 void disk_space_update(struct host *host)
 {
     struct lsm_space space = lsm_engine_space(host->engine);
+    uint64_t log_bytes = log_truncation_reclaimable_bytes(host, space.memtable_bytes);
+    uint64_t held_log_bytes = nk_min_u64(log_truncation_held_bytes(host), log_bytes);
     struct disk_usage usage = {
         .data_bytes = space.table_bytes + space.memtable_bytes,
         .flush_bytes = space.memtable_bytes,
-        .obsolete_bytes = space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes) +
-                          log_truncation_reclaimable_bytes(host, space.memtable_bytes),
-        .pinned_bytes = space.pinned_bytes + log_truncation_pinned_bytes(host),
+        .obsolete_bytes =
+            space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes) + log_bytes,
+        .pinned_bytes = space.pinned_bytes + log_truncation_pinned_bytes(host) + held_log_bytes,
+        .held_log_bytes = held_log_bytes,
     };
+    snapshot_installer_add_usage(host, &usage);
     copy_space_add_usage(host, &usage);
     disk_set_usage(&host->disk, &usage);
 }

@@ -59,9 +59,6 @@ struct log_truncation {
     /* Until this time, segments are retained for members that are offline. */
     uint64_t retain_us;
 
-    /* The value last passed to raftlog_set_retained_max. */
-    uint64_t retained_max;
-
     /* Whether memtables are being flushed until no memtable pins a closed segment. */
     bool flushing;
 
@@ -240,6 +237,17 @@ uint64_t log_truncation_reclaimable_bytes(const struct host *host, uint64_t memt
     return log_bytes - nk_min_u64(remaining_bytes, log_bytes);
 }
 
+static bool is_applying(void *ctx, uint32_t shard)
+{
+    return !is_quarantined(ctx, shard);
+}
+
+uint64_t log_truncation_held_bytes(struct host *host)
+{
+    return host->totals.quarantined_count > 0 ? raftlog_held_bytes(host->log, is_applying, host)
+                                              : 0;
+}
+
 /* ---- Periodic checks ---- */
 
 /* Adjusts the maximum number of recycled segments. The limit rises immediately with the load, but
@@ -299,12 +307,6 @@ static bool is_log_awaited(const struct host *host)
     return awaited;
 }
 
-static void set_retained_max(struct host *host, uint64_t bytes)
-{
-    host->log_truncation->retained_max = bytes;
-    raftlog_set_retained_max(host->log, bytes);
-}
-
 void log_truncation_update_retention(struct host *host, uint64_t now_us)
 {
     if (is_log_awaited(host)) {
@@ -314,19 +316,19 @@ void log_truncation_update_retention(struct host *host, uint64_t now_us)
         now_us < host->log_truncation->retain_us && !disk_needs_pinned_space(&host->disk);
     uint64_t max_bytes = nk_min_u64(host->config->raft.retained_log_bytes,
                                     host->disk.total_bytes / RETAIN_DISK_SHARE);
-    set_retained_max(host, retains ? max_bytes : 0);
+    raftlog_set_retained_max(host->log, retains ? max_bytes : 0);
 }
 
 uint64_t log_truncation_pinned_bytes(const struct host *host)
 {
     size_t segments;
-    return nk_min_u64(raftlog_retained(host->log, &segments), host->log_truncation->retained_max);
+    return nk_min_u64(raftlog_retained(host->log, &segments), raftlog_retained_max(host->log));
 }
 
 bool log_truncation_yield(struct host *host)
 {
     bool pins_segments = log_truncation_pinned_bytes(host) > 0;
-    set_retained_max(host, 0);
+    raftlog_set_retained_max(host->log, 0);
     return pins_segments;
 }
 

@@ -37,6 +37,10 @@ struct host;
  * heavy load segments can be deleted before the next check. */
 void log_truncation_update_retention(struct host *host, uint64_t now_us);
 
+/* Returns the size of the segments that no flush can free, because a stopped replica needs them or
+ * an earlier segment until it has been repaired. */
+uint64_t log_truncation_held_bytes(struct host *host);
+
 /* Returns the size of the segments that are being retained. */
 uint64_t log_truncation_pinned_bytes(const struct host *host);
 

@@ -187,6 +187,9 @@ void copy_space_add_usage(const struct host *host, struct disk_usage *usage)
         uint64_t bytes = nk_min_u64(replica->installer.fetched_bytes, replica->reservation.bytes);
         usage->fetched_bytes += bytes;
         usage->reserved_bytes = add_size(usage->reserved_bytes, replica->reservation.bytes - bytes);
+        if (replica->state == REPLICA_REPAIRING) {
+            usage->repair_bytes = add_size(usage->repair_bytes, replica->reservation.bytes - bytes);
+        }
     }
     usage->copy_is_blocked = copy_space_shortage(host).bytes > 0 || copy_space_blocks_repair(host);
 }

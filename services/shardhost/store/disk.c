@@ -129,9 +129,12 @@ static bool track_reclaiming(struct disk *disk)
 {
     uint64_t now_us = nk_mono_us(&disk->context->env->clock);
     uint64_t table_bytes = disk->usage.data_bytes - disk->usage.flush_bytes;
-    bool has_progressed = table_bytes < disk->table_bytes && !disk->below_reserve;
+    bool is_repairing =
+        disk->usage.repair_bytes > 0 && disk->usage.fetched_bytes > disk->fetched_bytes;
+    bool has_progressed = (table_bytes < disk->table_bytes || is_repairing) && !disk->below_reserve;
     disk->table_bytes = table_bytes;
-    if (!lacks_space(disk, disk->usage.pinned_bytes)) {
+    disk->fetched_bytes = disk->usage.fetched_bytes;
+    if (!lacks_space(disk, disk->usage.pinned_bytes + disk->usage.repair_bytes)) {
         disk->reclaim_deadline_us = 0;
     } else if (disk->reclaim_deadline_us == 0 || has_progressed) {
         disk->reclaim_deadline_us = now_us + RECLAIM_TIMEOUT_US;
@@ -144,9 +147,12 @@ static bool track_reclaiming(struct disk *disk)
  * the estimate, and with it the node's health, alternate. */
 static bool live_data_exceeds_reserve(const struct disk *disk)
 {
-    return disk->headroom_bytes < 0 &&
-           (disk->below_reserve ||
-            !lsm_engine_can_reclaim(disk->engine, (uint64_t)-disk->headroom_bytes));
+    if (disk->headroom_bytes >= 0) {
+        return false;
+    }
+    uint64_t bytes =
+        saturating_subtract((uint64_t)-disk->headroom_bytes, disk->usage.uninspected_bytes);
+    return disk->below_reserve || !lsm_engine_can_reclaim(disk->engine, bytes);
 }
 
 static void apply_space_measurement(struct disk *disk)
@@ -166,7 +172,7 @@ static void apply_space_measurement(struct disk *disk)
      * they are no longer in the usage. That uncertainty must not change the state. */
     uint64_t obsolete_bytes =
         disk->below_reserve ? usage->obsolete_bytes : disk->obsolete_peak_bytes;
-    disk->headroom_bytes = (int64_t)nk_min_u64(disk->free_bytes + obsolete_bytes, INT64_MAX) -
+    disk->headroom_bytes = (int64_t)(nk_min_u64(disk->free_bytes, INT64_MAX / 2) + obsolete_bytes) -
                            (int64_t)disk->reserve_bytes;
 
     /* Pinned files do not concern the engine, because more compactions would only add to them. */
@@ -211,7 +217,8 @@ enum disk_state disk_state(const struct disk *disk)
     if (disk->log_full) {
         return DISK_EXHAUSTED;
     }
-    bool critical = disk->free_bytes < disk->reserve_bytes / CRITICAL_DIVISOR;
+    bool critical =
+        disk->free_bytes < disk->reserve_bytes / CRITICAL_DIVISOR + disk->usage.repair_bytes;
     bool restricted = disk->full || disk_is_reclaiming(disk);
     return !restricted ? DISK_AVAILABLE : critical ? DISK_CRITICAL : DISK_FULL;
 }

@@ -41,12 +41,21 @@ struct disk_usage {
      * that flushes and compactions have replaced or are about to replace. */
     uint64_t obsolete_bytes;
 
-    /* The part of `obsolete_bytes` that background work retains. */
+    /* The part of `obsolete_bytes` that background work retains, and the part of that which is log
+     * that stopped replicas hold. That log cannot yield. */
     uint64_t pinned_bytes;
+    uint64_t held_log_bytes;
+
+    /* An upper bound on the data whose dead records the engine cannot see yet. */
+    uint64_t uninspected_bytes;
 
     /* The size of the unfinished snapshots, and the space that remains reserved for copies. */
     uint64_t fetched_bytes;
     uint64_t reserved_bytes;
+
+    /* The part of `reserved_bytes` that stopped replicas need. Writes must leave it free, because
+     * their log cannot be dropped until those replicas have been repaired. */
+    uint64_t repair_bytes;
 
     /* Set if a snapshot or a repair is waiting for space. */
     bool copy_is_blocked;
@@ -92,9 +101,10 @@ struct disk {
     uint64_t obsolete_peak_bytes;
 
     /* The space that would have been free above the reserve without the obsolete files, and the
-     * size of the tables, at the last measurement. */
+     * sizes of the tables and of the unfinished snapshots, at the last measurement. */
     int64_t headroom_bytes;
     uint64_t table_bytes;
+    uint64_t fetched_bytes;
 
     /* The space that was used neither by replicas and unfinished snapshots nor by obsolete files
      * at the last measurement. It includes the files of other programs. */

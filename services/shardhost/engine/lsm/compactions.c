@@ -170,13 +170,11 @@ void lsm_hold_compactions(struct lsm_db *db, bool held)
 {
     if (db->compactions_held != held) {
         db->compactions_held = held;
+        if (held) {
+            lsm_db_cancel_compactions(db);
+        }
         lsm_db_changed(db);
     }
-}
-
-bool lsm_compaction_is_due(const struct lsm_db *db)
-{
-    return db->due_score > 0;
 }
 
 void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *position,

@@ -178,6 +178,11 @@ bool lsm_copy_links(const struct lsm_copy *copy)
     return copy->decoded && !copy->written;
 }
 
+bool lsm_copy_has_previous(const struct lsm_copy *copy)
+{
+    return copy->previous != NULL;
+}
+
 const char *lsm_copy_file(struct lsm_copy *copy, uint64_t *out_offset)
 {
     *out_offset = copy->offset;

@@ -240,6 +240,9 @@ struct lsm_db {
 
     /* The state of the ingestion job, or NULL if no ingestion is in progress. */
     struct lsm_ingest *ingest;
+
+    /* The current tables with lower numbers stem from the last ingestion. */
+    uint64_t ingested_number_limit;
 };
 
 /* Notes that the pending work of the database may have changed, so that the next call to

@@ -411,10 +411,9 @@ void lsm_pause_work(struct lsm_db *db);
 void lsm_resume_work(struct lsm_db *db);
 bool lsm_work_is_paused(const struct lsm_db *db);
 
-/* While `held` is set, no compaction of the database starts. Flushes and running compactions
- * continue, so the caller must end the hold soon after lsm_compaction_is_due returns true. */
+/* Setting `held` cancels the running compactions of the database, and no further one starts until
+ * it is cleared. Flushes continue, so the caller must not write much in the meantime. */
 void lsm_hold_compactions(struct lsm_db *db, bool held);
-bool lsm_compaction_is_due(const struct lsm_db *db);
 
 /* ---- Backpressure ----
  *
@@ -772,6 +771,9 @@ NK_MUST_CHECK enum nk_err lsm_copy_add(struct lsm_copy *copy, uint64_t size, str
  * until all reusable tables have been linked. */
 bool lsm_copy_links(const struct lsm_copy *copy);
 
+/* Returns whether the files of a previous copy have yet to be linked and removed. */
+bool lsm_copy_has_previous(const struct lsm_copy *copy);
+
 /* Links a batch of tables from the previous copies. May return NK_NO_SPACE, NK_BUSY or NK_IO. */
 NK_MUST_CHECK enum nk_err lsm_copy_link(struct lsm_copy *copy);
 
@@ -788,6 +790,10 @@ const struct lsm_fault *lsm_copy_fault(struct lsm_copy *copy);
  * is canceled and the durable data is unaffected. */
 void lsm_ingest(struct lsm_db *db, const char *directory);
 bool lsm_ingesting(const struct lsm_db *db);
+
+/* Returns the size of the tables of the last ingestion that no compaction has replaced yet. The
+ * call visits every table. */
+uint64_t lsm_ingested_bytes(const struct lsm_db *db);
 
 /* ---- Statistics ---- */
 

@@ -161,6 +161,19 @@ bool lsm_ingesting(const struct lsm_db *db)
     return db->ingest != NULL;
 }
 
+uint64_t lsm_ingested_bytes(const struct lsm_db *db)
+{
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &db->versions.current->levels[i];
+        for (size_t t = 0; t < level->count; t++) {
+            const struct lsm_table_meta *meta = lsm_table_meta(level->tables[t]);
+            bytes += meta->number < db->ingested_number_limit ? meta->size_bytes : 0;
+        }
+    }
+    return bytes;
+}
+
 /* Discards all previous contents of the database and installs the ingested version. */
 static void finish_ingest(struct lsm_db *db)
 {
@@ -176,6 +189,7 @@ static void finish_ingest(struct lsm_db *db)
     db->position = position;
     db->index_written = position.applied.index;
     db->batch_bytes = 0;
+    db->ingested_number_limit = atomic_load_explicit(&versions->number_next, memory_order_relaxed);
     lsm_db_finish_install(db, &position, &db->ingest->result);
     lsm_ingest_free(&db->ingest);
     lsm_db_update_score(db);

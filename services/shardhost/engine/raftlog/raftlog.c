@@ -389,6 +389,16 @@ bool raftlog_oldest_holder(const struct raftlog *log, bool (*skip)(void *ctx, ui
     return true;
 }
 
+uint64_t raftlog_held_bytes(const struct raftlog *log, bool (*skip)(void *ctx, uint32_t shard),
+                            void *ctx)
+{
+    const struct raftlog_hold *hold = raftlog_index_oldest_hold(&log->segment_index, skip, ctx);
+    return hold != NULL
+               ? raftlog_index_closed_bytes_from(&log->segment_index, hold->segment->sequence) +
+                     log->end.offset
+               : 0;
+}
+
 uint64_t raftlog_projected_bytes(const struct raftlog *log, uint64_t round_bytes)
 {
     return raftlog_index_projected_bytes(&log->segment_index, log->end.offset, round_bytes);
@@ -399,6 +409,11 @@ uint64_t raftlog_projected_bytes(const struct raftlog *log, uint64_t round_bytes
 void raftlog_set_retained_max(struct raftlog *log, uint64_t bytes)
 {
     log->segment_index.retained_max = bytes;
+}
+
+uint64_t raftlog_retained_max(const struct raftlog *log)
+{
+    return log->segment_index.retained_max;
 }
 
 uint64_t raftlog_retained(const struct raftlog *log, size_t *out_segment_count)

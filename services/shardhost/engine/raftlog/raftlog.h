@@ -238,6 +238,11 @@ void raftlog_forget(struct raftlog *log, uint32_t shard);
 bool raftlog_oldest_holder(const struct raftlog *log, bool (*skip)(void *ctx, uint32_t shard),
                            void *ctx, uint32_t *out_shard, uint64_t *out_index);
 
+/* Returns the size of the segments that cannot be dropped until the shards for which `skip` returns
+ * false have released their entries. */
+uint64_t raftlog_held_bytes(const struct raftlog *log, bool (*skip)(void *ctx, uint32_t shard),
+                            void *ctx);
+
 /* Returns the size that the log would reach before its current segments can be dropped, if the
  * shards released their entries one by one, oldest first, at a pace at which all shards take
  * `round_bytes` of log growth. Segments that are retained only for followers are not counted. */
@@ -300,6 +305,7 @@ NK_MUST_CHECK enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *di
 /* Sets the maximum total size of the fully released segments to retain. The next group commit drops
  * any excess, oldest first, and drops further segments if the disk is full. */
 void raftlog_set_retained_max(struct raftlog *log, uint64_t bytes);
+uint64_t raftlog_retained_max(const struct raftlog *log);
 
 /* Returns the total size of the segments that are retained only for followers, and stores their
  * number in *out_segment_count. */

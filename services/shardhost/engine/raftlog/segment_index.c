@@ -621,6 +621,16 @@ raftlog_index_oldest_hold(const struct raftlog_segment_index *segment_index,
     return NULL;
 }
 
+uint64_t raftlog_index_closed_bytes_from(const struct raftlog_segment_index *segment_index,
+                                         uint64_t sequence)
+{
+    uint64_t bytes = 0;
+    NK_LIST_FOR_EACH (const struct raftlog_segment, segment, &segment_index->segments, link) {
+        bytes += segment->sequence >= sequence ? segment->length : 0;
+    }
+    return bytes;
+}
+
 uint64_t raftlog_index_projected_bytes(const struct raftlog_segment_index *segment_index,
                                        uint64_t newest_bytes, uint64_t round_bytes)
 {

@@ -216,6 +216,10 @@ const struct raftlog_hold *
 raftlog_index_oldest_hold(const struct raftlog_segment_index *segment_index,
                           bool (*skip)(void *ctx, uint32_t shard), void *ctx);
 
+/* Returns the total length of the closed segments from `sequence` on. */
+uint64_t raftlog_index_closed_bytes_from(const struct raftlog_segment_index *segment_index,
+                                         uint64_t sequence);
+
 /* Implements raftlog_projected_bytes. `newest_bytes` is the length of the newest segment. */
 uint64_t raftlog_index_projected_bytes(const struct raftlog_segment_index *segment_index,
                                        uint64_t newest_bytes, uint64_t round_bytes);

@@ -113,7 +113,14 @@ static uint64_t pin_backup(void)
 
 Test(shardhost_disk_space, a_backup_keeps_obsolete_tables_that_fit)
 {
+    /* A host retains its log from the start until its first periodic check. */
+    const struct disk_usage *usage = &((struct host *)node.role)->disk.usage;
     load_keys(KEYS_FOR_PERCENT(30));
+    cr_expect_geq(usage->pinned_bytes, DISK_BYTES / 4);
+    fake_env_advance(&node.fake, 1000);
+    test_host_settle(&node);
+    cr_expect_eq(usage->pinned_bytes, 0);
+
     (void)pin_backup();
     compact_shard();
     fake_env_advance(&node.fake, 1000);

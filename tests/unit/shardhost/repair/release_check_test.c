@@ -222,17 +222,15 @@ Test(shardhost_release_check, a_checkpoint_does_not_keep_obsolete_tables_in_the_
     test_cluster_close(&cluster);
 }
 
-Test(shardhost_release_check, a_nearly_full_disk_retains_a_snapshot_until_its_tables_change)
+Test(shardhost_release_check, a_nearly_full_disk_retains_a_snapshot_until_it_compacts_the_tables)
 {
     struct test_cluster cluster;
     open_with_outdated_follower(&cluster, VALUE_COUNT + 1);
     test_cluster_start(&cluster, 2);
     run_without_filling_disk(&cluster, 5000);
     cr_assert_not_null(replica_at(&cluster, 2)->installer.fetch);
-    cr_assert_eq(test_cluster_put(&cluster, test_cluster_leader(&cluster, 1000), "a", "1"), NK_OK);
-    test_cluster_run(&cluster, 200);
-    lsm_request_flush(replica_at(&cluster, 2)->db);
-    test_cluster_run(&cluster, 10);
+    lsm_request_compaction(replica_at(&cluster, 2)->db);
+    run_without_filling_disk(&cluster, 3000);
     cr_expect_null(replica_at(&cluster, 2)->installer.fetch);
     test_cluster_close(&cluster);
 }

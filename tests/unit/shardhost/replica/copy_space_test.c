@@ -268,40 +268,50 @@ Test(shardhost_copy_space, a_follower_gets_a_snapshot_although_the_first_one_yie
     test_cluster_close(&cluster);
 }
 
-/* The retained copy has hard links to the installed tables, so a compaction would free nothing. */
-Test(shardhost_copy_space, a_nearly_full_disk_deletes_an_installed_copy_before_it_compacts)
+/* The retained copy has hard links to the installed tables, so their compaction frees nothing. */
+Test(shardhost_copy_space, an_installed_copy_is_pinned_until_puts_need_its_space)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, 64 * SHARD_BYTES);
+    add_learner_on_host_2(&cluster, 0);
+    test_cluster_change_registry(&cluster, set_factor_to_two);
+    test_cluster_run(&cluster, 10000);
+    const struct host *host = host_at(&cluster, 2);
+    const struct replica *replica = host->by_shard[FIRST_SHARD];
+    cr_assert_not_null(replica->installer.fetch);
+    cr_expect_eq(host->disk.usage.pinned_bytes, 0);
+    lsm_request_compaction(replica->db);
+    test_cluster_run(&cluster, 1500);
+    cr_expect_gt(host->disk.usage.pinned_bytes, SHARD_BYTES * 9 / 10);
+
+    struct sim_fs *fs = cluster.hosts[2].fake.fs;
+    uint64_t limit_bytes = sim_fs_used_bytes(fs) + 4 * NK_MIB - SHARD_BYTES / 2;
+    sim_fs_limit_space(fs, limit_bytes);
+    sim_fs_set_foreign_bytes(fs, 32 * NK_MIB - limit_bytes);
+    test_cluster_run(&cluster, 1500);
+    cr_expect_null(replica->installer.fetch);
+    cr_expect_eq(host->disk.usage.pinned_bytes, 0);
+    cr_expect_not(condition_is_active(&host->disk.fullness));
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_copy_space, the_log_behind_a_stopped_replica_is_pinned)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
     test_cluster_kill(&cluster, 2);
-    cluster.hosts[0].fake.config.raft.entry_cache_bytes = 0;
-    for (size_t i = 0; i < 200; i++) {
-        cr_assert_eq(test_cluster_put(&cluster, 0, "a", test_host_long_value()), NK_OK);
-    }
-
-    /* The snapshot contains tables that are due for a compaction. */
-    struct lsm_db *source = host_at(&cluster, 0)->by_shard[TEST_HOST_SHARD]->db;
-    lsm_hold_compactions(source, true);
-    while (!lsm_compaction_is_due(source)) {
-        cr_assert_eq(test_cluster_put(&cluster, 0, "a", test_host_long_value()), NK_OK);
-    }
-    cluster.drops_snapshots = true;
+    cluster.hosts[2].fake.config.raft.segment_bytes = 256 * NK_KIB;
     test_cluster_start(&cluster, 2);
-    limit_spare_space(&cluster, SHARD_BYTES);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    test_cluster_run(&cluster, 1000);
+    const struct host *host = host_at(&cluster, 2);
+    cluster.drops_snapshots = true;
+    replica_stop_for_release(host->by_shard[TEST_HOST_SHARD]);
+    create_shard(&cluster, 2, 2 * VALUE_COUNT);
+    cr_expect_gt(host->disk.usage.pinned_bytes, SHARD_BYTES / 2);
     cluster.drops_snapshots = false;
-
-    /* Run the jobs here, so that the state can be checked between two ticks. */
-    struct fake_env *fake = &cluster.hosts[2].fake;
-    struct lsm_stats *stats = lsm_engine_stats(host_at(&cluster, 2)->engine);
-    cluster.disk_stalled[2] = true;
-    for (size_t ms = 0; nk_counter_get(&stats->compactions) == 0; ms++) {
-        cr_assert_lt(ms, 10000, "the installed tables were never compacted");
-        test_cluster_run(&cluster, 1);
-        (void)fake_env_run_jobs(fake);
-    }
-    cr_expect_eq(fake_env_metric(fake, "shardhost_snapshots_installed_total"), 1);
-    cr_expect_null(host_at(&cluster, 2)->by_shard[TEST_HOST_SHARD]->installer.fetch);
-    cluster.disk_stalled[2] = false;
+    test_cluster_run(&cluster, 10000);
+    cr_expect_eq(host->disk.usage.pinned_bytes, 0);
     test_cluster_close(&cluster);
 }
 
