@@ -7,8 +7,11 @@
 #include "services/shardhost/maintenance/keyspace_review.h"
 
 #include "common/base/alloc.h"
+#include "common/service/version.h"
 #include "proto/wire.h"
 #include "services/shardhost/maintenance/expiration.h"
+#include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/replica/disk_pressure.h"
 
 /* A shard revokes only abandoned leases for this long after it has become available, so that the
  * clients can renew the leases that have run out during an outage. It also applies after a leader
@@ -39,6 +42,11 @@ struct keyspace_review {
 
     /* No review is due before this monotonic time. */
     uint64_t due_us;
+
+    /* The monotonic times before which collections are not hastened again, and until which a
+     * replica may have compacted history that has not been collected. */
+    uint64_t hasten_us;
+    uint64_t uncollected_until_us;
 };
 
 static bool is_scheduled(const struct replica *replica)
@@ -101,6 +109,11 @@ void keyspace_review_schedule(struct replica *replica)
 {
     struct host *host = replica->host;
     struct replica_keyspaces *state = &replica->keyspaces;
+    if (kv_take_compaction(replica->kv)) {
+        /* The collection may have to wait for the previous one. */
+        host->keyspace_review->uncollected_until_us =
+            host_now_us(host) + 2 * KV_COLLECTION_DELAY_MS * NK_US_PER_MS;
+    }
     if (!replica->is_leader || !kv_has_keyspaces(replica->kv)) {
         return;
     }
@@ -256,6 +269,31 @@ static void review_keyspaces_done(struct nk_job *job)
     end_review(current);
 }
 
+bool keyspace_review_awaits_collection(const struct host *host)
+{
+    return host_now_us(host) < host->keyspace_review->uncollected_until_us;
+}
+
+/* Compacted history is dead data, so it is collected at once when the disks are filling up. */
+static bool should_collect_early(const struct host *host)
+{
+    return (lsm_engine_is_filling_up(host->engine) || disk_pressure_is_restricted(host)) &&
+           cluster_version_current(host) >= NK_VERSION_0_12;
+}
+
+/* Makes the reviews due that may find a collection. */
+static void hasten_collections(struct host *host)
+{
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_KEYSPACES) {
+        if (is_scheduled(replica) && replica->keyspaces.history_due_ms <=
+                                         replica_time_ms(replica) + KV_COLLECTION_DELAY_MS) {
+            replica->keyspaces.history_due_ms = 0;
+            host->keyspace_review->due_us = 0;
+        }
+    }
+    host->keyspace_review->hasten_us = host->tick_us + INTERVAL_US;
+}
+
 static void start_review(struct replica *replica)
 {
     struct host *host = replica->host;
@@ -269,6 +307,7 @@ static void start_review(struct replica *replica)
     current->review = (struct kv_keyspace_review){
         .now_ms = replica_time_ms(replica),
         .history_ms = host->config->etcd.history_ms,
+        .collects_early = should_collect_early(host),
         .checks_leases = lease_review_us(replica, host->tick_us) <= host->tick_us,
         .lease_limit_ms = host->tick_us < state->grace_until_us ? state->abandoned_before_ms : 0,
     };
@@ -290,6 +329,10 @@ static void start_review(struct replica *replica)
 uint64_t keyspace_review_tick(struct host *host)
 {
     struct keyspace_review *current = host->keyspace_review;
+    if (current->hasten_us <= host->tick_us && keyspace_review_awaits_collection(host) &&
+        should_collect_early(host)) {
+        hasten_collections(host);
+    }
     if (current->replica == NULL && current->due_us <= host->tick_us && !host->stopping) {
         current->due_us = UINT64_MAX;
         WORK_QUEUE_FOR_EACH (replica, host, WORK_KEYSPACES) {

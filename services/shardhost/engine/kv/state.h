@@ -45,6 +45,9 @@ struct kv {
     uint64_t changed_keyspaces;
     uint64_t lease_deadline_ms;
 
+    /* See kv_take_compaction. */
+    bool has_compacted;
+
     /* The ID of the local replica. */
     uint64_t replica;
 

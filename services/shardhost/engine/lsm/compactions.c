@@ -20,6 +20,11 @@
 
 /* ---- Picking ---- */
 
+bool lsm_engine_is_filling_up(const struct lsm_engine *engine)
+{
+    return engine->reclaim_cost > LSM_RECLAIM_COST_MAX;
+}
+
 static struct lsm_pick_settings settings_of(const struct lsm_engine *engine)
 {
     const struct lsm_options *options = &engine->options;
@@ -68,7 +73,7 @@ static void build_pick_input(const struct lsm_db *db, const struct lsm_table_met
     input->request = db->request;
     input->stagger = db->stagger;
     input->upper_max = db->engine->free_bytes / FREE_SHARE + 1;
-    input->overwrites = db->engine->reclaim_cost > LSM_RECLAIM_COST_MAX;
+    input->overwrites = lsm_engine_is_filling_up(db->engine);
 }
 
 static size_t count_idle_subcompaction_jobs(const struct lsm_db *db)

@@ -379,6 +379,9 @@ void lsm_engine_set_idle(struct lsm_engine *engine, bool is_idle);
  * data, the more the engine writes to reclaim deleted, expired and overwritten records. */
 void lsm_engine_set_space(struct lsm_engine *engine, uint64_t free_bytes, uint64_t spare_bytes);
 
+/* Returns whether the spare space is so small that dead records are reclaimed at a higher cost. */
+bool lsm_engine_is_filling_up(const struct lsm_engine *engine);
+
 /* Returns the number of bytes that compactions may currently write to reclaim one byte. */
 uint64_t lsm_engine_reclaim_cost(const struct lsm_engine *engine);
 

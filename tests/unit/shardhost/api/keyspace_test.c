@@ -429,3 +429,48 @@ Test(shardhost_keyspace, only_the_selected_puts_fail_on_full_disks)
     }
     test_cluster_close(&cluster);
 }
+
+Test(shardhost_keyspace, a_lease_is_renewed_on_full_disks)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    (void)cluster_response(&cluster, 0, send_write(&cluster.hosts[0], test_write_grant(1, 6)));
+    (void)cluster_response(
+        &cluster, 0, send_write(&cluster.hosts[0], WRITE({.put = "a", .value = "1", .lease = 1})));
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_limit_disk(&cluster, at, 75);
+    }
+    size_t at;
+    for (size_t i = 0; i < 10; i++) {
+        test_cluster_run(&cluster, 3000);
+        at = test_cluster_leader(&cluster, 1000);
+        write_message *renewal = test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1);
+        uint64_t id = send_write(&cluster.hosts[at], renewal);
+        cr_assert_str_eq(test_keyspace_format(cluster_response(&cluster, at, id)), "2:");
+    }
+    uint64_t id = send_write(&cluster.hosts[at], test_write_grant(2, 6));
+    cr_expect_str_eq(test_keyspace_format(cluster_response(&cluster, at, id)), "NO_SPACE");
+    id = send_read(&cluster.hosts[at], READ({.get = "a"}));
+    cr_expect_str_eq(test_keyspace_format(cluster_response(&cluster, at, id)), "2: [a=1@2]");
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_keyspace, compacted_history_is_collected_early_only_if_the_disks_lack_space)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *first = &cluster.hosts[0];
+    for (size_t i = 0; i < 3; i++) {
+        (void)cluster_response(&cluster, 0, send_write(first, WRITE({.put = "a", .value = "1"})));
+    }
+    (void)cluster_response(&cluster, 0,
+                           send_write(first, test_write_number(KEYSPACE_COMMAND(COMPACT), 4)));
+    for (size_t is_full = 0; is_full < 2; is_full++) {
+        test_cluster_limit_disk(&cluster, 2, is_full ? 75 : TEST_CLUSTER_NO_LIMIT);
+        test_cluster_run(&cluster, 4000);
+        uint64_t id = send_read(first, test_read_events(2, 0));
+        const char *result = test_keyspace_format(cluster_response(&cluster, 0, id));
+        cr_expect_eq(strcmp(result, "COMPACTED") == 0, is_full, "%s", result);
+    }
+    test_cluster_close(&cluster);
+}

@@ -41,8 +41,8 @@ void keyspace_restart_history(struct keyspace_meta *meta, int64_t revision);
 
 NK_MUST_CHECK enum nk_err keyspace_plan_compaction(struct keyspace_plan *plan, int64_t revision);
 
-/* Removes the next part of the compacted history, if a collection is due. */
-NK_MUST_CHECK enum nk_err keyspace_plan_collection(struct keyspace_plan *plan);
+/* Removes the next part of the compacted history, if a collection is due or `is_urgent` is set. */
+NK_MUST_CHECK enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_urgent);
 
 /* ---- Restores and imports (import.c) ---- */
 

@@ -19,7 +19,7 @@ static enum nk_err plan_update(struct keyspace_plan *plan, const write_message *
     case KEYSPACE_COMMAND(COMPACT):
         return keyspace_plan_compaction(plan, request->compact);
     case KEYSPACE_COMMAND(COLLECT):
-        return keyspace_plan_collection(plan);
+        return keyspace_plan_collection(plan, request->disk_full);
     case KEYSPACE_COMMAND(GRANT_LEASE):
         return keyspace_plan_grant(plan, request->grant_lease->id, request->grant_lease->ttl);
     case KEYSPACE_COMMAND(RENEW_LEASE):
@@ -182,6 +182,8 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
         kv->keyspace_change_index = version.index;
         kv->changed_keyspaces |= kv_keyspace_bit(nk_bytes_of_binary(request->keyspace));
     }
+    kv->has_compacted |= request->command_case == KEYSPACE_COMMAND(COMPACT) &&
+                         outcome->error == KEYSPACE_ERROR(NONE);
     if (outcome->is_replaced) {
         kv->lease_deadline_ms = 0;
     }
@@ -245,6 +247,13 @@ uint64_t kv_take_changed_keyspaces(struct kv *kv)
     uint64_t bits = kv->changed_keyspaces;
     kv->changed_keyspaces = 0;
     return bits;
+}
+
+bool kv_take_compaction(struct kv *kv)
+{
+    bool has_compacted = kv->has_compacted;
+    kv->has_compacted = false;
+    return has_compacted;
 }
 
 uint64_t kv_take_lease_deadline_ms(struct kv *kv)

@@ -75,10 +75,11 @@ static enum nk_err collect_event(struct keyspace_plan *plan, const struct keyspa
     return err;
 }
 
-enum nk_err keyspace_plan_collection(struct keyspace_plan *plan)
+enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_urgent)
 {
     struct keyspace_meta *meta = &plan->view.meta;
-    if (meta->collecting == meta->collected || plan->time.log_ms < meta->collect_at_ms) {
+    if (meta->collecting == meta->collected ||
+        (plan->time.log_ms < meta->collect_at_ms && !is_urgent)) {
         return NK_OK;
     }
     NK_ASSERT(meta->collected < meta->collecting);

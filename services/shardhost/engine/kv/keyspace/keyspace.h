@@ -57,6 +57,9 @@ uint64_t kv_keyspace_bit(struct nk_bytes name);
 /* Returns the bits of the keyspaces whose revision has risen since the previous call. */
 uint64_t kv_take_changed_keyspaces(struct kv *kv);
 
+/* Returns whether the history of a keyspace has been compacted since the previous call. */
+bool kv_take_compaction(struct kv *kv);
+
 /* Returns the earliest deadline of the leases that have been written since the previous call, or
  * UINT64_MAX. */
 uint64_t kv_take_lease_deadline_ms(struct kv *kv);
@@ -109,6 +112,10 @@ struct kv_keyspace_review {
     uint64_t now_ms;
     uint64_t history_ms;
     bool checks_leases;
+
+    /* Whether compacted history is collected without KV_COLLECTION_DELAY_MS. Replicas of version
+     * 0.11.0 would ignore such a collection. */
+    bool collects_early;
 
     /* If this is not 0, only the leases with earlier deadlines are revoked. */
     uint64_t lease_limit_ms;

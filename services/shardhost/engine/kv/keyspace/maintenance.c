@@ -95,7 +95,7 @@ static enum nk_err review_compaction(struct kv_keyspace_review *review, struct k
     return NK_OK;
 }
 
-/* A compaction waits for the previous collection, so there is at most one in every
+/* A compaction waits for the previous collection, so there is normally at most one in every
  * KV_COLLECTION_DELAY_MS. */
 static enum nk_err review_history(struct kv_keyspace_review *review, struct keyspace_view *view,
                                   struct nk_bytes name)
@@ -106,11 +106,13 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
     if (meta->collecting == meta->collected) {
         return review->history_ms != 0 ? review_compaction(review, view, name) : NK_OK;
     }
-    review->history_due_ms = nk_min_u64(review->history_due_ms, meta->collect_at_ms);
-    if (meta->collect_at_ms <= review->now_ms) {
+    uint64_t due_ms = review->collects_early ? 0 : meta->collect_at_ms;
+    review->history_due_ms = nk_min_u64(review->history_due_ms, due_ms);
+    if (due_ms <= review->now_ms) {
         write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
         command.command_case = KEYSPACE_COMMAND(COLLECT);
         command.collect = true;
+        command.disk_full = review->collects_early;
 
         /* A collection that has started gets several commands, because one for each review could
          * fall behind the writers of a long history. */
