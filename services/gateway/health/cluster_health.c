@@ -47,6 +47,9 @@ struct group {
     member_set lost;
     member_set following;
 
+    /* The members that are following the leader, or would be if their disks were not full. */
+    member_set up_to_date;
+
     /* For each member that is following the leader, the set of members to which it has a working
      * link. The set includes the member itself. */
     member_set linked[NK_REPORTED_MEMBERS_MAX];
@@ -173,7 +176,7 @@ static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t
 }
 
 static bool is_following(const struct evaluation *evaluation, uint32_t id,
-                         const struct nk_reported_member *member)
+                         const struct nk_reported_member *member, uint32_t ignored_conditions)
 {
     if (member->store == NK_REPORTED_UNKNOWN_STORE ||
         (member->flags & NK_REPORTED_FLAG(REPLICATING)) == 0) {
@@ -189,7 +192,8 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
     uint64_t store = evaluation->reports->registry.stores[member->store].store;
     return member->caught_up_us > progress_cutoff_us(evaluation, id, store) &&
            are_linked(evaluation, member->store, evaluation->reports->shards[id].leader) &&
-           !nk_node_conditions_block(host->conditions) && !is_corrupt(host, id);
+           !nk_node_conditions_block(host->conditions & ~ignored_conditions) &&
+           !is_corrupt(host, id);
 }
 
 static void build_group(const struct evaluation *evaluation, uint32_t id, struct group *group)
@@ -206,7 +210,9 @@ static void build_group(const struct evaluation *evaluation, uint32_t id, struct
         group->new_voters |= (member->flags & NK_REPORTED_FLAG(NEW_VOTER)) != 0 ? bit : 0;
         group->learners |= (member->flags & NK_REPORTED_FLAG(LEARNER)) != 0 ? bit : 0;
         group->lost |= lost ? bit : 0;
-        group->following |= is_following(evaluation, id, member) ? bit : 0;
+        group->following |= is_following(evaluation, id, member, 0) ? bit : 0;
+        group->up_to_date |=
+            is_following(evaluation, id, member, NK_CONDITION(DISK_FULL)) ? bit : 0;
     }
     for (size_t i = 0; i < group->count; i++) {
         for (size_t k = 0; k <= i && contains(group->following, i); k++) {
@@ -397,7 +403,7 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
             evaluation->added_risk[evaluation->stores[store].node]++;
         }
     }
-    evaluation->health->single_copy += set_size(group.following) <= 1;
+    evaluation->health->single_copy += set_size(group.up_to_date) <= 1;
     enum shard_replication replication = is_fully_replicated(&group)
                                              ? SHARD_REPLICATION_HEALTHY
                                              : SHARD_REPLICATION_UNDER_REPLICATED;

@@ -395,6 +395,17 @@ Test(cluster_health, the_registry_determines_the_expected_number_of_replicas)
     cr_expect_eq(health.single_copy, REPORTS_SHARDS);
 }
 
+Test(cluster_health, replicas_on_full_disks_still_count_as_copies)
+{
+    reports_init(&reports, 3, 3, "VVV", "VVV");
+    for (size_t i = 0; i < 3; i++) {
+        reports.stores[i].conditions = NK_CONDITION(DISK_FULL);
+    }
+    poll();
+    cr_expect_eq(health.under_replicated, ALL_SHARDS);
+    cr_expect_eq(health.single_copy, 0);
+}
+
 Test(cluster_health, an_absent_store_counts_even_without_replicas)
 {
     reports_init(&reports, 6, 3, "VVV", "VVVVV");
