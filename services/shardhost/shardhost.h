@@ -76,6 +76,9 @@ struct shardhost_store {
 
     /* NULL if the host has no copy of the cluster registry yet. */
     const struct nk_cluster_registry *registry;
+
+    /* The disk's reserve plus the space that is reserved for copies. */
+    uint64_t reserved_bytes;
 };
 
 void shardhost_inspect_store(const void *role, struct shardhost_store *out_store);

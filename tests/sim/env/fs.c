@@ -51,6 +51,7 @@ struct sim_fs {
     uint64_t power_failures;
     uint64_t io_faults;
     uint64_t space_faults;
+    uint64_t free_bytes_min;
 };
 
 /* ---- Fault injection ---- */
@@ -137,6 +138,14 @@ static bool has_space_for(const struct sim_fs *fs, const struct sim_inode *node,
     return used <= fs->space_limit && size - node->data.size <= fs->space_limit - used;
 }
 
+static void record_free_space(struct sim_fs *fs)
+{
+    if (fs->space_limit != UINT64_MAX) {
+        uint64_t free_bytes = fs->space_limit - nk_min_u64(space_used(fs), fs->space_limit);
+        fs->free_bytes_min = nk_min_u64(fs->free_bytes_min, free_bytes);
+    }
+}
+
 /* ---- File system interface ---- */
 
 static enum nk_err fs_open(void *ctx, const char *name, enum nk_fs_open mode,
@@ -217,6 +226,7 @@ static enum nk_err fs_pwrite(void *ctx, struct nk_file *file, uint64_t offset,
     }
     if (fault == NK_OK) {
         sim_data_write(&file->node->data, offset, bytes);
+        record_free_space(fs);
     } else if (file->incarnation == fs->incarnation && reaches_disk(fs) &&
                has_space_for(fs, file->node, offset + bytes.size)) {
         sim_data_write_partially(&file->node->data, offset, bytes, &fs->prng);
@@ -420,6 +430,7 @@ struct sim_fs *sim_fs_new(uint64_t seed)
     sim_tree_init(&fs->tree);
     nk_prng_init(&fs->prng, seed);
     fs->space_limit = UINT64_MAX;
+    fs->free_bytes_min = UINT64_MAX;
     fs->power_cut_operation = UINT64_MAX;
     return fs;
 }
@@ -510,6 +521,14 @@ size_t sim_fs_open_files(const struct sim_fs *fs)
 uint64_t sim_fs_used_bytes(const struct sim_fs *fs)
 {
     return space_used(fs);
+}
+
+uint64_t sim_fs_take_free_bytes_min(struct sim_fs *fs)
+{
+    record_free_space(fs);
+    uint64_t bytes = fs->free_bytes_min;
+    fs->free_bytes_min = UINT64_MAX;
+    return bytes;
 }
 
 void sim_fs_limit_space(struct sim_fs *fs, uint64_t bytes)

@@ -79,6 +79,9 @@ size_t sim_fs_open_files(const struct sim_fs *fs);
 /* Returns the total size of all files in bytes. */
 uint64_t sim_fs_used_bytes(const struct sim_fs *fs);
 
+/* Returns the lowest free space since the previous call, or UINT64_MAX if the disk has no limit. */
+uint64_t sim_fs_take_free_bytes_min(struct sim_fs *fs);
+
 /* Limits the total size of all files. The default, UINT64_MAX, means no limit. */
 void sim_fs_limit_space(struct sim_fs *fs, uint64_t bytes);
 

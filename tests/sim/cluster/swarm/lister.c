@@ -7,6 +7,7 @@
 #include "common/base/hash.h"
 #include "proto/binary.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
 /* The time for which a gateway may still regard a node as unreachable after a fault. */
@@ -33,6 +34,9 @@ struct lister {
     uint64_t processes;
     uint64_t replicas;
     uint64_t faulty_until_us;
+
+    /* For each node, the time until which its disk counts as short of space. */
+    uint64_t short_until_us[SIM_NODES_MAX];
 
     /* Set once the current listing has had a reason to lose its snapshot. */
     bool may_be_lost;
@@ -90,6 +94,35 @@ static void observe_faults(struct lister *lister, struct sim_world *world)
     lister->processes = hash;
 }
 
+/* Notes the nodes whose files have used reserved space since the last step. A shardhost may act on
+ * a shortage until its next measurement, a second later. */
+static void observe_disks(struct swarm *swarm)
+{
+    struct sim_world *world = swarm->scenario.world;
+    for (size_t i = 0; i < world->node_count; i++) {
+        struct machine *machine = &swarm->scenario.machines[i];
+        struct shardhost_store store = {0};
+        if (machine_shardhost(machine) != NULL) {
+            shardhost_inspect_store(machine_shardhost(machine), &store);
+        }
+        if (sim_fs_take_free_bytes_min(machine->node->fs) < store.reserved_bytes) {
+            swarm->lister->short_until_us[i] = world->now_us + SUSPICION_US;
+        }
+    }
+}
+
+static bool lacks_disk_space(const struct swarm *swarm, uint32_t shard)
+{
+    const struct sim_world *world = swarm->scenario.world;
+    for (size_t i = 0; i < world->node_count; i++) {
+        if (swarm->shards[shard].replicas[i].id != 0 &&
+            world->now_us < swarm->lister->short_until_us[i]) {
+            return true;
+        }
+    }
+    return false;
+}
+
 static bool has_reason_for_loss(const struct swarm *swarm)
 {
     const struct lister *lister = swarm->lister;
@@ -97,7 +130,8 @@ static bool has_reason_for_loss(const struct swarm *swarm)
 
     /* The clock of a node may run faster than simulated time. */
     bool has_paused = now_us - lister->used_us >= RETENTION_US / 10 * 9;
-    return now_us < lister->faulty_until_us || has_paused || swarm->has_small_disks ||
+    return now_us < lister->faulty_until_us || has_paused ||
+           lacks_disk_space(swarm, lister->shard) ||
            hash_replicas(swarm, lister->shard) != lister->replicas ||
            writers_is_being_restored(swarm, lister->shard);
 }
@@ -157,6 +191,7 @@ void lister_step(struct swarm *swarm)
     struct lister *lister = swarm->lister;
     struct sim_world *world = swarm->scenario.world;
     observe_faults(lister, world);
+    observe_disks(swarm);
     if (lister->call == NULL && world->now_us >= lister->next_call_us) {
         request_page(swarm);
     }
