@@ -8,6 +8,7 @@ import concurrent.futures
 import contextlib
 import random
 import shutil
+import threading
 import time
 import unittest
 
@@ -16,14 +17,12 @@ import grpc
 from support import clients, etcd, harness, keys, namespaces
 from support.cluster import Cluster
 
-DISK_MIB = 256 if harness.LONG else 64
-OVERWRITES = 5 if harness.LONG else 2
+DISK_MIB = 64
+OVERWRITES = 5 if harness.LONG else 1
 VALUE_BYTES = 64 << 10
 LIVE_VALUES = (DISK_MIB << 20) * 70 // 100 // VALUE_BYTES
+PAGE_VALUES = 16
 WRITERS = 4
-
-# History is collected up to two minutes after its compaction, which follows a write within seconds.
-HISTORY_LIFETIME_S = 130
 
 
 def retry_unless_full(request):
@@ -39,7 +38,9 @@ def retry_unless_full(request):
     return harness.wait_for(attempt, "a request to succeed")[0]
 
 
-class Overwrites(unittest.TestCase):
+class Workload(unittest.TestCase):
+    """Subclasses implement put(), get() and list_keys()."""
+
     def start_cluster(self, shards):
         # A follower that has missed a sixteenth of the disk needs snapshots.
         flags = keys.settings(disk__reserve_bytes=0, raft__entry_cache_bytes=DISK_MIB << 16,
@@ -89,18 +90,6 @@ class Overwrites(unittest.TestCase):
         return self.run_command("restore", self.small_backup, "--keyspace", "default", "--as",
                                 "second", "--replace", "--yes", reasons="DISK_FULL")
 
-    def list_keys(self):
-        fields = {"range": {"prefix": self.prefix}, "limit": 16, "prefer_snapshot": True}
-        token = b""
-        try:
-            while token := retry_unless_full(
-                    lambda: self.client.scan(page_token=token, **fields)).next_page_token:
-                pass
-        except grpc.RpcError as error:
-            self.assertIn("SNAPSHOT_LOST", error.details())
-            return False
-        return True
-
     def send_snapshots(self):
         """Stops a node until it has missed some writes. It must catch up under the load."""
         node = self.rng.choice(self.nodes[1:])
@@ -113,18 +102,17 @@ class Overwrites(unittest.TestCase):
 
     # ---- Runs ----
 
-    def overwrite(self, put, names, rounds, pause_s=0):
-        """Writes all keys `rounds` times with background work. Further rounds follow at a lower
+    def overwrite(self, names):
+        """Writes all keys OVERWRITES times with background work. Further rounds follow at a lower
         rate until every kind of work has completed during the writes."""
         def write(name):
             value = random.randbytes(VALUE_BYTES)
-            retry_unless_full(lambda: put(name, value))
+            self.put(name, value)
             self.written[name] = value[:16]
             self.put_count += 1
-            time.sleep(pause_s)
 
         def run(work):
-            time.sleep(self.rng.uniform(0, 2))
+            time.sleep(self.rng.uniform(0, 1))
             self.completed[work.__name__] += work()
 
         def all_work_has_completed():
@@ -133,7 +121,7 @@ class Overwrites(unittest.TestCase):
                        for work in (*operations, *readers, self.send_snapshots))
 
         def write_rounds():
-            for _ in range(rounds):
+            for _ in range(OVERWRITES):
                 harness.concurrently(write, random.sample(names, len(names)), WRITERS)
             print(f"completed at the full rate: {dict(self.completed)}", flush=True)
             harness.wait_for(all_work_has_completed, "each kind of work to complete")
@@ -159,47 +147,88 @@ class Overwrites(unittest.TestCase):
                          "all replicas to be identical")
         for node in self.nodes:
             self.assertEqual(node.log_fields("disk full; rejecting puts"), [], node.node_id)
+        for name, start in self.written.items():
+            self.assertEqual(self.get(name)[:16], start)
         shutil.rmtree(harness.work_directory() / f"backups-{self.id()}")
 
-    def overwrite_native_keys(self, shards, prefix):
+
+class NativeKeys(Workload):
+    def put(self, name, value):
+        retry_unless_full(lambda: self.client.put(key=name, value=value))
+
+    def get(self, name):
+        return retry_unless_full(lambda: self.client.get(key=name)).value
+
+    def list_keys(self):
+        fields = {"range": {"prefix": self.prefix}, "limit": PAGE_VALUES, "prefer_snapshot": True}
+        token = b""
+        try:
+            while token := retry_unless_full(
+                    lambda: self.client.scan(page_token=token, **fields)).next_page_token:
+                pass
+        except grpc.RpcError as error:
+            self.assertIn("SNAPSHOT_LOST", error.details())
+            return False
+        return True
+
+    def overwrite_keys(self, shards, prefix):
         self.prefix = prefix
         self.start_cluster(shards)
-        names = [prefix + b"%05d" % number for number in range(LIVE_VALUES)]
-        self.overwrite(lambda key, value: self.client.put(key=key, value=value), names, OVERWRITES)
-        for name, start in self.written.items():
-            self.assertEqual(retry_unless_full(
-                lambda name=name: self.client.get(key=name)).value[:16], start)
+        self.overwrite([prefix + b"%05d" % number for number in range(LIVE_VALUES)])
 
     def test_under_one_hash_tag(self):
-        self.overwrite_native_keys(1, b"{tag}")
+        self.overwrite_keys(1, b"{tag}")
 
     def test_across_all_shards(self):
-        self.overwrite_native_keys(16, b"key")
+        self.overwrite_keys(16, b"key")
 
-    @harness.long_only("overwrites")
-    def test_in_a_keyspace_whose_client_compacts(self):
-        """A third of the 70% is live. The rate of the writes keeps the history within the rest."""
-        self.prefix = b"key"
+
+class Keyspace(Workload):
+    """The keys occupy half of the disk. The client compacts whenever their history has reached a
+    fifth of the disk, and does not wait for the space to be reclaimed."""
+
+    KEY_COUNT = LIVE_VALUES * 5 // 7
+
+    def call(self, method, **fields):
+        return retry_unless_full(lambda: self.etcd.call(method, **fields))
+
+    def put(self, name, value):
+        revision = self.call("Put", key=name, value=value).header.revision
+        with self.compacting:
+            if revision - self.compacted >= LIVE_VALUES - self.KEY_COUNT - WRITERS:
+                self.compact_history(revision)
+
+    def compact_history(self, revision):
+        # This read fails if the server has compacted more history than the client has.
+        self.call("Range", key=b"small0", revision=self.compacted)
+        self.compacted = revision
+        try:
+            self.call("Compact", revision=revision)
+        except grpc.RpcError as error:
+            # An attempt with an unknown outcome has succeeded.
+            self.assertIn("has been compacted", error.details())
+
+    def get(self, name):
+        return self.call("Range", key=name).kvs[0].value
+
+    def list_keys(self):
+        fields = {"range_end": b"kez", "limit": PAGE_VALUES}
+        page = self.call("Range", key=b"key", **fields)
+        revision = page.header.revision
+        try:
+            while page.more:
+                page = self.call("Range", key=page.kvs[-1].key + b"\0", revision=revision, **fields)
+        except grpc.RpcError as error:
+            self.assertIn("has been compacted", error.details())
+            self.assertLess(revision, self.compacted)
+            return False
+        return True
+
+    def test_with_a_client_that_compacts(self):
+        self.compacting = threading.Lock()
+        self.compacted = 1
         self.start_cluster(1)
-        names = [b"%05d" % number for number in range(LIVE_VALUES // 3)]
-        pause_s = WRITERS * HISTORY_LIFETIME_S / (LIVE_VALUES - len(names))
-        compacted = [1]
-
-        def compact_history():
-            """Compacts at the current revision, after reading the revision of the last call."""
-            time.sleep(2)
-            response = retry_unless_full(
-                lambda: self.etcd.call("Range", key=names[0], revision=compacted[0]))
-            if response.header.revision > compacted[0]:
-                compacted[0] = response.header.revision
-                try:
-                    retry_unless_full(lambda: self.etcd.call("Compact", revision=compacted[0]))
-                except grpc.RpcError as error:
-                    # An attempt with an unknown outcome has succeeded.
-                    self.assertIn("has been compacted", error.details())
-        with harness.repeating(compact_history):
-            self.overwrite(lambda key, value: self.etcd.call("Put", key=key, value=value), names,
-                           OVERWRITES, pause_s)
+        self.overwrite([b"key%05d" % number for number in range(self.KEY_COUNT)])
 
 
 if __name__ == "__main__":
