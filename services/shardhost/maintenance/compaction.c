@@ -85,7 +85,8 @@ static void compaction_job_done(struct nk_job *job)
         replica->compaction.paused = true;
         disk_report_shortage(&host->disk, "flush or compaction");
     } else if (err == NK_OK || err == NK_NO_SPACE) {
-        set_tree_full(replica, err == NK_NO_SPACE);
+        /* While puts are waiting for space, the disk's own deadline decides whether it is full. */
+        set_tree_full(replica, err == NK_NO_SPACE && !disk_is_reclaiming(&host->disk));
         replica->compaction.paused = replica->compaction.paused || err == NK_NO_SPACE;
     }
     lsm_work_ended(replica->db, host_now_us(host));

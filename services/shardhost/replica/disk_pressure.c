@@ -112,7 +112,10 @@ static enum nk_err check_disks(const struct replica *replica, bool is_put, const
     if (!disk_pressure_is_restricted(replica->host)) {
         return NK_OK;
     }
-    bool local_accepts = disk_state(disk) < (is_put ? DISK_CRITICAL : DISK_EXHAUSTED);
+
+    /* A leader that is reclaiming space keeps its leadership, and needs its reserve to compact. */
+    bool local_accepts = is_put ? disk_state(disk) < DISK_CRITICAL && !disk_is_reclaiming(disk)
+                                : disk_state(disk) < DISK_EXHAUSTED;
     if (has_quorum(replica, is_put ? DISK_AVAILABLE : DISK_CRITICAL)) {
         /* If this disk is full, leadership is about to be transferred. */
         *out_message = disk->full ? "NOT_LEADER" : DISK_PRESSURE_WAITING_TEXT;

@@ -173,3 +173,20 @@ Test(shardhost_disk_pressure, writes_complete_under_all_disk_and_link_faults)
         }
     }
 }
+
+Test(shardhost_disk_pressure, puts_wait_for_a_leader_that_is_reclaiming_space)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct disk *disk = &((struct host *)cluster.hosts[0].role)->disk;
+    sim_fs_limit_space(cluster.hosts[0].fake.fs, 100 * NK_MIB);
+    disk_set_usage(disk, &(struct disk_usage){.pinned_bytes = 100 * NK_MIB});
+    disk_measure_space(disk);
+    uint64_t put = test_host_send_put(&cluster.hosts[0], "a", "1");
+    test_cluster_run(&cluster, 20);
+    cr_expect_null(test_host_reply(&cluster.hosts[0], put));
+    disk_measure_space(disk);
+    test_cluster_run(&cluster, 20);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_OK);
+    test_cluster_close(&cluster);
+}

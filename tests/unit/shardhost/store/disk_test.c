@@ -6,6 +6,7 @@
 #include "common/base/prng.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/engine/kv/command.h"
+#include "services/shardhost/replica/replica.h"
 #include "services/shardhost/host/host.h"
 
 #include "tests/unit/shardhost/test_host.h"
@@ -215,6 +216,26 @@ Test(shardhost_disk, only_puts_wait_while_space_is_being_reclaimed)
     disk_measure_space(&((struct host *)node.role)->disk);
     test_host_settle(&node);
     cr_expect_eq(test_host_err(&node, put), NK_OK);
+    test_host_close(&node);
+}
+
+Test(shardhost_disk, a_flush_may_run_out_of_space_while_space_is_being_reclaimed)
+{
+    struct test_host node;
+    open_small_disk(&node, 16 * NK_MIB);
+    (void)test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    struct host *host = node.role;
+    measure_before_large_flush(&node);
+
+    /* Keep the result of that measurement. */
+    host->disk.space_job_running = true;
+    sim_fs_limit_space(node.fake.fs, sim_fs_used_bytes(node.fake.fs));
+    lsm_request_flush(host->by_shard[node.shard]->db);
+    test_host_settle(&node);
+    cr_expect(lsm_work_is_paused(host->by_shard[node.shard]->db));
+    cr_expect_not(host->disk.full);
+    host->disk.space_job_running = false;
     test_host_close(&node);
 }
 
