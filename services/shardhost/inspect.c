@@ -102,6 +102,7 @@ void shardhost_inspect_store(const void *role, struct shardhost_store *out_store
         .cluster_id = identity_has_cluster(&host->identity) ? host->identity.cluster_id : NULL,
         .registry = membership_registry(host),
         .reserved_bytes = host->disk.reserve_bytes + host->disk.usage.reserved_bytes,
+        .headroom_bytes = host->disk.headroom_bytes,
     };
 }
 

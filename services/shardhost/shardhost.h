@@ -79,6 +79,9 @@ struct shardhost_store {
 
     /* The disk's reserve plus the space that is reserved for copies. */
     uint64_t reserved_bytes;
+
+    /* The space above the reserve without the obsolete files, at the last measurement. */
+    int64_t headroom_bytes;
 };
 
 void shardhost_inspect_store(const void *role, struct shardhost_store *out_store);

@@ -541,6 +541,13 @@ void sim_fs_set_foreign_bytes(struct sim_fs *fs, uint64_t bytes)
     fs->foreign_bytes = bytes;
 }
 
+void sim_fs_take_space(struct sim_fs *fs, uint64_t bytes)
+{
+    NK_ASSERT(bytes <= fs->space_limit);
+    fs->space_limit -= bytes;
+    fs->foreign_bytes += bytes;
+}
+
 void sim_fs_add_space(struct sim_fs *fs, uint64_t bytes)
 {
     fs->space_limit += bytes < UINT64_MAX - fs->space_limit ? bytes : 0;

@@ -88,6 +88,9 @@ void sim_fs_limit_space(struct sim_fs *fs, uint64_t bytes);
 /* Adds space that other users of a limited disk occupy to the capacity that it reports. */
 void sim_fs_set_foreign_bytes(struct sim_fs *fs, uint64_t bytes);
 
+/* Lowers a space limit by `bytes`, by adding foreign data. */
+void sim_fs_take_space(struct sim_fs *fs, uint64_t bytes);
+
 /* Raises a space limit by `bytes`, by deleting foreign data if possible. */
 void sim_fs_add_space(struct sim_fs *fs, uint64_t bytes);
 

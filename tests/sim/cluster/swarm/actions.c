@@ -12,8 +12,13 @@
 #define CAPACITY_BYTES (40 * WORKLOAD_BYTES)
 #define RESERVE_BYTES  (CAPACITY_BYTES / 8)
 
-/* A disk with more dead records is not enlarged, because the shardhost must reclaim them. */
-#define DEAD_BYTES_MAX (WORKLOAD_BYTES / 4)
+/* A disk without space may not keep more dead records for longer than RECLAIM_MS. */
+#define DEAD_BYTES_MAX (WORKLOAD_BYTES / 8)
+#define RECLAIM_MS     10000
+
+/* The headroom that remains while the ballast is overwritten. It must hold the active log segment,
+ * a table that is written during a measurement, and the new keys of the other clients. */
+#define TIGHT_BYTES    (WORKLOAD_BYTES / 2)
 
 /* The shardhosts measure their disks once per second. */
 #define MEASURED_MS    1100
@@ -241,15 +246,63 @@ void actions_shrink_disks(struct swarm *swarm)
     (void)scenario_wait_random(scenario, MEASURED_MS, 1500);
 }
 
+static int64_t headroom_bytes(const struct machine *machine)
+{
+    struct shardhost_store store = {0};
+    if (machine_shardhost(machine) != NULL) {
+        shardhost_inspect_store(machine_shardhost(machine), &store);
+    }
+    return store.headroom_bytes;
+}
+
+static bool has_dead_data(const struct machine *machine)
+{
+    const void *role = machine_shardhost(machine);
+    return role != NULL && shardhost_dead_bytes(role) > DEAD_BYTES_MAX;
+}
+
+static bool has_reclaimed_space(struct swarm *swarm)
+{
+    machine_set members = swarm_members(swarm);
+    for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &members)) != NULL;) {
+        if (headroom_bytes(machine) < 0 && has_dead_data(machine)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Other files take most of the headroom for the duration, because the regular compactions would
+ * keep the dead records within WORKLOAD_BYTES. */
+void actions_overwrite_ballast(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    uint64_t taken_bytes[SIM_NODES_MAX] = {0};
+    size_t count = scenario->world->node_count;
+    for (size_t i = 0; i < count; i++) {
+        int64_t bytes = headroom_bytes(&scenario->machines[i]);
+        if (bytes > (int64_t)TIGHT_BYTES && bytes < (int64_t)CAPACITY_BYTES) {
+            taken_bytes[i] = (uint64_t)bytes - TIGHT_BYTES;
+            sim_fs_take_space(scenario->machines[i].node->fs, taken_bytes[i]);
+        }
+    }
+    writers_overwrite_ballast(swarm);
+    (void)swarm_await(swarm, RECLAIM_MS, writers_have_overwritten);
+    if (!swarm_await(swarm, RECLAIM_MS, has_reclaimed_space) && !scenario->world->failed) {
+        sim_fail(scenario->world, SIM_CHECK_SPACE, "a disk remains full of dead records");
+    }
+    for (size_t i = 0; i < count; i++) {
+        sim_fs_add_space(scenario->machines[i].node->fs, taken_bytes[i]);
+    }
+    (void)scenario_wait_random(scenario, MEASURED_MS, 1500);
+}
+
 void actions_enlarge_disks(struct swarm *swarm, machine_set machines)
 {
     swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
     for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &machines)) != NULL;) {
-        const void *role = machine_shardhost(machine);
-        uint64_t dead_bytes = role != NULL ? shardhost_dead_bytes(role) : 0;
-        if (dead_bytes > DEAD_BYTES_MAX) {
-            sim_trace(swarm->scenario.world, "disk-has-dead-data", machine->node->node_id,
-                      dead_bytes);
+        if (has_dead_data(machine)) {
+            sim_trace(swarm->scenario.world, "disk-has-dead-data", machine->node->node_id, 0);
             continue;
         }
         sim_trace(swarm->scenario.world, "enlarge-disk", machine->node->node_id, WORKLOAD_BYTES);

@@ -296,7 +296,7 @@ static void start_cluster(struct swarm *swarm)
     if (swarm_has(swarm, FEATURE_SMALL_DISKS) && scenario_wait_random(scenario, 1000, 2000)) {
         actions_shrink_disks(swarm);
         if (swarm_chance(swarm, 50)) {
-            writers_overwrite_ballast(swarm);
+            actions_overwrite_ballast(swarm);
         }
     }
 }

@@ -565,6 +565,9 @@ void actions_cause_outage(struct swarm *swarm);
 /* Leaves most members only slightly more free space than the clients need. */
 void actions_shrink_disks(struct swarm *swarm);
 
+/* Overwrites the ballast on small disks, and checks that they do not stay full of dead records. */
+void actions_overwrite_ballast(struct swarm *swarm);
+
 /* Adds about as much space to the disks as the clients need, which may not be enough for a
  * repair. Skips the disks on which dead records occupy a large part of that amount. */
 void actions_enlarge_disks(struct swarm *swarm, machine_set machines);
@@ -726,6 +729,7 @@ void writers_add_ballast(struct swarm *swarm, uint32_t shard, uint64_t bytes);
 
 /* Makes the clients overwrite those values about twice, which creates only dead records. */
 void writers_overwrite_ballast(struct swarm *swarm);
+bool writers_have_overwritten(struct swarm *swarm);
 
 /* Returns whether the clients have written their counters and their ballast. */
 bool writers_are_idle(struct swarm *swarm);

@@ -322,6 +322,16 @@ void writers_overwrite_ballast(struct swarm *swarm)
     }
 }
 
+bool writers_have_overwritten(struct swarm *swarm)
+{
+    for (uint32_t shard = 0; shard < swarm->total_shards; shard++) {
+        if (swarm->writers[shard].overwrite_count > 0) {
+            return false;
+        }
+    }
+    return true;
+}
+
 /* ---- Scans ---- */
 
 static void send_scan(struct swarm *swarm, struct shard_writer *writer)
