@@ -624,7 +624,6 @@ static enum nk_err shardhost_init(const struct nk_service_context *outer_context
         peer_addresses_connect(host);
         clock_anchors_open(host);
         clock_offsets_open(host);
-        scrub_load(host);
         err = startup_open_replicas(host, reason);
     }
     if (err == NK_OK) {
@@ -647,6 +646,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *outer_context
             /* The corrupt segment is deleted once its entries have been flushed. */
             log_truncation_request_flush(host);
         }
+        scrub_load(host);
         lost_data_load(host);
         missed_writes_load(host);
         set_aside_load(host);

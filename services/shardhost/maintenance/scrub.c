@@ -21,6 +21,10 @@ struct scrub {
     struct host *host;
     uint64_t due_us;
 
+    /* Set if the store has started with salvaged replicas. Such a host may not become ready before
+     * a recovery, which must know whether those replicas are corrupt. */
+    bool starts_at_once;
+
     /* The shard being scrubbed, and the number of its last verified table, or 0. */
     uint32_t shard;
     uint64_t table;
@@ -80,8 +84,8 @@ static void verify_table_done(struct nk_job *job)
     replica_unpin_tables(replica);
     lsm_checkpoint_end(&scrub->tables);
     nk_counter_add(&host->metrics.scrubbed_bytes, scrub->bytes);
-    scrub->due_us =
-        host_now_us(host) + PAUSE_US + scrub->bytes * NK_US_PER_SEC / VERIFICATION_BYTES_PER_S;
+    uint64_t pause_us = PAUSE_US + scrub->bytes * NK_US_PER_SEC / VERIFICATION_BYTES_PER_S;
+    scrub->due_us = host_now_us(host) + (replica_is_salvaged(replica) ? 0 : pause_us);
     if (scrub->err == NK_CORRUPT || scrub->err == NK_IO) {
         replica_quarantine(replica, scrub->err, "scrubbing", lsm_last_fault(replica->db));
     }
@@ -102,7 +106,8 @@ static bool has_tables_to_check(const struct replica *replica)
 uint64_t scrub_tick(struct host *host)
 {
     struct scrub *scrub = host->scrub;
-    if (scrub->tables != NULL || host->stopping || !readiness_was_ready(host)) {
+    if (scrub->tables != NULL || host->stopping ||
+        !(scrub->starts_at_once || readiness_was_ready(host))) {
         return UINT64_MAX;
     }
     if (host_now_us(host) < scrub->due_us) {
@@ -146,6 +151,9 @@ void scrub_load(struct host *host)
         nk_get_u32(saved.data + 4) < host->shard_count) {
         scrub->shard = nk_get_u32(saved.data + 4);
         scrub->table = nk_get_u64(saved.data + 8);
+    }
+    NK_LIST_FOR_EACH (const struct replica, replica, &host->replicas, link) {
+        scrub->starts_at_once |= replica_is_salvaged(replica);
     }
     start_pass(scrub, 0);
 }

@@ -7,6 +7,9 @@
  * The position is saved every ten seconds. After a restart, the pass starts at that position and
  * wraps around, so that frequent restarts do not leave the last shards unverified.
  *
+ * Salvaged replicas are verified at once and at full speed, because a recovery may be about to
+ * choose one of them.
+ *
  * All functions must be called on the event loop thread. */
 
 #include "common/env/worker.h"
@@ -19,7 +22,7 @@ struct host;
 uint64_t scrub_tick(struct host *host);
 
 /* Reads the saved position and schedules the first pass. Blocks on the disk, so call it only during
- * startup. */
+ * startup, after the replicas have been opened. */
 void scrub_load(struct host *host);
 
 void scrub_open(struct host *host);

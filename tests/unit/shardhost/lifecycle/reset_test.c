@@ -2,6 +2,7 @@
  * takes no part in its former group. */
 
 #include <criterion/criterion.h>
+#include <stdio.h>
 
 #include "common/registry/registry_file.h"
 #include "services/shardhost/lifecycle/lost_data.h"
@@ -129,6 +130,28 @@ Test(shardhost_reset, keeps_the_entries_after_a_power_failure_at_any_point)
     }
     node->fake.fs = fs;
     node->fake.env.fs = sim_fs_handle(fs);
+    test_cluster_close(&cluster);
+}
+
+static void corrupt_table(struct test_host *node)
+{
+    char tree[64];
+    replica_directory(node->shard, tree, sizeof tree);
+    char path[96];
+    (void)snprintf(path, sizeof path, "%s/0000000001.sst", tree);
+    sim_fs_flip_bits(node->fake.fs, path, 0, 1);
+}
+
+/* The node cannot become ready before a recovery, which must not prefer the corrupt replica. */
+Test(shardhost_reset, verifies_the_salvaged_tables_before_it_is_ready)
+{
+    struct test_cluster cluster;
+    (void)open_and_corrupt(&cluster);
+    corrupt_table(&cluster.hosts[VICTIM]);
+    reset_and_start(&cluster);
+    test_cluster_run(&cluster, 1000);
+    cr_expect(replica_is_salvaged(victim_replica(&cluster)));
+    cr_expect_neq(victim_replica(&cluster)->state, REPLICA_RUNNING);
     test_cluster_close(&cluster);
 }
 
