@@ -144,7 +144,8 @@ static void load_extents(struct lost_data *lost)
     nk_text_init(&reason, memory, sizeof memory);
     struct remains remains;
     remains_init(&remains, &(struct remains_options){.context = host->context,
-                                                     .registry = membership_registry(host)});
+                                                     .registry = membership_registry(host),
+                                                     .omit_commands = true});
     enum nk_err err = remains_add_earlier_stores(&remains, lost->directory, &reason);
     if (err != NK_OK) {
         nk_log_warn(&host->env->log, "shardhost", "failed to read the data of a previous store",

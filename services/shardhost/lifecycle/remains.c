@@ -224,7 +224,12 @@ static void replay_record(void *visitor, const struct raftlog_record *record)
         shard->continuity = bridges_gap(shard, record) ? REMAINS_CONTINUOUS : REMAINS_BROKEN;
     }
     if (record->kind != RAFTLOG_ENTRY || shard->continuity == REMAINS_CONTINUOUS) {
-        replay_add(&shard->replay, record);
+        struct raftlog_record added = *record;
+        if (remains->options.omit_commands && record->entry_kind == RAFT_ENTRY_COMMAND) {
+            added.entry_kind = RAFT_ENTRY_NOOP;
+            added.payload = (struct nk_bytes){0};
+        }
+        replay_add(&shard->replay, &added);
     }
 }
 

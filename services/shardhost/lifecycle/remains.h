@@ -21,6 +21,10 @@ struct remains_options {
 
     /* Whether every table is read. Otherwise, tables count as intact if they can be opened. */
     bool verify_tables;
+
+    /* Set if only the positions are needed. The commands are then not held in memory, because the
+     * remains of a shard without tables can include the whole log. */
+    bool omit_commands;
 };
 
 /* How the entries that are being read relate to the last gap in the log. */

@@ -6,6 +6,7 @@
 
 #include "common/registry/registry_file.h"
 #include "services/shardhost/lifecycle/lost_data.h"
+#include "services/shardhost/lifecycle/remains.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/salvage/salvage.h"
 
@@ -171,6 +172,27 @@ Test(shardhost_reset, a_salvage_takes_a_deleted_replica_from_the_lost_directory)
                  last);
     salvage_and_start(&cluster);
     cr_expect_eq(last_index(&cluster), last);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_reset, determines_the_positions_of_lost_data_without_holding_its_commands)
+{
+    struct test_cluster cluster;
+    raft_index last = open_and_corrupt(&cluster);
+    reset_and_start(&cluster);
+    char memory[512];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct remains remains;
+    remains_init(&remains, &(struct remains_options){.context = victim_of(&cluster)->context,
+                                                     .omit_commands = true});
+    cr_assert_eq(remains_add_earlier_stores(&remains, LOST_DIRECTORY, &reason), NK_OK, "%s",
+                 memory);
+    const struct shard_remains *shard = &remains.shards[cluster.hosts[VICTIM].shard];
+    cr_expect_eq(remains_last_position(shard).index, last);
+    cr_expect_gt(shard->replay.count, 0);
+    cr_expect_eq(shard->replay.payloads.size, 0);
+    remains_deinit(&remains);
     test_cluster_close(&cluster);
 }
 
