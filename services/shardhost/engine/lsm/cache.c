@@ -166,6 +166,8 @@ void lsm_cached_release(struct lsm_cached **block)
     uint32_t before = atomic_fetch_sub_explicit(&(*block)->references, 1, memory_order_acq_rel);
     NK_ASSERT(before > 0);
     if (before == 1) {
+        /* The analyzer does not count references, so it assumes that every release frees. */
+        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc) */
         nk_free(*block);
     }
     *block = NULL;
