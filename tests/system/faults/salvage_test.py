@@ -445,7 +445,7 @@ class Clusters(unittest.TestCase):
         wait_joining(*cluster.nodes)
         return cluster
 
-    def test_logs_that_are_mounted_again_are_salvaged(self):
+    def test_logs_that_are_put_back_are_salvaged(self):
         cluster = self.start_without_logs()
         for node in cluster.nodes:
             self.assertEqual(node.stop(), 0)
