@@ -274,7 +274,7 @@ bool keyspace_review_awaits_collection(const struct host *host)
     return host_now_us(host) < host->keyspace_review->uncollected_until_us;
 }
 
-/* Compacted history is dead data, so it is collected at once when the disks are filling up. */
+/* Compacted history is dead data, so it is collected early when the disks are filling up. */
 static bool should_collect_early(const struct host *host)
 {
     return (lsm_engine_is_filling_up(host->engine) || disk_pressure_is_restricted(host)) &&

@@ -385,15 +385,21 @@ static write_message *delete_or_put(void)
                  {.guard = -1, .put = "a", .value = "2"});
 }
 
-/* The disk has 32 MiB, of which 4 MiB are reserved, and 1 MiB is the margin for writes. */
+/* Gives the disk a size of 32 MiB, of which 4 MiB are reserved, and has it measured. */
+static void limit_free_space(struct test_host *node, uint64_t free_bytes)
+{
+    uint64_t limit_bytes = sim_fs_used_bytes(node->fake.fs) + free_bytes;
+    sim_fs_limit_space(node->fake.fs, limit_bytes);
+    sim_fs_set_foreign_bytes(node->fake.fs, 32 * NK_MIB - limit_bytes);
+    run_for(node, 1100);
+}
+
+/* The margin for writes is 1 MiB. */
 Test(shardhost_keyspace, an_import_leaves_the_last_space_to_the_clients)
 {
     struct test_host node;
     test_host_open_leading(&node);
-    uint64_t limit_bytes = sim_fs_used_bytes(node.fake.fs) + 4 * NK_MIB + NK_MIB / 2;
-    sim_fs_limit_space(node.fake.fs, limit_bytes);
-    sim_fs_set_foreign_bytes(node.fake.fs, 32 * NK_MIB - limit_bytes);
-    run_for(&node, 1100);
+    limit_free_space(&node, 4 * NK_MIB + NK_MIB / 2);
     Norikv__Internal__V1__KeyspaceChunk chunk = NORIKV__INTERNAL__V1__KEYSPACE_CHUNK__INIT;
     chunk.revision = 1;
     write_message import = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
@@ -473,4 +479,22 @@ Test(shardhost_keyspace, compacted_history_is_collected_early_only_if_the_disks_
         cr_expect_eq(strcmp(result, "COMPACTED") == 0, is_full, "%s", result);
     }
     test_cluster_close(&cluster);
+}
+
+/* A watch that keeps up is still one poll behind when a client compacts the newest revision. */
+Test(shardhost_keyspace, an_early_collection_waits_for_the_requests_in_progress)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    for (size_t i = 0; i < 3; i++) {
+        (void)await_result(&node, send_write(&node, WRITE({.put = "a", .value = "1"})));
+    }
+    limit_free_space(&node, 3 * NK_MIB);
+    (void)await_result(&node, send_write(&node, test_write_number(KEYSPACE_COMMAND(COMPACT), 4)));
+    for (size_t is_late = 0; is_late < 2; is_late++) {
+        run_for(&node, KV_EARLY_COLLECTION_DELAY_MS - 200);
+        const char *result = await_result(&node, send_read(&node, test_read_events(2, 0)));
+        cr_expect_eq(strcmp(result, "COMPACTED") == 0, is_late, "%s", result);
+    }
+    test_host_close(&node);
 }

@@ -41,8 +41,11 @@ void keyspace_restart_history(struct keyspace_meta *meta, int64_t revision);
 
 NK_MUST_CHECK enum nk_err keyspace_plan_compaction(struct keyspace_plan *plan, int64_t revision);
 
-/* Removes the next part of the compacted history, if a collection is due or `is_urgent` is set. */
-NK_MUST_CHECK enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_urgent);
+/* Returns the log time at which the scheduled collection is due. */
+uint64_t keyspace_collection_due_ms(const struct keyspace_meta *meta, bool is_early);
+
+/* Removes the next part of the compacted history, if a collection is due. */
+NK_MUST_CHECK enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_early);
 
 /* ---- Restores and imports (import.c) ---- */
 

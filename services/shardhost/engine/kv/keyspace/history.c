@@ -75,11 +75,17 @@ static enum nk_err collect_event(struct keyspace_plan *plan, const struct keyspa
     return err;
 }
 
-enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_urgent)
+uint64_t keyspace_collection_due_ms(const struct keyspace_meta *meta, bool is_early)
+{
+    uint64_t skipped_ms = is_early ? KV_COLLECTION_DELAY_MS - KV_EARLY_COLLECTION_DELAY_MS : 0;
+    return meta->collect_at_ms - nk_min_u64(skipped_ms, meta->collect_at_ms);
+}
+
+enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_early)
 {
     struct keyspace_meta *meta = &plan->view.meta;
     if (meta->collecting == meta->collected ||
-        (plan->time.log_ms < meta->collect_at_ms && !is_urgent)) {
+        plan->time.log_ms < keyspace_collection_due_ms(meta, is_early)) {
         return NK_OK;
     }
     NK_ASSERT(meta->collected < meta->collecting);

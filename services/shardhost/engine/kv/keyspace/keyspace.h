@@ -14,8 +14,10 @@ struct kv_reader;
 struct keyspace_outcome;
 
 /* The time for which compacted revisions remain readable for the requests in progress. It affects
- * the records, so it is part of the command format. */
-#define KV_COLLECTION_DELAY_MS ((uint64_t)60000)
+ * the records, so it is part of the command format. The shorter time applies if a disk needs the
+ * space. It covers the next page or poll of a client that keeps up, and puts can wait that long. */
+#define KV_COLLECTION_DELAY_MS       ((uint64_t)60000)
+#define KV_EARLY_COLLECTION_DELAY_MS ((uint64_t)1000)
 
 /* The part of the state image that all keyspaces of a shard share. */
 struct kv_keyspaces {
@@ -113,7 +115,7 @@ struct kv_keyspace_review {
     uint64_t history_ms;
     bool checks_leases;
 
-    /* Whether compacted history is collected without KV_COLLECTION_DELAY_MS. Replicas of version
+    /* Whether compacted history is collected after KV_EARLY_COLLECTION_DELAY_MS. Replicas of version
      * 0.11.0 would ignore such a collection. */
     bool collects_early;
 

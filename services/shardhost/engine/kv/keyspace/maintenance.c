@@ -106,7 +106,7 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
     if (meta->collecting == meta->collected) {
         return review->history_ms != 0 ? review_compaction(review, view, name) : NK_OK;
     }
-    uint64_t due_ms = review->collects_early ? 0 : meta->collect_at_ms;
+    uint64_t due_ms = keyspace_collection_due_ms(meta, review->collects_early);
     review->history_due_ms = nk_min_u64(review->history_due_ms, due_ms);
     if (due_ms <= review->now_ms) {
         write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
