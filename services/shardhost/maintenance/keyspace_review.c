@@ -274,11 +274,25 @@ bool keyspace_review_awaits_collection(const struct host *host)
     return host_now_us(host) < host->keyspace_review->uncollected_until_us;
 }
 
-/* Compacted history is dead data, so it is collected early when the disks are filling up. */
-static bool should_collect_early(const struct host *host)
+/* Returns whether early_bytes_min might be nonzero for any shard. This check is cheap. */
+static bool may_collect_early(const struct host *host)
 {
     return (lsm_engine_is_filling_up(host->engine) || disk_pressure_is_restricted(host)) &&
            cluster_version_current(host) >= NK_VERSION_0_12;
+}
+
+/* Returns the size from which a keyspace is collected early, or 0 for no keyspace. An early
+ * collection cancels slow watches, so it is limited to the history whose space matters. */
+static uint64_t early_bytes_min(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    if (!may_collect_early(host)) {
+        return 0;
+    }
+    if (host->disk.headroom_bytes <= 0 || disk_pressure_restricts_member(replica)) {
+        return 1;
+    }
+    return lsm_engine_is_filling_up(host->engine) ? (uint64_t)host->disk.headroom_bytes : 0;
 }
 
 /* Makes the reviews due that may find a collection. */
@@ -307,7 +321,7 @@ static void start_review(struct replica *replica)
     current->review = (struct kv_keyspace_review){
         .now_ms = replica_time_ms(replica),
         .history_ms = host->config->etcd.history_ms,
-        .collects_early = should_collect_early(host),
+        .early_bytes_min = early_bytes_min(replica),
         .checks_leases = lease_review_us(replica, host->tick_us) <= host->tick_us,
         .lease_limit_ms = host->tick_us < state->grace_until_us ? state->abandoned_before_ms : 0,
     };
@@ -330,7 +344,7 @@ uint64_t keyspace_review_tick(struct host *host)
 {
     struct keyspace_review *current = host->keyspace_review;
     if (current->hasten_us <= host->tick_us && keyspace_review_awaits_collection(host) &&
-        should_collect_early(host)) {
+        may_collect_early(host)) {
         hasten_collections(host);
     }
     if (current->replica == NULL && current->due_us <= host->tick_us && !host->stopping) {

@@ -77,6 +77,18 @@ bool disk_pressure_is_restricted(const struct host *host)
     return disk_state(&host->disk) != DISK_AVAILABLE || peers_any_disk_restricted(host->peers);
 }
 
+bool disk_pressure_restricts_member(const struct replica *replica)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < members->count; i++) {
+        enum disk_state state = disk_state_for_votes(replica, &members->members[i]);
+        if (state != DISK_AVAILABLE && state != DISK_UNRESPONSIVE) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Appends the nodes whose disk states are between `best` and `worst`. `separator` precedes the
  * first node. */
 static void append_nodes(const struct replica *replica, enum disk_state best, enum disk_state worst,

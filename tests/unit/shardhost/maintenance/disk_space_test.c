@@ -8,12 +8,15 @@
 #include "services/shardhost/repair/data_hash.h"
 
 #include "tests/unit/shardhost/test_host.h"
+#include "tests/unit/shardhost/test_keyspace.h"
 
 /* An eighth of the disk is reserved. */
 #define DISK_BYTES                (16 * NK_MIB)
 #define VALUE_BYTES               (16 * NK_KIB)
 
 #define KEYS_FOR_PERCENT(percent) (DISK_BYTES * (percent) / 100 / VALUE_BYTES)
+
+#define OP(name)                  NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
 static struct test_host node;
 static struct nk_prng prng;
@@ -100,6 +103,41 @@ Test(shardhost_disk_space, live_data_fills_the_disk_up_to_the_reserve)
     }
     cr_expect_eq(err, NK_NO_SPACE);
     cr_expect_geq(count, KEYS_FOR_PERCENT(78));
+}
+
+static void run_for(uint64_t span_ms)
+{
+    for (uint64_t i = 0; i < span_ms / 100; i++) {
+        fake_env_advance(&node.fake, 100);
+        test_host_settle(&node);
+    }
+}
+
+static void write_keyspace(write_message *request)
+{
+    request->keyspace = test_host_key(&node, "default");
+    uint64_t id = test_host_send_message(&node, OP(KEYSPACE_WRITE), &request->base);
+    test_host_settle(&node);
+    cr_assert_eq(test_host_err(&node, id), NK_OK);
+}
+
+/* Writes the revisions 2 to 4 of a small keyspace. */
+static void write_history(void)
+{
+    for (size_t i = 0; i < 3; i++) {
+        write_keyspace(test_write_txn(TEST_OPS({.put = "a", .value = "1"})));
+    }
+}
+
+Test(shardhost_disk_space, other_data_does_not_shorten_the_history_of_a_small_keyspace)
+{
+    write_history();
+    load_keys(KEYS_FOR_PERCENT(76));
+    write_keyspace(test_write_number(KEYSPACE_COMMAND(COMPACT), 4));
+    uint64_t entry_count = test_host_count_entries(&node);
+    run_for(3 * KV_EARLY_COLLECTION_DELAY_MS);
+    cr_assert(lsm_engine_is_filling_up(replica()->host->engine));
+    cr_expect_eq(test_host_count_entries(&node), entry_count);
 }
 
 static uint64_t pin_backup(void)

@@ -115,9 +115,9 @@ struct kv_keyspace_review {
     uint64_t history_ms;
     bool checks_leases;
 
-    /* Whether compacted history is collected after KV_EARLY_COLLECTION_DELAY_MS. Replicas of version
-     * 0.11.0 would ignore such a collection. */
-    bool collects_early;
+    /* If this is not 0, the keyspaces of at least this size are collected after
+     * KV_EARLY_COLLECTION_DELAY_MS. Replicas of version 0.11.0 would ignore such a collection. */
+    uint64_t early_bytes_min;
 
     /* If this is not 0, only the leases with earlier deadlines are revoked. */
     uint64_t lease_limit_ms;

@@ -106,13 +106,14 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
     if (meta->collecting == meta->collected) {
         return review->history_ms != 0 ? review_compaction(review, view, name) : NK_OK;
     }
-    uint64_t due_ms = keyspace_collection_due_ms(meta, review->collects_early);
+    bool is_early = review->early_bytes_min != 0 && meta->bytes >= review->early_bytes_min;
+    uint64_t due_ms = keyspace_collection_due_ms(meta, is_early);
     review->history_due_ms = nk_min_u64(review->history_due_ms, due_ms);
     if (due_ms <= review->now_ms) {
         write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
         command.command_case = KEYSPACE_COMMAND(COLLECT);
         command.collect = true;
-        command.disk_full = review->collects_early;
+        command.disk_full = is_early;
 
         /* A collection that has started gets several commands, because one for each review could
          * fall behind the writers of a long history. */
