@@ -24,9 +24,12 @@
 /* The disk is DISK_CRITICAL when less than the reserve divided by this value is free. */
 #define CRITICAL_DIVISOR    2
 
-/* If a disk has had no space for puts and its tables have not shrunk for this long, for example
+/* If a disk has had no space for puts and its data has not shrunk for this long, for example
  * because a quarantined replica pins the log, the disk is reported as full. */
 #define RECLAIM_TIMEOUT_US  (30 * NK_US_PER_SEC)
+
+/* The data has shrunk only if it has fallen by the reserve divided by this value. */
+#define PROGRESS_DIVISOR    1024
 
 /* Even if other files fill the disk beyond the high watermark, replicas may use the remaining space
  * divided by this value. A small cluster can therefore run on a large disk that is 90% full. */
@@ -124,15 +127,28 @@ bool disk_needs_pinned_space(const struct disk *disk)
     return disk->full || (disk->total_bytes > 0 && lacks_space(disk, bytes));
 }
 
+/* Updates `low_data_bytes`, and returns whether the data has fallen below it. Renewals keep adding
+ * records that compactions remove again, which must not count as progress. A larger increase stems
+ * from puts that a quorum has accepted, and the progress is then measured from the new size. */
+static bool track_data_size(struct disk *disk)
+{
+    uint64_t bytes = disk->usage.data_bytes;
+    bool has_shrunk = bytes + disk->reserve_bytes / PROGRESS_DIVISOR < disk->low_data_bytes;
+    if (has_shrunk || disk->reclaim_deadline_us == 0 ||
+        bytes > disk->low_data_bytes + disk->reserve_bytes / MEASURE_DIVISOR) {
+        disk->low_data_bytes = bytes;
+    }
+    return has_shrunk;
+}
+
 /* Updates `reclaim_deadline_us`, and returns whether the deadline has passed. */
 static bool track_reclaiming(struct disk *disk)
 {
     uint64_t now_us = nk_mono_us(&disk->context->env->clock);
-    uint64_t table_bytes = disk->usage.data_bytes - disk->usage.flush_bytes;
     bool is_repairing =
         disk->usage.repair_bytes > 0 && disk->usage.fetched_bytes > disk->fetched_bytes;
-    bool has_progressed = (table_bytes < disk->table_bytes || is_repairing) && !disk->below_reserve;
-    disk->table_bytes = table_bytes;
+    bool has_progressed = (track_data_size(disk) || is_repairing) && !disk->below_reserve;
+    disk->table_bytes = disk->usage.data_bytes - disk->usage.flush_bytes;
     disk->fetched_bytes = disk->usage.fetched_bytes;
     if (!lacks_space(disk, disk->usage.pinned_bytes + disk->usage.repair_bytes)) {
         disk->reclaim_deadline_us = 0;

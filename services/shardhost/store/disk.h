@@ -114,6 +114,9 @@ struct disk {
      * work must have freed some. Otherwise 0. */
     uint64_t reclaim_deadline_us;
 
+    /* The size below which the data must fall to postpone that time. */
+    uint64_t low_data_bytes;
+
     /* Set if puts are rejected because of `below_reserve`, `log_full` or `trees_full`. */
     bool full;
 

@@ -12,6 +12,7 @@
 
 /* An eighth of the disk is reserved. */
 #define DISK_BYTES                (16 * NK_MIB)
+#define RESERVE_BYTES             (DISK_BYTES / 8)
 #define VALUE_BYTES               (16 * NK_KIB)
 
 #define KEYS_FOR_PERCENT(percent) (DISK_BYTES * (percent) / 100 / VALUE_BYTES)
@@ -46,6 +47,22 @@ static struct replica *replica(void)
     return ((struct host *)node.role)->by_shard[node.shard];
 }
 
+/* Returns the name of a key, which is valid until the next call. */
+static const char *name_of(uint64_t number)
+{
+    static char name[24];
+    (void)snprintf(name, sizeof name, "k%05u", (unsigned)number);
+    return name;
+}
+
+static enum nk_err await_result(uint64_t id)
+{
+    for (test_host_settle(&node); test_host_reply(&node, id) == NULL; test_host_settle(&node)) {
+        fake_env_advance(&node.fake, 100);
+    }
+    return test_host_err(&node, id);
+}
+
 /* Writes an incompressible value, and waits for the result. */
 static enum nk_err put_value(uint64_t number)
 {
@@ -53,13 +70,7 @@ static enum nk_err put_value(uint64_t number)
     for (size_t i = 0; i + 1 < sizeof value; i++) {
         value[i] = (char)nk_prng_between(&prng, 1, 255);
     }
-    char key[24];
-    (void)snprintf(key, sizeof key, "k%05u", (unsigned)number);
-    uint64_t id = test_host_send_put(&node, key, value);
-    for (test_host_settle(&node); test_host_reply(&node, id) == NULL; test_host_settle(&node)) {
-        fake_env_advance(&node.fake, 100);
-    }
-    return test_host_err(&node, id);
+    return await_result(test_host_send_put(&node, name_of(number), value));
 }
 
 static void load_keys(uint64_t count)
@@ -138,6 +149,46 @@ Test(shardhost_disk_space, other_data_does_not_shorten_the_history_of_a_small_ke
     run_for(3 * KV_EARLY_COLLECTION_DELAY_MS);
     cr_assert(lsm_engine_is_filling_up(replica()->host->engine));
     cr_expect_eq(test_host_count_entries(&node), entry_count);
+}
+
+/* Lets another program take all but `free_bytes` of the free space. */
+static void leave_free(uint64_t free_bytes)
+{
+    compact_shard();
+
+    /* The host drops its log when it first lacks space. */
+    for (size_t i = 0; i < 3; i++) {
+        uint64_t limit_bytes = sim_fs_used_bytes(node.fake.fs) + free_bytes;
+        sim_fs_limit_space(node.fake.fs, limit_bytes);
+        sim_fs_set_foreign_bytes(node.fake.fs, DISK_BYTES - limit_bytes);
+        run_for(6000);
+    }
+}
+
+static enum nk_err touch_value(uint64_t number)
+{
+    Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
+    touch.key = test_host_key(&node, name_of(number));
+    touch.ttl_ms = 3600000;
+    return await_result(test_host_send_message(&node, OP(TOUCH), &touch.base));
+}
+
+/* After a recent compaction of history, only the lack of progress shows that the disk is full. */
+Test(shardhost_disk_space, renewals_do_not_count_as_reclaimed_space)
+{
+    write_history();
+    load_keys(KEYS_FOR_PERCENT(10));
+    write_keyspace(test_write_number(KEYSPACE_COMMAND(COMPACT), 4));
+    leave_free(RESERVE_BYTES * 3 / 4);
+    cr_assert(disk_is_reclaiming(&replica()->host->disk));
+    for (size_t i = 0; i < 7; i++) {
+        cr_assert_eq(touch_value(0), NK_OK);
+        lsm_request_flush(replica()->db);
+        run_for(5000);
+        compact_shard();
+        run_for(5000);
+    }
+    cr_expect(has_been_full());
 }
 
 static uint64_t pin_backup(void)
