@@ -25,19 +25,24 @@
 
 /* How far writes may run ahead of the LSM rate limit. Throttled writes resume at half of this
  * distance, so that a group commit batches many of them. */
-#define WRITE_AHEAD_US     (20 * NK_US_PER_MS)
+#define WRITE_AHEAD_US           (20 * NK_US_PER_MS)
 
 /* New writes are rejected once a proposal has waited this long for a quorum or a disk. */
-#define COMMIT_TIMEOUT_US  (5 * NK_US_PER_SEC)
+#define COMMIT_TIMEOUT_US        (5 * NK_US_PER_SEC)
 
 /* COMMIT_TIMEOUT_US is extended by this many round trips, because the send window needs that long
  * to grow to the size of a large entry. Only the round-trip time in excess of a LAN's is
  * counted. */
-#define COMMIT_ROUND_TRIPS 16
+#define COMMIT_ROUND_TRIPS       16
 
 /* A full disk accepts the touches of a request if their values have at most this total size. Locks
- * and registrations are far smaller, whereas rewriting large values would use up the reserve. */
-#define RENEWAL_BYTES_MAX  ((size_t)(16 * NK_KIB))
+ * and registrations are far smaller. */
+#define RENEWAL_BYTES_MAX        ((size_t)(16 * NK_KIB))
+
+/* Once half of the reserve is used, a touch must also have at most this size, and its keys must be
+ * about to expire. A client therefore cannot fill the disk by touching every key. */
+#define URGENT_RENEWAL_BYTES_MAX ((size_t)NK_KIB)
+#define URGENT_RENEWAL_MS        ((uint64_t)60000)
 
 struct write {
     /* Whether writes are waiting for the log or the LSM engine, so that new writes wait too. */
@@ -354,19 +359,32 @@ static void reject_deferred_writes(struct host *host)
 
 /* ---- Proposing ---- */
 
-/* Treats a request like a put if it touches large values, whose size is known once they have been
- * prefetched. Returns false if the request must wait or has been rejected. */
+/* Treats a request like a put unless its touches are renewals. The touched records are known once
+ * they have been prefetched. Returns false if the request must wait or has been rejected. */
 static bool admit_touches(const struct request *write, const struct kv_request *decoded)
 {
+    if (!decoded->has_touch) {
+        return true;
+    }
     struct replica *replica = write->replica;
     const char *message;
-    enum nk_err err =
-        decoded->has_touch ? disk_pressure_check_write(replica, true, &message) : NK_OK;
-    if (err == NK_OK || kv_rewrite_bytes(replica->kv, decoded) <= RENEWAL_BYTES_MAX) {
+    enum nk_err err = disk_pressure_check_write(replica, true, &message);
+    enum disk_state state = disk_pressure_state_after_flushes(replica);
+    if (err == NK_OK && state == DISK_AVAILABLE) {
+        return true;
+    }
+    bool is_critical = state == DISK_CRITICAL;
+    size_t bytes_max = is_critical ? URGENT_RENEWAL_BYTES_MAX : RENEWAL_BYTES_MAX;
+    uint64_t urgent_ms = replica_time_ms(replica) + URGENT_RENEWAL_MS;
+    if (kv_rewrite_bytes(replica->kv, decoded) <= bytes_max &&
+        (!is_critical || kv_touched_keys_expire_before(replica->kv, decoded, urgent_ms))) {
         return true;
     }
     if (err == NK_BUSY) {
         write_await_space(write);
+    } else if (err == NK_OK) {
+        /* The touches have outpaced the measurements of the disks. */
+        reject_write(write, NK_BUSY, DISK_PRESSURE_WAITING_TEXT);
     } else {
         reject_write(write, err, message);
     }

@@ -106,7 +106,8 @@ static void compaction_job_done(struct nk_job *job)
 
     /* The free space changes quickly if the inputs are pinned, and puts may be waiting for it. */
     disk_space_update(host);
-    if (host->disk.usage.pinned_bytes > 0 || disk_is_reclaiming(&host->disk)) {
+    if (host->disk.usage.pinned_bytes > 0 || disk_is_reclaiming(&host->disk) ||
+        (host->disk.full && err == NK_OK)) {
         disk_check_space(&host->disk);
     }
 }

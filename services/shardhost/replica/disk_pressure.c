@@ -164,6 +164,56 @@ enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put
     return err;
 }
 
+/* Returns the state that a disk with `spare_bytes` has after `pending_bytes` have been added. The
+ * reserve of a peer is assumed to equal that of this host. */
+static enum disk_state state_for_spare_bytes(const struct host *host, int64_t spare_bytes,
+                                             uint64_t pending_bytes)
+{
+    if (spare_bytes < (int64_t)pending_bytes - (int64_t)(host->disk.reserve_bytes / 2)) {
+        return DISK_CRITICAL;
+    }
+    return spare_bytes < (int64_t)pending_bytes ? DISK_FULL : DISK_AVAILABLE;
+}
+
+/* Returns the state of a peer's disk once the pending entries have been applied and flushed. */
+static enum disk_state disk_state_after_flushes(const struct replica *replica,
+                                                const struct raft_member *member)
+{
+    const struct host *host = replica->host;
+    struct peers_state state;
+    if (member->store == host->identity.store ||
+        !peers_state_of(host->peers, member->store, &state) || state.spare_bytes == 0) {
+        return DISK_AVAILABLE;
+    }
+    return state.disk_state == DISK_CRITICAL
+               ? DISK_CRITICAL
+               : state_for_spare_bytes(host, state.spare_bytes, host->totals.entry_bytes);
+}
+
+enum disk_state disk_pressure_state_after_flushes(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    const struct disk *disk = &host->disk;
+    if (!disk->nearly_full && !disk_pressure_is_restricted(host)) {
+        return DISK_AVAILABLE;
+    }
+
+    /* This host's disk counts even if a quorum seems to have space, because the reports of the
+     * peers are older. Each member may be accepting as much for the shards that it leads. */
+    uint64_t pending_bytes =
+        host->totals.entry_bytes * raft_current_configuration(replica->raft)->count;
+    if (disk_state(disk) != DISK_AVAILABLE &&
+        disk->free_bytes < disk->reserve_bytes / 2 + disk->usage.flush_bytes + pending_bytes) {
+        return DISK_CRITICAL;
+    }
+    enum disk_state state =
+        state_for_spare_bytes(host, copy_space_spare_bytes(host), pending_bytes);
+    while (state < DISK_CRITICAL && !has_quorum_by(replica, disk_state_after_flushes, state)) {
+        state++;
+    }
+    return state;
+}
+
 bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store)
 {
     struct peers_state state;

@@ -38,6 +38,11 @@ bool disk_pressure_restricts_member(const struct replica *replica);
 /* Returns whether disk_pressure_check_write might delay or reject a put. This check is cheap. */
 bool disk_pressure_may_delay_puts(const struct replica *replica);
 
+/* Returns the state, up to DISK_CRITICAL, in which the accepted writes will leave this host's disk
+ * or the disks that a quorum needs. Touches need this forecast, because they take up no space until
+ * they are flushed. */
+enum disk_state disk_pressure_state_after_flushes(const struct replica *replica);
+
 /* Returns whether the leader is withholding entries from the replica on `store`. The entries are
  * sent with a later heartbeat, once that disk has space or the quorum needs the replica. */
 bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store);

@@ -11,7 +11,8 @@
  * or a quarter of the reserve, whichever is larger. */
 #define NEARLY_FULL_BYTES   ((uint64_t)(64 * NK_MIB))
 
-/* Free space is measured again after the log has grown by the reserve divided by this value. */
+/* Free space is measured again after the log or the data has grown by the reserve divided by
+ * this value. */
 #define MEASURE_DIVISOR     16
 
 /* An I/O call that takes this long is considered stalled. */
@@ -91,6 +92,7 @@ void disk_check_space(struct disk *disk)
     /* On NK_BUSY, the next call retries. */
     if (nk_worker_submit(&disk->context->env->worker, NK_LANE_READ, &disk->space_job) == NK_OK) {
         disk->unmeasured_bytes = 0;
+        disk->measured_data_bytes = disk->usage.data_bytes;
         disk->obsolete_peak_bytes = disk->usage.obsolete_bytes;
         disk->space_job_running = true;
         job_counter_begin(disk->jobs);
@@ -208,8 +210,10 @@ static void apply_space_measurement(struct disk *disk)
 
 void disk_log_written(struct disk *disk, uint64_t bytes)
 {
+    /* The small log entry of a touch can add a large value to the data. */
     disk->unmeasured_bytes += bytes;
-    if (disk->unmeasured_bytes >= disk->reserve_bytes / MEASURE_DIVISOR) {
+    uint64_t added_bytes = saturating_subtract(disk->usage.data_bytes, disk->measured_data_bytes);
+    if (nk_max_u64(disk->unmeasured_bytes, added_bytes) >= disk->reserve_bytes / MEASURE_DIVISOR) {
         disk_check_space(disk);
     }
 }

@@ -88,8 +88,10 @@ struct disk {
     uint64_t free_bytes;
     uint64_t total_bytes;
 
-    /* The bytes that group commits have written since the last measurement. */
+    /* The bytes that group commits have written since the last measurement, and the size of the
+     * data when that measurement started. */
     uint64_t unmeasured_bytes;
+    uint64_t measured_data_bytes;
 
     /* The effective reserve. It is disk.reserve_bytes, or a quarter of the disk if that setting
      * exceeds half of the disk. The minimum is 64 MiB, or an eighth of a small disk. */
@@ -256,7 +258,8 @@ void disk_report_shortage(struct disk *disk, const char *operation);
 void disk_measure_space(struct disk *disk);
 
 /* Measures the free space on a worker. Call it once per second. A measurement also starts whenever
- * the log has grown by a part of the reserve, so that fast writers cannot exhaust the reserve. */
+ * the log or the data has grown by a part of the reserve, so that fast writers cannot exhaust the
+ * reserve. */
 void disk_check_space(struct disk *disk);
 void disk_log_written(struct disk *disk, uint64_t bytes);
 

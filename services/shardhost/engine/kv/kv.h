@@ -213,6 +213,11 @@ NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, const struct kv_request *re
  * applied are ignored. */
 size_t kv_rewrite_bytes(struct kv *kv, const struct kv_request *request);
 
+/* Returns whether all existing keys that the request touches are known to expire before the log
+ * time `time_ms`. Like kv_rewrite_bytes, it does not read from disk. */
+bool kv_touched_keys_expire_before(struct kv *kv, const struct kv_request *request,
+                                   uint64_t time_ms);
+
 /* The operations on a single key. The values are stored in sessions. */
 enum kv_key_op_type {
     KV_KEY_PUT = 1,

@@ -29,10 +29,17 @@ enum nk_err kv_prefetch(struct kv *kv, const struct kv_request *request, uint64_
     return out_keys->size > 0 ? NK_WOULD_BLOCK : NK_OK;
 }
 
-size_t kv_rewrite_bytes(struct kv *kv, const struct kv_request *request)
+/* The total size of the values that a request touches, and the latest of their expiry times. */
+struct touched {
+    size_t bytes;
+    uint64_t expire_at_ms;
+};
+
+static struct touched find_touched(struct kv *kv, const struct kv_request *request)
 {
     const struct kv_command *command = request->command;
     size_t bytes = 0;
+    uint64_t latest_ms = 0;
     struct nk_buf value = {0};
     for (size_t i = 0; i < command->op_count && bytes < KV_TOUCHED_BYTES_MAX; i++) {
         if (command->ops[i].type != KV_KEY_TOUCH) {
@@ -43,9 +50,24 @@ size_t kv_rewrite_bytes(struct kv *kv, const struct kv_request *request)
         kv_key_make(&key, KV_SPACE_USER, command->ops[i].key);
         enum nk_err err = lsm_get(kv->db, kv_key_bytes(&key), LSM_MEMORY, &entry, &value);
         bytes += err == NK_OK ? value.size : err == NK_NOT_FOUND ? 0 : NK_VALUE_BYTES_MAX;
+        if (err != NK_NOT_FOUND && (err != NK_OK || !entry.tombstone)) {
+            bool expires = err == NK_OK && entry.expire_at_ms != 0;
+            latest_ms = nk_max_u64(latest_ms, expires ? entry.expire_at_ms : UINT64_MAX);
+        }
     }
     nk_buf_deinit(&value);
-    return nk_min_size(bytes, KV_TOUCHED_BYTES_MAX);
+    return (struct touched){nk_min_size(bytes, KV_TOUCHED_BYTES_MAX), latest_ms};
+}
+
+size_t kv_rewrite_bytes(struct kv *kv, const struct kv_request *request)
+{
+    return find_touched(kv, request).bytes;
+}
+
+bool kv_touched_keys_expire_before(struct kv *kv, const struct kv_request *request,
+                                   uint64_t time_ms)
+{
+    return find_touched(kv, request).expire_at_ms < time_ms;
 }
 
 void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *out_keys)

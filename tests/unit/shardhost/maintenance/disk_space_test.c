@@ -191,6 +191,31 @@ Test(shardhost_disk_space, renewals_do_not_count_as_reclaimed_space)
     cr_expect(has_been_full());
 }
 
+/* Compactions are held, as if the client were much faster than they are. */
+Test(shardhost_disk_space, touches_leave_half_of_the_reserve_to_locks)
+{
+    node.fake.config.lsm.memtable_bytes = 512 * NK_KIB;
+    test_host_restart_cold(&node);
+    uint64_t count = KEYS_FOR_PERCENT(30);
+    load_keys(count);
+    cr_assert_eq(await_result(test_host_send_put_with_ttl(&node, name_of(count), 60000)), NK_OK);
+    leave_free(RESERVE_BYTES * 3 / 4);
+    lsm_hold_compactions(replica()->db, true);
+    uint64_t touched = 0;
+    while (touched < count && touch_value(touched) == NK_OK) {
+        touched++;
+    }
+    cr_expect_geq(touched, RESERVE_BYTES / 8 / VALUE_BYTES);
+    cr_expect_leq(touched, RESERVE_BYTES * 3 / 8 / VALUE_BYTES);
+
+    /* After its renewal, the lock is no longer about to expire. */
+    cr_expect_eq(touch_value(count), NK_OK);
+    cr_expect_neq(touch_value(count), NK_OK);
+    lsm_hold_compactions(replica()->db, false);
+    run_for(10000);
+    cr_expect_eq(touch_value(touched), NK_OK);
+}
+
 static uint64_t pin_backup(void)
 {
     uint64_t id;
