@@ -41,7 +41,7 @@
 /* An output table overlaps at most this many times table_bytes in the next level. */
 #define GRANDPARENT_TABLES_MAX 10
 
-/* Output is installed incrementally each time STEP_TABLES * table_bytes bytes have been written. */
+/* Output is normally installed each time STEP_TABLES * table_bytes bytes have been written. */
 #define STEP_TABLES            2
 
 /* ---- Creation and destruction ---- */
@@ -167,6 +167,7 @@ void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_optio
     compaction->versions = versions;
     compaction->options = options;
     compaction->pick = *pick;
+    compaction->step_bytes = STEP_TABLES * options->table_bytes;
     copy_pick_keys(compaction);
     compaction->time_ms = lsm_compaction_time_ms(options, &versions->durable);
     compaction->started_us = now_us;
@@ -489,7 +490,7 @@ static enum nk_err begin_step(struct lsm_subcompaction *sub)
 /* Merges about `budget_bytes` of records. Returns NK_NOT_FOUND at the end of the key range. */
 static enum nk_err merge_slice(struct lsm_subcompaction *sub, size_t budget_bytes)
 {
-    uint64_t step_bytes = STEP_TABLES * sub->compaction->options->table_bytes;
+    uint64_t step_bytes = sub->compaction->step_bytes;
     enum nk_err err = NK_OK;
     if (sub->merge.sources == NULL) {
         err = open_merge(sub);

@@ -125,6 +125,10 @@ struct lsm_compaction {
     uint64_t time_ms;
     uint64_t started_us;
 
+    /* The output after which a subcompaction installs a step. The caller may lower it before the
+     * compaction starts. */
+    uint64_t step_bytes;
+
     /* The input tables and their levels, in the order of `inputs`. */
     struct lsm_level_table *removed;
     size_t removed_count;

@@ -287,6 +287,10 @@ bool lsm_db_start_compaction(struct lsm_db *db, uint64_t cost_max)
     }
     struct lsm_compaction *compaction = NULL;
     lsm_compaction_new(&db->versions, &db->engine->options, &pick, db->engine->now_us, &compaction);
+
+    /* A step that does not fit would fail again in every attempt, and never free any space. */
+    compaction->step_bytes =
+        nk_min_u64(compaction->step_bytes, db->engine->free_bytes / FREE_SHARE + 1);
     nk_list_append(&db->compactions, &compaction->node);
     db->compaction_count++;
     db->engine->compacting_bytes += working_bytes(db->engine, &pick);

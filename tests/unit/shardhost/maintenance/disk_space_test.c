@@ -216,6 +216,19 @@ Test(shardhost_disk_space, touches_leave_half_of_the_reserve_to_locks)
     cr_expect_eq(touch_value(touched), NK_OK);
 }
 
+/* The free space holds one table, but not two. */
+Test(shardhost_disk_space, deletes_free_space_when_little_of_the_reserve_is_left)
+{
+    uint64_t count = KEYS_FOR_PERCENT(50);
+    load_keys(count);
+    leave_free(node.fake.config.lsm.table_bytes * 3 / 2);
+    for (uint64_t i = 0; i < count; i += 2) {
+        cr_assert_eq(await_result(test_host_send_delete(&node, name_of(i))), NK_OK);
+    }
+    run_for(15000);
+    cr_expect_eq(put_value(0), NK_OK);
+}
+
 static uint64_t pin_backup(void)
 {
     uint64_t id;
