@@ -214,11 +214,22 @@ static enum client_result release_lock(struct lock *lock)
 
 /* ---- Acquiring ---- */
 
+/* Prints the last error once `*report_us` has passed, so that a wrong address or a full disk does
+ * not go unnoticed, and then sets that time to UINT64_MAX. */
+static void report_outage(const struct lock *lock, uint64_t *report_us)
+{
+    if (ctl_now_us() >= *report_us) {
+        (void)fprintf(stderr, CTL_PROGRAM " lock: %s; retrying\n", lock->error);
+        *report_us = UINT64_MAX;
+    }
+}
+
 /* Writes the key until the outcome is known or `deadline_us` passes, but at least once. A write
  * in progress is abandoned at `limit_us`. A lock whose response arrived late is renewed, so that
  * the command starts with enough time. */
 static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us, uint64_t limit_us)
 {
+    uint64_t report_us = ctl_now_us() + REPORT_AFTER_US;
     for (uint64_t attempt = 0;; attempt++) {
         uint64_t timeout_ms = ctl_remaining_ms(limit_us);
         enum client_result result =
@@ -236,6 +247,7 @@ static enum client_result try_to_acquire(struct lock *lock, uint64_t deadline_us
         if (ctl_now_us() >= deadline_us) {
             return CLIENT_UNAVAILABLE;
         }
+        report_outage(lock, &report_us);
     }
 }
 
@@ -257,8 +269,6 @@ static enum client_result wait_in_queue(struct lock *lock, uint64_t deadline_us)
     struct client_stream *stream = client_stream_open(&client, &method, &request.base);
     enum client_result result = CLIENT_UNAVAILABLE;
     bool announces_wait = isatty(STDERR_FILENO) != 0;
-
-    /* The time at which an outage is reported, so that a wrong address does not go unnoticed. */
     uint64_t report_us = ctl_now_us() + REPORT_AFTER_US;
     while (result == CLIENT_UNAVAILABLE || result == CLIENT_CONDITION) {
         nk_arena_reset(&command->arena);
@@ -270,9 +280,8 @@ static enum client_result wait_in_queue(struct lock *lock, uint64_t deadline_us)
         }
         if (event != CLIENT_STREAM_MESSAGE) {
             result = event == CLIENT_STREAM_FAILED ? CLIENT_REJECTED : CLIENT_UNAVAILABLE;
-            if (result == CLIENT_UNAVAILABLE && ctl_now_us() >= report_us) {
-                (void)fprintf(stderr, CTL_PROGRAM " lock: %s; retrying\n", lock->error);
-                report_us = UINT64_MAX;
+            if (result == CLIENT_UNAVAILABLE) {
+                report_outage(lock, &report_us);
             }
             continue;
         }
@@ -287,6 +296,11 @@ static enum client_result wait_in_queue(struct lock *lock, uint64_t deadline_us)
         result = state == NORIKV__V1__WAIT_FOR_LOCK_RESPONSE__STATE__TURN
                      ? try_to_acquire(lock, deadline_us, UINT64_MAX)
                      : CLIENT_CONDITION;
+        if (result == CLIENT_UNAVAILABLE) {
+            /* The deadline has passed. The heartbeats that arrived during the turn have the state
+             * QUEUED, although nobody holds the lock. */
+            break;
+        }
         report_us = ctl_now_us() + REPORT_AFTER_US;
         if (result == CLIENT_CONDITION && announces_wait) {
             (void)fputs(CTL_PROGRAM " lock: waiting for the lock, because its key exists\n",

@@ -142,6 +142,9 @@ class FullDisk(unittest.TestCase):
         response = node.http("gateway", "PUT", "/kv/k", b"value")
         self.assertEqual(response.status, 507)
         self.assertRegex(response.body, rb"DISK_FULL: \d+ bytes are free, the reserve is 16777216")
+        lock = node.ctl("lock", "--wait", "2s", "--timeout", "1s", "free", "--", "true")
+        self.assertEqual(lock.returncode, 123, lock.stderr)
+        self.assertIn("DISK_FULL", lock.stderr)
         other.unlink()
         self.wait_for_status(node, HEALTHY_STATUS)
 
