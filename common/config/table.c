@@ -592,7 +592,7 @@ static const struct config_key keys[] = {
      FIELD(disk.reserve_bytes),
      .default_text = "256MiB",
      .max = BYTES_MAX,
-     .help = "Amount of disk space to keep free. Puts fail with DISK_FULL if less is available. At "
+     .help = "Amount of disk space to keep free. Puts wait or fail if less is available. At "
              "least 64 MiB or one eighth of the disk is reserved, whichever is smaller"},
     {.name = "disk.high_watermark_percent",
      .type = CONFIG_NUMBER,

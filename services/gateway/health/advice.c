@@ -104,6 +104,11 @@ static bool has_only_reset_nodes(const struct subject *subject)
     return count > 0 && count == subject->problem->n_nodes;
 }
 
+static bool has_no_reset_nodes(const struct subject *subject)
+{
+    return nk_problem_find(subject->list, NK_PROBLEM(LOST_DATA_NEEDED)) == NULL;
+}
+
 static bool has_stopped_nodes(const struct subject *subject)
 {
     return has_nodes(subject) && !has_only_reset_nodes(subject);
@@ -186,7 +191,8 @@ static const struct advice_row rows[] = {
      "this gateway is not ready, because it cannot reach most of the cluster",
      {{"If the other nodes are down, no gateway is ready until they return or are recovered.",
        DO(MANUAL)},
-      {"If they are running, check the network between them and this node.", DO(MANUAL)}}},
+      {"If they are running, check the network between them and this node.", DO(MANUAL),
+       .applies = has_no_reset_nodes}}},
     {NK_PROBLEM(ZONE_DOWN), DEGRADED("node-down"), "zones",
      "{node_count} of the {count} nodes in zone {detail} are down",
      {{"Check the power and the network of the zone.", DO(MANUAL)}}},
