@@ -27,8 +27,9 @@
 /* The oldest version that can be read. */
 #define MANIFEST_VERSION_MIN UINT32_C(2)
 
-/* The file is rewritten when it exceeds twice its initial size plus this amount. */
-#define LENGTH_SLACK         ((uint64_t)(64 * NK_KIB))
+/* The file is rewritten when it exceeds twice its initial size plus this amount. The amount is
+ * small, because it applies to every shard and is not reclaimed on a full disk. */
+#define LENGTH_SLACK         ((uint64_t)(4 * NK_KIB))
 
 void lsm_manifest_init(struct lsm_manifest *manifest, const struct nk_fs *fs, const char *directory,
                        struct lsm_fault_box *faults)
