@@ -124,6 +124,10 @@ struct host {
     size_t replica_count;
 
     struct host_totals totals;
+
+    /* The monotonic time until which a replica may have compacted history that has not been
+     * collected. */
+    uint64_t uncollected_until_us;
     struct host_missing missing;
 
     /* The recent changes of the data shards. Only replica.c records changes. */

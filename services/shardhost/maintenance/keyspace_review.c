@@ -43,10 +43,8 @@ struct keyspace_review {
     /* No review is due before this monotonic time. */
     uint64_t due_us;
 
-    /* The monotonic times before which collections are not hastened again, and until which a
-     * replica may have compacted history that has not been collected. */
+    /* The monotonic time before which collections are not hastened again. */
     uint64_t hasten_us;
-    uint64_t uncollected_until_us;
 };
 
 static bool is_scheduled(const struct replica *replica)
@@ -110,9 +108,7 @@ void keyspace_review_schedule(struct replica *replica)
     struct host *host = replica->host;
     struct replica_keyspaces *state = &replica->keyspaces;
     if (kv_take_compaction(replica->kv)) {
-        /* The collection may have to wait for the previous one. */
-        host->keyspace_review->uncollected_until_us =
-            host_now_us(host) + 2 * KV_COLLECTION_DELAY_MS * NK_US_PER_MS;
+        replica_expect_collection(replica);
     }
     if (!replica->is_leader || !kv_has_keyspaces(replica->kv)) {
         return;
@@ -271,7 +267,7 @@ static void review_keyspaces_done(struct nk_job *job)
 
 bool keyspace_review_awaits_collection(const struct host *host)
 {
-    return host_now_us(host) < host->keyspace_review->uncollected_until_us;
+    return host_now_us(host) < host->uncollected_until_us;
 }
 
 /* Returns whether early_bytes_min might be nonzero for any shard. This check is cheap. */

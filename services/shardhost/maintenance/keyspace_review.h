@@ -23,8 +23,7 @@ void keyspace_review_observe_rejection(const struct request *write);
  * called periodically, because such a renewal times out without being rejected. */
 void keyspace_review_observe_reads(struct replica *replica);
 
-/* Returns whether a local replica has applied a compaction so recently that the compacted history
- * may not have been collected yet. */
+/* Returns whether a local replica may have compacted history that has not been collected. */
 bool keyspace_review_awaits_collection(const struct host *host);
 
 /* Starts a review if one is due. Returns the monotonic time in microseconds at which the function

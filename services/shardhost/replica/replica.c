@@ -110,6 +110,13 @@ static void record_change(void *ctx, const struct kv_change *change)
     host->hooks->change_recorded(replica, change);
 }
 
+void replica_expect_collection(struct replica *replica)
+{
+    /* The collection may have to wait for the previous one. */
+    replica->host->uncollected_until_us =
+        host_now_us(replica->host) + 2 * KV_COLLECTION_DELAY_MS * NK_US_PER_MS;
+}
+
 void replica_attach_state_machine(struct replica *replica, struct kv *kv)
 {
     kv_close(&replica->kv);
@@ -119,6 +126,10 @@ void replica_attach_state_machine(struct replica *replica, struct kv *kv)
         return;
     }
     kv_set_observer(kv, (struct kv_observer){.changed = record_change, .ctx = replica});
+    if (kv_has_keyspaces(kv)) {
+        /* The tables may contain a compaction that this process has not applied. */
+        replica_expect_collection(replica);
+    }
 
     /* A shard that has never been written to has had no changes, so its history is complete. */
     struct kv_change reset = {.type = KV_CHANGE_RESET};

@@ -584,6 +584,9 @@ void replica_attach_tables(struct replica *replica, struct lsm_db *db);
  * change history restarts at the position of the tables, which must have been attached. */
 void replica_attach_state_machine(struct replica *replica, struct kv *kv);
 
+/* Records that a keyspace of the replica may have been compacted recently. */
+void replica_expect_collection(struct replica *replica);
+
 /* Closes the LSM tree and the state machine. No job may be using them. */
 void replica_close_tables(struct replica *replica);
 

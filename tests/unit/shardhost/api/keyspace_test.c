@@ -481,6 +481,21 @@ Test(shardhost_keyspace, compacted_history_is_collected_early_only_if_the_disks_
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_keyspace, a_restart_does_not_turn_compacted_history_into_a_full_disk)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    for (size_t i = 0; i < 3; i++) {
+        (void)await_result(&node, send_write(&node, WRITE({.put = "a", .value = "1"})));
+    }
+    (void)await_result(&node, send_write(&node, test_write_number(KEYSPACE_COMMAND(COMPACT), 4)));
+    lsm_request_flush(((struct host *)node.role)->by_shard[node.shard]->db);
+    run_for(&node, 200);
+    test_host_restart(&node);
+    cr_expect_gt(((struct host *)node.role)->disk.usage.uninspected_bytes, 0);
+    test_host_close(&node);
+}
+
 /* A watch that keeps up is still one poll behind when a client compacts the newest revision. */
 Test(shardhost_keyspace, an_early_collection_waits_for_the_requests_in_progress)
 {
