@@ -851,6 +851,10 @@ static void run_stage(struct snapshot_fetch *fetch)
     if ((fetch->stage == STAGE_COPY || fetch->stage == STAGE_LOG) && !still_needed(fetch)) {
         retain_copy(fetch);
     }
+    if (fetch->stage == STAGE_RETAIN && replica->rebuild.discards_copy) {
+        replica->rebuild.discards_copy = false;
+        fetch->stage = fetch->copy != NULL ? STAGE_REMOVE : STAGE_RETAIN;
+    }
     switch (fetch->stage) {
     case STAGE_RETAIN:
         if (yields_priority(replica, replica->last_step.offered_snapshot)) {

@@ -157,7 +157,7 @@ bool rebuild_needs_space(const struct host *host)
 
 void rebuild_begin(struct replica *replica)
 {
-    replica->rebuild = (struct replica_rebuild){.stage = REBUILD_WAITING};
+    replica->rebuild = (struct replica_rebuild){.stage = REBUILD_WAITING, .discards_copy = true};
     replica->host->rebuild->pending = true;
     nk_log_error(&replica->host->env->log, "shardhost.shard", SHARDHOST_LOG_REBUILDING,
                  NK_LOG_NUMBER("shard", replica->shard_id));

@@ -454,6 +454,10 @@ enum rebuild_stage {
 struct replica_rebuild {
     enum rebuild_stage stage;
 
+    /* Set until the installer has discarded the files of earlier snapshots. They are hard links to
+     * the diverged tables, so reusing them could bring the divergence back. */
+    bool discards_copy;
+
     /* The amount by which the last snapshot that did not fit was larger than this replica. */
     uint64_t excess_bytes;
 

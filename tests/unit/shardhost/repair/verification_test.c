@@ -1109,6 +1109,51 @@ Test(shardhost_verification, corrupt_value_of_an_idle_shard_is_repaired_without_
     test_cluster_close(&cluster);
 }
 
+/* Replaces a value in the replica's tables with another value of the same size. */
+static void replace_in_tables(size_t at, const char *value, const char *replacement)
+{
+    struct sim_fs *fs = cluster.hosts[at].fake.fs;
+    char directory[64];
+    replica_directory(cluster.hosts[at].shard, directory, sizeof directory);
+    struct nk_buf names = {0};
+    sim_fs_list(fs, directory, &names);
+    nk_buf_append_u8(&names, '\0');
+    for (char *name = strtok((char *)names.data, "\n"); name != NULL; name = strtok(NULL, "\n")) {
+        char path[128];
+        (void)snprintf(path, sizeof path, "%s/%s", directory, name);
+        struct nk_buf file = {0};
+        sim_fs_read(fs, path, &file);
+        const uint8_t *found = memmem(file.data, file.size, value, strlen(value));
+        for (size_t i = 0; found != NULL && value[i] != '\0'; i++) {
+            if (value[i] != replacement[i]) {
+                sim_fs_flip_bits(fs, path, (uint64_t)(found - file.data) + i,
+                                 (uint8_t)(value[i] ^ replacement[i]));
+            }
+        }
+        nk_buf_deinit(&file);
+    }
+    nk_buf_deinit(&names);
+}
+
+Test(shardhost_verification, rebuild_does_not_reuse_the_tables_of_an_earlier_snapshot)
+{
+    /* The values have the same checksum, and cannot be compressed. */
+    const char *value = "qhrtjkzipwmsxy";
+    const char *corrupt = "qovpmlzouuiwxy";
+    open_written_cluster();
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", value), NK_OK);
+    lsm_request_flush(replica_at(0)->db);
+    run_rounds();
+    replace_with_snapshot(1);
+    run_rounds();
+    replace_in_tables(1, value, corrupt);
+    restart_host(1);
+    cr_assert_str_eq(test_cluster_get(&cluster, 1, "a", "stale_ok"), corrupt);
+    test_cluster_run(&cluster, 3 * REBUILD_MS);
+    expect_values(value);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_verification, copy_of_a_corrupt_leader_does_not_outvote_the_correct_replica)
 {
     open_cluster_between_data_rounds();
