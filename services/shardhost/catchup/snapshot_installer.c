@@ -543,6 +543,17 @@ static void replace_tables_done(struct nk_job *job)
     disk_check_space(&fetch->replica->host->disk);
 }
 
+/* Returns the size of the tables to fetch, or 0 if it is not known yet. If not even the manifest
+ * could be stored, the whole snapshot counts, so that the replica's tables can be released. */
+static uint64_t count_needed_bytes(const struct snapshot_fetch *fetch)
+{
+    uint64_t bytes = lsm_copy_missing_bytes(fetch->copy);
+    return bytes == 0 && fetch->err == NK_NO_SPACE &&
+                   disk_state(&fetch->replica->host->disk) >= DISK_CRITICAL
+               ? fetch->snapshot.size_bytes
+               : bytes;
+}
+
 /* Returns whether the fetch has the space for its next file. Otherwise, advances the search for
  * space. */
 static bool acquire_space(struct snapshot_fetch *fetch)
@@ -550,7 +561,7 @@ static bool acquire_space(struct snapshot_fetch *fetch)
     struct replica *replica = fetch->replica;
     if (!fetch->deletes_tables) {
         uint64_t bytes = replica->snapshot_space.state != SNAPSHOT_SPACE_RESERVED
-                             ? lsm_copy_missing_bytes(fetch->copy)
+                             ? count_needed_bytes(fetch)
                              : 0;
         enum snapshot_space_action action =
             bytes > 0 ? snapshot_space_acquire(replica, &fetch->snapshot, bytes)

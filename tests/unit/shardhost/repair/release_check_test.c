@@ -135,6 +135,22 @@ Test(shardhost_release_check, a_follower_releases_the_tables_that_a_snapshot_rep
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_release_check, a_follower_releases_its_tables_if_not_even_a_manifest_fits)
+{
+    struct test_cluster cluster;
+    open_with_outdated_follower(&cluster, VALUE_COUNT);
+    cr_assert_eq(test_cluster_put(&cluster, 0, "k0", "small"), NK_OK);
+    write_values(&cluster, 0);
+    test_cluster_start(&cluster, 2);
+    struct sim_fs *fs = cluster.hosts[2].fake.fs;
+    sim_fs_limit_space(fs, sim_fs_used_bytes(fs));
+    sim_fs_set_foreign_bytes(fs, 8 * NK_MIB - sim_fs_used_bytes(fs));
+    test_cluster_run(&cluster, 10000);
+    cr_expect_eq(count_released(&cluster), 1);
+    cr_expect_str_eq(test_cluster_get(&cluster, 2, "k0", "stale_ok"), "small");
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_release_check, a_follower_keeps_its_vote_and_log_if_it_crashes_after_the_release)
 {
     struct test_cluster cluster;
