@@ -6,6 +6,7 @@ The disks are tmpfs file systems, so the tests require root."""
 import collections
 import concurrent.futures
 import contextlib
+import itertools
 import random
 import shutil
 import threading
@@ -103,8 +104,9 @@ class Workload(unittest.TestCase):
     # ---- Runs ----
 
     def overwrite(self, names):
-        """Writes all keys OVERWRITES times with background work. Further rounds follow at a lower
-        rate until every kind of work has completed during the writes."""
+        """Writes all keys OVERWRITES times with background work. Further writes follow at a falling
+        rate until every kind of work has completed during the writes. Work that pins a whole shard
+        must finish before the writes have used up the headroom, which is a few MiB."""
         def write(name):
             value = random.randbytes(VALUE_BYTES)
             self.put(name, value)
@@ -117,6 +119,7 @@ class Workload(unittest.TestCase):
 
         def all_work_has_completed():
             write(random.choice(names))
+            time.sleep(next(pauses_ms) / 1000)
             return all(self.completed[work.__name__]
                        for work in (*operations, *readers, self.send_snapshots))
 
@@ -127,6 +130,7 @@ class Workload(unittest.TestCase):
             harness.wait_for(all_work_has_completed, "each kind of work to complete")
 
         harness.concurrently(write, names, WRITERS)
+        pauses_ms = itertools.count()
         operations = (self.compact, self.back_up, self.restore)
         readers = (self.compare, self.list_keys)
         with contextlib.ExitStack() as stack:
