@@ -69,6 +69,16 @@ static void compaction_job_run(struct nk_job *job)
     work->err = lsm_work(work->replica->db, slice_bytes, &more);
 }
 
+/* Returns whether a job that has run out of space shows that the disk is full. While puts are
+ * waiting for space, the disk's own deadline decides. A disk that is filling up can also run out of
+ * space briefly between two measurements, so only a failed retry counts there. */
+static bool proves_full_disk(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    return !disk_is_reclaiming(&host->disk) &&
+           (replica->compaction.is_retry || !lsm_engine_is_filling_up(host->engine));
+}
+
 static void compaction_job_done(struct nk_job *job)
 {
     struct compaction_job *work = NK_CONTAINER_OF(job, struct compaction_job, job);
@@ -85,8 +95,8 @@ static void compaction_job_done(struct nk_job *job)
         replica->compaction.paused = true;
         disk_report_shortage(&host->disk, "flush or compaction");
     } else if (err == NK_OK || err == NK_NO_SPACE) {
-        /* While puts are waiting for space, the disk's own deadline decides whether it is full. */
-        set_tree_full(replica, err == NK_NO_SPACE && !disk_is_reclaiming(&host->disk));
+        set_tree_full(replica, err == NK_NO_SPACE && proves_full_disk(replica));
+        replica->compaction.is_retry &= err == NK_NO_SPACE;
         replica->compaction.paused = replica->compaction.paused || err == NK_NO_SPACE;
     }
     lsm_work_ended(replica->db, host_now_us(host));
@@ -122,6 +132,7 @@ void compaction_retry(struct host *host)
                                                             replica->rebuild.stage != REBUILD_NONE);
         if (resumes) {
             replica->compaction.paused = false;
+            replica->compaction.is_retry = true;
             lsm_resume_work(replica->db);
         } else if (replica->compaction.tree_full && replica->compaction.running_count == 0 &&
                    !lsm_flush_pending(replica->db)) {

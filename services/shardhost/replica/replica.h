@@ -270,6 +270,9 @@ struct replica_compaction {
     /* Whether the last flush or compaction failed for lack of space. */
     bool tree_full;
 
+    /* Set if work has been resumed after a failure, and no job has succeeded since. */
+    bool is_retry;
+
     /* Whether flushes and compactions are suspended until the next retry, because disk space, file
      * descriptors or memory were exhausted. */
     bool paused;

@@ -4,6 +4,7 @@
 #include <criterion/new/assert.h>
 #include <stdio.h>
 
+#include "services/shardhost/host/host.h"
 #include "tests/unit/shardhost/test_host.h"
 
 TestSuite(shardhost_metrics, .timeout = 20);
@@ -226,6 +227,21 @@ Test(shardhost_metrics, counts_out_of_space_compaction_as_an_error, .init = setu
     cr_expect_eq(metric(DURATION_OF("count", "error")), 1);
     (void)count_tables(&bytes);
     cr_expect_geq(metric("lsm_compacted_bytes_total"), bytes);
+}
+
+Test(shardhost_metrics, one_failed_compaction_does_not_make_a_filling_disk_full, .init = setup,
+     .fini = teardown)
+{
+    struct host *host = node.role;
+    flush_until_due();
+    lsm_engine_set_space(host->engine, UINT32_MAX, 0);
+    sim_fs_limit_space(node.fake.fs, 100);
+    compact(50);
+    cr_expect_eq(metric(DURATION_OF("count", "error")), 1);
+    cr_expect_eq(host->disk.trees_full, 0);
+    advance_one_second();
+    cr_expect(host->disk.full);
+    sim_fs_limit_space(node.fake.fs, UINT64_MAX);
 }
 
 /* Performs a get and checks its block cache hits and misses. */
