@@ -288,6 +288,9 @@ void actions_overwrite_ballast(struct swarm *swarm)
     }
     writers_overwrite_ballast(swarm);
     (void)swarm_await(swarm, RECLAIM_MS, writers_have_overwritten);
+
+    /* Puts that wait for space can take longer, and would keep adding dead records. */
+    writers_stop_overwriting(swarm);
     if (!swarm_await(swarm, RECLAIM_MS, has_reclaimed_space) && !scenario->world->failed) {
         sim_fail(scenario->world, SIM_CHECK_SPACE, "a disk remains full of dead records");
     }

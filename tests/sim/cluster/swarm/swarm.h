@@ -731,6 +731,9 @@ void writers_add_ballast(struct swarm *swarm, uint32_t shard, uint64_t bytes);
 void writers_overwrite_ballast(struct swarm *swarm);
 bool writers_have_overwritten(struct swarm *swarm);
 
+/* Cancels the overwrites that have not been sent yet. */
+void writers_stop_overwriting(struct swarm *swarm);
+
 /* Returns whether the clients have written their counters and their ballast. */
 bool writers_are_idle(struct swarm *swarm);
 

@@ -293,7 +293,7 @@ static void record_put(struct swarm *swarm, uint32_t shard, const Norikv__V1__Pu
     } else if (writer->kind == REQUEST_BALLAST) {
         writer->ballast_written += BALLAST_VALUE_BYTES;
     } else if (writer->kind == REQUEST_OVERWRITE) {
-        writer->overwrite_count--;
+        writer->overwrite_count -= writer->overwrite_count > 0;
     } else {
         writer->writes[writer->count - 1].acknowledged = true;
 
@@ -319,6 +319,13 @@ void writers_overwrite_ballast(struct swarm *swarm)
     for (uint32_t shard = 0; shard < swarm->total_shards; shard++) {
         struct shard_writer *writer = &swarm->writers[shard];
         writer->overwrite_count += 2 * writer->ballast_written / BALLAST_VALUE_BYTES;
+    }
+}
+
+void writers_stop_overwriting(struct swarm *swarm)
+{
+    for (uint32_t shard = 0; shard < swarm->total_shards; shard++) {
+        swarm->writers[shard].overwrite_count = 0;
     }
 }
 
