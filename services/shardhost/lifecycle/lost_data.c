@@ -222,6 +222,18 @@ struct lost_extent lost_data_extent(const struct host *host, uint32_t shard)
             extent.newest = remains_newer_position(extents[shard].newest, extent.newest);
         }
     }
+
+    /* A salvage keeps a replica that is at least as recent, even if that replica has diverged. */
+    const struct replica *replica = host->by_shard[shard];
+    if (replica != NULL && replica_is_participating(replica) &&
+        (replica->state == REPLICA_RUNNING || replica->rebuild.stage != REBUILD_NONE)) {
+        struct raft_status status;
+        raft_get_status_without_lease(replica->raft, &status);
+        if (!remains_is_newer(extent.usable,
+                              (struct lsm_sequence){status.last_term, status.last})) {
+            extent.usable = (struct lsm_sequence){0};
+        }
+    }
     return extent;
 }
 

@@ -25,7 +25,8 @@ enum lost_data_kind {
 /* How far the data of one shard reaches in both directories. A position is zero if there is no such
  * data, and has the highest values if the data could not be read. */
 struct lost_extent {
-    /* The last entry that a salvage could use, and the last entry of which any record exists. */
+    /* The last entry that a salvage would use in place of the current replica, and the last entry
+     * of which any record exists. */
     struct lsm_sequence usable;
     struct lsm_sequence newest;
 };

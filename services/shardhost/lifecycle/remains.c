@@ -9,14 +9,14 @@
 
 #define TREE_PATH_BYTES (2 * REMAINS_PATH_BYTES)
 
-static bool is_newer(struct lsm_sequence a, struct lsm_sequence b)
+bool remains_is_newer(struct lsm_sequence a, struct lsm_sequence b)
 {
     return a.term != b.term ? a.term > b.term : a.index > b.index;
 }
 
 struct lsm_sequence remains_newer_position(struct lsm_sequence a, struct lsm_sequence b)
 {
-    return is_newer(a, b) ? a : b;
+    return remains_is_newer(a, b) ? a : b;
 }
 
 /* ---- Tables ---- */
@@ -44,6 +44,29 @@ static enum nk_err read_state_image(struct lsm_db *db, uint32_t id, struct shard
     return err;
 }
 
+/* Returns whether a tree is corrupt, given the result of reading it. If a verification finds a
+ * corrupt tree in an earlier store, it leaves a marker for the readers that do not verify tables.
+ * They would otherwise keep recommending a salvage for data that no salvage can use. */
+static bool is_tree_corrupt(const struct remains *remains, uint32_t id, enum nk_err err)
+{
+    if (remains->directory[0] == '\0' || (err != NK_OK && err != NK_CORRUPT)) {
+        return err == NK_CORRUPT;
+    }
+    const struct nk_fs *fs = &remains->options.context->env->fs;
+    char path[TREE_PATH_BYTES];
+    (void)snprintf(path, sizeof path, "%scorrupt-shard-%" PRIu32, remains->directory, id);
+    bool is_verified = remains->options.verify_tables;
+    if (is_verified && err == NK_OK) {
+        (void)!nk_fs_remove(fs, path);
+        return false;
+    }
+    struct nk_file *marker = NULL;
+    bool has_marker =
+        nk_fs_open(fs, path, is_verified ? NK_FS_CREATE : NK_FS_READ, &marker) == NK_OK;
+    nk_fs_close(fs, &marker);
+    return has_marker || err == NK_CORRUPT;
+}
+
 static enum nk_err read_tables(struct remains *remains, struct lsm_engine *engine, uint32_t id,
                                struct nk_text *reason)
 {
@@ -55,7 +78,9 @@ static enum nk_err read_tables(struct remains *remains, struct lsm_engine *engin
     struct lsm_fault fault = {0};
     enum nk_err err = lsm_open(engine, directory, &db, &fault);
     if (err == NK_OK) {
+        shard->newest = lsm_durable(db);
         err = remains->options.verify_tables ? known_faults_verify_all_tables(db) : NK_OK;
+        err = is_tree_corrupt(remains, id, err) ? NK_CORRUPT : err;
         if (err == NK_OK) {
             err = read_state_image(db, id, shard);
         }
@@ -388,7 +413,7 @@ static void take_newer_remains(struct shard_remains *shard, struct shard_remains
                                const char *directory)
 {
     struct lsm_sequence newest = remains_newer_position(earlier->newest, shard->newest);
-    if (is_newer(remains_last_position(earlier), remains_last_position(shard))) {
+    if (remains_is_newer(remains_last_position(earlier), remains_last_position(shard))) {
         struct shard_remains superseded = *shard;
         *shard = *earlier;
         *earlier = superseded;

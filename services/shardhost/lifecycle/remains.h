@@ -3,7 +3,8 @@
 /* Determines what is left of each replica in a store whose log or tables may be corrupt or missing.
  * The remains of a replica are always a state that the replica once had: its tables, if all of them
  * are intact, and the log entries that follow them without a hole. The functions block on the disk,
- * and change no existing file except for the orphans that lsm_open deletes. */
+ * and change no existing file except for the orphans that lsm_open deletes, and the markers of
+ * corrupt trees in earlier stores. */
 
 #include "common/registry/cluster_registry.h"
 #include "common/service/service.h"
@@ -132,5 +133,7 @@ NK_MUST_CHECK enum nk_err remains_link_tables(const struct remains *remains, con
 /* Returns the position of the last entry of the remains, which is zero if nothing is left. */
 struct lsm_sequence remains_last_position(const struct shard_remains *shard);
 
-/* Returns the position that is more up to date by the rule of Raft. */
+/* These functions compare positions by the rule of Raft. The first returns whether `a` is more up
+ * to date than `b`, and the second returns the position that is more up to date. */
+bool remains_is_newer(struct lsm_sequence a, struct lsm_sequence b);
 struct lsm_sequence remains_newer_position(struct lsm_sequence a, struct lsm_sequence b);

@@ -156,6 +156,38 @@ Test(shardhost_reset, verifies_the_salvaged_tables_before_it_is_ready)
     test_cluster_close(&cluster);
 }
 
+static struct lost_extent victim_extent(struct test_cluster *cluster)
+{
+    return lost_data_extent(victim_of(cluster), cluster->hosts[VICTIM].shard);
+}
+
+/* A recovery may prefer an older replica to a diverged one, which a salvage would not change. */
+Test(shardhost_reset, lost_data_is_not_usable_beside_a_replica_that_has_it)
+{
+    struct test_cluster cluster;
+    raft_index last = open_and_corrupt(&cluster);
+    reset_and_start(&cluster);
+    cr_expect_eq(victim_extent(&cluster).usable.index, 0);
+    cr_expect_eq(victim_extent(&cluster).newest.index, last);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_reset, lost_data_is_not_usable_once_a_salvage_has_found_it_corrupt)
+{
+    struct test_cluster cluster;
+    (void)open_and_corrupt(&cluster);
+    corrupt_table(&cluster.hosts[VICTIM]);
+    sim_fs_remove(cluster.hosts[VICTIM].fake.fs, "raft");
+    reset_and_start(&cluster);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_gt(victim_extent(&cluster).usable.index, 0);
+    salvage_and_start(&cluster);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_eq(victim_extent(&cluster).usable.index, 0);
+    cr_expect_gt(victim_extent(&cluster).newest.index, 0);
+    test_cluster_close(&cluster);
+}
+
 /* A crash has interrupted the destruction of the replica. */
 Test(shardhost_reset, a_salvage_takes_a_deleted_replica_from_the_lost_directory)
 {
@@ -168,8 +200,7 @@ Test(shardhost_reset, a_salvage_takes_a_deleted_replica_from_the_lost_directory)
     sim_fs_remove(cluster.hosts[VICTIM].fake.fs, tree);
     test_cluster_start(&cluster, VICTIM);
     cr_expect_null(victim_replica(&cluster));
-    cr_expect_eq(lost_data_extent(victim_of(&cluster), cluster.hosts[VICTIM].shard).usable.index,
-                 last);
+    cr_expect_eq(victim_extent(&cluster).usable.index, last);
     salvage_and_start(&cluster);
     cr_expect_eq(last_index(&cluster), last);
     test_cluster_close(&cluster);
