@@ -107,9 +107,13 @@ void keyspace_review_schedule(struct replica *replica)
 {
     struct host *host = replica->host;
     struct replica_keyspaces *state = &replica->keyspaces;
-    if (kv_take_compaction(replica->kv)) {
+    bool has_discarded = kv_take_discard(replica->kv);
+    if (kv_take_compaction(replica->kv) || has_discarded) {
         replica_expect_collection(replica);
     }
+
+    /* The purge starts at once, because the space is often needed for a repeated restore. */
+    state->history_due_ms = has_discarded ? 0 : state->history_due_ms;
     if (!replica->is_leader || !kv_has_keyspaces(replica->kv)) {
         return;
     }

@@ -45,8 +45,9 @@ struct kv {
     uint64_t changed_keyspaces;
     uint64_t lease_deadline_ms;
 
-    /* See kv_take_compaction. */
+    /* See kv_take_compaction and kv_take_discard. */
     bool has_compacted;
+    bool has_discarded;
 
     /* The ID of the local replica. */
     uint64_t replica;

@@ -481,6 +481,30 @@ Test(shardhost_keyspace, compacted_history_is_collected_early_only_if_the_disks_
     test_cluster_close(&cluster);
 }
 
+static uint64_t count_keyspace_records(struct test_host *node)
+{
+    struct kv_reader reader;
+    kv_reader_acquire(((struct host *)node->role)->by_shard[node->shard]->kv, &reader);
+    uint64_t count = reader.keyspaces.record_count;
+    kv_reader_release(&reader);
+    return count;
+}
+
+Test(shardhost_keyspace, a_deleted_keyspace_is_purged_at_once)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)await_result(&node, send_write(&node, WRITE({.put = "a", .value = "1"})));
+    run_for(&node, 2000);
+    write_message drop = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+    drop.command_case = KEYSPACE_COMMAND(DROP);
+    drop.drop = true;
+    (void)await_result(&node, send_write(&node, &drop));
+    run_for(&node, 500);
+    cr_expect_eq(count_keyspace_records(&node), 1);
+    test_host_close(&node);
+}
+
 Test(shardhost_keyspace, a_restart_does_not_turn_compacted_history_into_a_full_disk)
 {
     struct test_host node;

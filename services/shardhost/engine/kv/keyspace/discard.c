@@ -9,6 +9,7 @@ void keyspace_plan_discard(struct keyspace_plan *plan, uint64_t id)
         struct kv_key marker;
         keyspace_garbage_key(&marker, id, plan->name);
         keyspace_plan_write(plan, &marker, true);
+        plan->outcome.has_discarded = true;
     }
 }
 

@@ -184,6 +184,7 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     }
     kv->has_compacted |= request->command_case == KEYSPACE_COMMAND(COMPACT) &&
                          outcome->error == KEYSPACE_ERROR(NONE);
+    kv->has_discarded |= outcome->has_discarded;
     if (outcome->is_replaced) {
         kv->lease_deadline_ms = 0;
     }
@@ -254,6 +255,13 @@ bool kv_take_compaction(struct kv *kv)
     bool has_compacted = kv->has_compacted;
     kv->has_compacted = false;
     return has_compacted;
+}
+
+bool kv_take_discard(struct kv *kv)
+{
+    bool has_discarded = kv->has_discarded;
+    kv->has_discarded = false;
+    return has_discarded;
 }
 
 uint64_t kv_take_lease_deadline_ms(struct kv *kv)

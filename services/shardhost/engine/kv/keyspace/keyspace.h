@@ -62,6 +62,9 @@ uint64_t kv_take_changed_keyspaces(struct kv *kv);
 /* Returns whether the history of a keyspace has been compacted since the previous call. */
 bool kv_take_compaction(struct kv *kv);
 
+/* Returns whether a keyspace or a copy has been discarded since the previous call. */
+bool kv_take_discard(struct kv *kv);
+
 /* Returns the earliest deadline of the leases that have been written since the previous call, or
  * UINT64_MAX. */
 uint64_t kv_take_lease_deadline_ms(struct kv *kv);

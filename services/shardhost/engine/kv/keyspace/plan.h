@@ -29,6 +29,9 @@ struct keyspace_outcome {
     struct keyspace_meta meta;
     bool raises_revision;
 
+    /* Set if the command has marked an ID as garbage. */
+    bool has_discarded;
+
     /* The last lease that was written, or zeros. */
     struct keyspace_lease lease;
 
