@@ -60,7 +60,8 @@ static void print_text(const Norikv__V1__ReleaseDataResponse *response)
                      response->replica_bytes);
         nk_buf_deinit(&list);
     } else if (response->lost_bytes == 0 && response->salvaged_bytes == 0) {
-        (void)puts("no data is waiting to be released");
+        (void)puts(
+            "nothing was deleted, because there is no such data or the cluster may still need it");
     }
 }
 

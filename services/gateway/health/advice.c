@@ -90,7 +90,8 @@ static bool is_cluster_available(const struct subject *subject)
            nk_problem_find(subject->list, NK_PROBLEM(NO_REGISTRY)) == NULL;
 }
 
-/* Returns whether the problem has nodes, and all of them are running and have reset themselves. */
+/* Returns whether the problem has nodes, and all of them are running after a reset or a
+ * salvage. */
 static bool has_only_reset_nodes(const struct subject *subject)
 {
     const Norikv__V1__Problem *resets =
@@ -226,7 +227,7 @@ static const struct advice_row rows[] = {
        .applies = has_stopped_nodes},
       {"If their data is permanently lost, preview a recovery with",
        RUN("norikvctl recover --lost {nodes}"), .only_if_lost = true, .applies = has_stopped_nodes},
-      {"If this persists, preview a recovery that uses the intact data of the reset nodes with",
+      {"If this persists, preview a recovery that uses the intact data of these nodes with",
        RUN("norikvctl recover --lost {nodes}"), .applies = has_only_reset_nodes},
       {"If this persists, or if a recovery was interrupted, examine the replicas with",
        RUN("norikvctl recover"), .applies = has_no_nodes}}},
@@ -270,7 +271,8 @@ static const struct advice_row rows[] = {
      {{"Keep {its previous disk|their previous disks}, because shards may still need {it|them}.",
        DO(MANUAL)}}},
     {NK_PROBLEM(LOST_DATA_NEEDED), WARNING, "repair",
-     "{nodes} {has reset itself|have reset themselves}, and {keeps|keep} {bytes} in data_dir/lost",
+     "{nodes} {was|were} reset or salvaged, and {keeps|keep} {bytes} in data_dir/lost or "
+     "data_dir/salvaged",
      {{"Do not delete the data, because it may be the last copy of some writes.", DO(MANUAL)}}},
     {NK_PROBLEM(LOST_DATA_RETAINED), WARNING, "space",
      "{nodes} {needs|need} the {bytes} in data_dir/lost, but that data may be the last copy of "

@@ -72,9 +72,9 @@ static void find_space_shortages(const struct host *host, struct nk_problem_list
     add_obsolete_data(list, NK_PROBLEM(OUTDATED_TABLES_RETAINED), data.replica_bytes,
                       &data.replica_shards);
     release_data_deinit(&data);
-    if (lost_data_is_needed(host)) {
-        nk_problem_add(list, NK_PROBLEM(LOST_DATA_NEEDED), "")->bytes =
-            lost_data_bytes(host, LOST_DATA_RESET);
+    uint64_t needed_bytes = lost_data_needed_bytes(host);
+    if (needed_bytes > 0) {
+        nk_problem_add(list, NK_PROBLEM(LOST_DATA_NEEDED), "")->bytes = needed_bytes;
     }
     for (uint32_t id = 0; !work_queue_is_empty(host, WORK_SNAPSHOT) && id < host->shard_count;
          id++) {

@@ -548,11 +548,13 @@ bool lost_data_is_releasable(const struct host *host, enum lost_data_kind kind)
             is_fully_replicated(host));
 }
 
-bool lost_data_is_needed(const struct host *host)
+uint64_t lost_data_needed_bytes(const struct host *host)
 {
-    const struct lost_data *lost = &host->lost_data[LOST_DATA_RESET];
-    return lost_data_bytes(host, LOST_DATA_RESET) > 0 && !lost->forced &&
-           !lost_data_is_releasable(host, LOST_DATA_RESET);
+    bool is_needed =
+        !host->lost_data[LOST_DATA_RESET].forced && !lost_data_is_releasable(host, LOST_DATA_RESET);
+    bool is_member = nk_store_in_service(membership_store_state(host, host->identity.store));
+    return (is_needed ? lost_data_bytes(host, LOST_DATA_RESET) : 0) +
+           (is_member ? 0 : lost_data_bytes(host, LOST_DATA_SALVAGED));
 }
 
 void lost_data_force_release(struct host *host, enum lost_data_kind kind)

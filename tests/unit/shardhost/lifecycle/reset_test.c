@@ -63,7 +63,9 @@ static void reset_and_start(struct test_cluster *cluster)
 
 static void salvage_and_start(struct test_cluster *cluster)
 {
-    test_cluster_kill(cluster, VICTIM);
+    if (cluster->running[VICTIM]) {
+        test_cluster_kill(cluster, VICTIM);
+    }
     char memory[512];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
@@ -81,10 +83,22 @@ Test(shardhost_reset, keeps_the_entries_through_two_resets)
     for (int i = 0; i < 2; i++) {
         reset_and_start(&cluster);
         cr_expect_eq(last_index(&cluster), last);
-        cr_expect(lost_data_is_needed(victim_of(&cluster)));
+        cr_expect_gt(lost_data_needed_bytes(victim_of(&cluster)), 0);
         test_cluster_kill(&cluster, VICTIM);
         sim_fs_remove(cluster.hosts[VICTIM].fake.fs, "raft");
     }
+    test_cluster_close(&cluster);
+}
+
+/* The report makes status recommend a recovery, instead of starting the node. */
+Test(shardhost_reset, a_node_that_was_salvaged_by_hand_reports_its_data_as_needed)
+{
+    struct test_cluster cluster;
+    (void)open_and_corrupt(&cluster);
+    salvage_and_start(&cluster);
+    test_cluster_run(&cluster, 1000);
+    cr_expect_eq(lost_data_bytes(victim_of(&cluster), LOST_DATA_RESET), 0);
+    cr_expect_gt(lost_data_needed_bytes(victim_of(&cluster)), 0);
     test_cluster_close(&cluster);
 }
 
