@@ -140,19 +140,26 @@ void clock_anchors_restore(struct replica *replica)
     }
 }
 
-uint64_t clock_anchors_excess_ms(const struct host *host)
+/* Returns how far the wall clock from which the estimates were derived is ahead of `wall_ms`. */
+static uint64_t excess_over_ms(const struct host *host, uint64_t wall_ms, uint64_t now_us)
 {
     const struct clock_anchors *anchors = host->clock_anchors;
+    uint64_t assumed_ms = anchors->opened_wall_ms + (now_us - anchors->opened_us) / NK_US_PER_MS;
+    return assumed_ms - nk_min_u64(wall_ms, assumed_ms);
+}
+
+uint64_t clock_anchors_excess_ms(const struct host *host)
+{
     uint64_t median_ms = clock_offsets_median(host).low_ms;
-    uint64_t assumed_ms =
-        anchors->opened_wall_ms + (host_now_us(host) - anchors->opened_us) / NK_US_PER_MS;
-    return assumed_ms - nk_min_u64(median_ms, assumed_ms);
+    return excess_over_ms(host, median_ms, host_now_us(host));
 }
 
 /* Returns the log time that should currently be saved in a shard's anchor. If the replica has had
  * no contact with a leader since startup, its startup estimate is returned, so that the estimate
- * survives another restart. */
-static struct log_time current_anchor(const struct host *host, uint32_t id, uint64_t now_us)
+ * survives another restart. The estimate is lowered if the wall clock has been set back since,
+ * because the next process could not detect that it was derived from a wrong clock. */
+static struct log_time current_anchor(const struct host *host, uint32_t id, uint64_t wall_ms,
+                                      uint64_t now_us)
 {
     const struct replica *replica = host->by_shard[id];
     if (replica == NULL || !replica_is_participating(replica) || replica_is_sole_voter(replica)) {
@@ -161,6 +168,7 @@ static struct log_time current_anchor(const struct host *host, uint32_t id, uint
     struct log_time time = log_clock_synced(&replica->clock, now_us);
     if (time.term == 0) {
         time = log_clock_estimate(&replica->clock, now_us);
+        time.log_ms -= nk_min_u64(excess_over_ms(host, wall_ms, now_us), time.log_ms);
         time.log_ms = time.term != 0 ? time.log_ms + MARGIN_MS : 0;
     }
     return time;
@@ -170,7 +178,7 @@ static bool is_outdated(const struct host *host, const struct anchor_page *page,
                         uint64_t now_us)
 {
     for (uint32_t id = page->first_shard; id < page->first_shard + page->shard_count; id++) {
-        struct log_time current = current_anchor(host, id, now_us);
+        struct log_time current = current_anchor(host, id, wall_ms, now_us);
         struct log_time stored = extrapolate_anchor(page, id, wall_ms);
         uint64_t drift_ms =
             nk_max_u64(current.log_ms, stored.log_ms) - nk_min_u64(current.log_ms, stored.log_ms);
@@ -199,7 +207,7 @@ static void encode_page(const struct host *host, struct anchor_page *page, uint6
     nk_put_u32(image, PAGE_VERSION);
     nk_put_u64(image + 4, wall_ms);
     for (uint32_t i = 0; i < page->shard_count; i++) {
-        struct log_time anchor = current_anchor(host, page->first_shard + i, now_us);
+        struct log_time anchor = current_anchor(host, page->first_shard + i, wall_ms, now_us);
         nk_put_u64(image + HEADER_BYTES + i * ANCHOR_BYTES, anchor.term);
         nk_put_u64(image + HEADER_BYTES + i * ANCHOR_BYTES + 8, anchor.log_ms);
     }

@@ -175,6 +175,18 @@ Test(shardhost_recovery, a_clock_that_was_corrected_after_the_restart_does_not_e
     expect_accurate_ttl_after_recovery(put_us);
 }
 
+Test(shardhost_recovery, the_correction_of_a_clock_survives_another_restart)
+{
+    uint64_t put_us = put_expiring_key();
+    restart_survivor_after_outage(24 * HOUR_MS);
+    cluster.hosts[SURVIVOR].fake.wall_ms -= 24 * HOUR_MS;
+    test_cluster_run(&cluster, 2500);
+    test_cluster_kill(&cluster, SURVIVOR);
+    test_cluster_start(&cluster, SURVIVOR);
+    test_cluster_run(&cluster, 500);
+    expect_accurate_ttl_after_recovery(put_us);
+}
+
 Test(shardhost_recovery, a_survivor_that_has_followed_a_leader_ignores_its_wall_clock)
 {
     uint64_t put_us = put_expiring_key();
