@@ -28,6 +28,11 @@
 
 struct evacuation {
     struct condition slow_loop;
+
+    /* Active if puts have had to wait for this host's disk although a quorum had space, and the
+     * time of the first such put since the disk last had space, or 0. */
+    struct condition slow_reclaiming;
+    uint64_t blocks_puts_since_us;
     struct leader_drain drain;
 
     /* This host's penalty, and the value of peers_penalty_changes, at the last tick. */
@@ -60,6 +65,31 @@ static void measure_loop_lag(struct host *host, uint64_t now_us)
         condition_observe_delay(&host->evacuation->slow_loop, now_us,
                                 now_us - nk_min_u64(due_us, now_us), slow_us);
     }
+}
+
+static bool blocks_puts(struct host *host)
+{
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_SPACE) {
+        if (disk_pressure_quorum_has_space(replica)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Detects puts that another leader could accept. A short wait costs less than a transfer, and is
+ * therefore ignored. The condition lasts until the disk has space, although the puts move away. */
+static void observe_reclaiming(struct host *host, uint64_t now_us)
+{
+    struct evacuation *evacuation = host->evacuation;
+    if (!disk_is_reclaiming(&host->disk)) {
+        evacuation->blocks_puts_since_us = 0;
+    } else if (evacuation->blocks_puts_since_us == 0 && blocks_puts(host)) {
+        evacuation->blocks_puts_since_us = now_us;
+    }
+    condition_observe(&evacuation->slow_reclaiming, now_us,
+                      evacuation->blocks_puts_since_us != 0 &&
+                          now_us - evacuation->blocks_puts_since_us >= TRANSFER_DELAY_US);
 }
 
 /* Compares this host's sync latency with that of the reachable peers, once per heartbeat. */
@@ -112,10 +142,16 @@ static uint32_t count_slow_links(const struct host *host)
     return count;
 }
 
+static bool lacks_disk_space(const struct host *host)
+{
+    return condition_is_active(&host->disk.fullness) ||
+           condition_is_active(&host->evacuation->slow_reclaiming);
+}
+
 /* Returns the part of the penalty that is caused by degraded conditions. */
 static uint32_t condition_penalty(const struct host *host)
 {
-    bool full = condition_is_active(&host->disk.fullness);
+    bool full = lacks_disk_space(host);
     bool stalled = condition_is_active(&host->disk.unwritable_log);
     bool slow_loop = condition_is_active(&host->evacuation->slow_loop);
     bool slow = disk_is_slow(&host->disk) || slow_loop;
@@ -253,8 +289,7 @@ static void evacuate_leaders(struct host *host, uint64_t now_us, bool early)
         nk_counter_add(&host->metrics.leader_evacuations, count);
         nk_log_warn(
             &host->env->log, "shardhost", "transferring leadership to other nodes",
-            NK_LOG_NUMBER("shards", count),
-            NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
+            NK_LOG_NUMBER("shards", count), NK_LOG_NUMBER("disk_full", lacks_disk_space(host)),
             NK_LOG_NUMBER("log_stalled", condition_is_active(&host->disk.unwritable_log)),
             NK_LOG_NUMBER("log_slow", disk_is_slow(&host->disk)),
             NK_LOG_NUMBER("event_loop_slow", condition_is_active(&host->evacuation->slow_loop)),
@@ -317,6 +352,7 @@ uint64_t evacuation_tick(struct host *host)
     compare_sync_latency(host, now_us);
     probe_slow_log(host, now_us);
     measure_loop_lag(host, now_us);
+    observe_reclaiming(host, now_us);
     uint32_t degradation = condition_penalty(host);
     uint32_t penalty = degradation + (host->evacuation->drain.since_us != 0 ? PENALTY_DRAINED : 0);
     uint64_t changes = peers_penalty_changes(host->peers);
@@ -413,7 +449,8 @@ void evacuation_explain(const struct host *host, struct nk_text *out)
         {fencing_is_fenced(host),
          "store fenced; once ok-to-stop allows it, restart with an empty data directory"},
         {host->evacuation->drain.since_us != 0, "leaders drained by an operator"},
-        {condition_is_active(&host->disk.fullness), "disk full"},
+        {lacks_disk_space(host),
+         condition_is_active(&host->disk.fullness) ? "disk full" : "reclaiming disk space"},
         {condition_is_active(&host->disk.unwritable_log),
          host->disk.log_full ? "no space for the log" : "disk stalled"},
         {disk_is_slow(&host->disk), "disk slow"},

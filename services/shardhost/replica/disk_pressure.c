@@ -77,6 +77,11 @@ bool disk_pressure_is_restricted(const struct host *host)
     return disk_state(&host->disk) != DISK_AVAILABLE || peers_any_disk_restricted(host->peers);
 }
 
+bool disk_pressure_quorum_has_space(const struct replica *replica)
+{
+    return has_quorum(replica, DISK_AVAILABLE);
+}
+
 bool disk_pressure_restricts_member(const struct replica *replica)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
@@ -125,7 +130,8 @@ static enum nk_err check_disks(const struct replica *replica, bool is_put, const
         return NK_OK;
     }
 
-    /* A leader that is reclaiming space keeps its leadership, and needs its reserve to compact. */
+    /* A leader that is reclaiming space needs its reserve to compact. If that takes long, it
+     * transfers its leadership (evacuation.c). */
     bool local_accepts = is_put ? disk_state(disk) < DISK_CRITICAL && !disk_is_reclaiming(disk)
                                 : disk_state(disk) < DISK_EXHAUSTED;
     if (has_quorum(replica, is_put ? DISK_AVAILABLE : DISK_CRITICAL)) {

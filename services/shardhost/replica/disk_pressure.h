@@ -32,6 +32,9 @@ NK_MUST_CHECK enum nk_err disk_pressure_check_write(const struct replica *replic
 /* Returns whether the disk of any host restricts writes. This check is cheap. */
 bool disk_pressure_is_restricted(const struct host *host);
 
+/* Returns whether a quorum of the shard is up to date and has space for puts. */
+bool disk_pressure_quorum_has_space(const struct replica *replica);
+
 /* Returns whether the disk of any member of the shard has no space for puts. */
 bool disk_pressure_restricts_member(const struct replica *replica);
 

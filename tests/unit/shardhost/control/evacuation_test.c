@@ -47,6 +47,39 @@ Test(shardhost_evacuation, full_disk_transfers_leadership_without_failing_puts)
     test_cluster_close(&cluster);
 }
 
+/* Fills a disk with pinned files that no background work can release. */
+static void pin_disk(struct test_cluster *cluster, size_t at)
+{
+    struct host *host = cluster->hosts[at].role;
+    sim_fs_limit_space(cluster->hosts[at].fake.fs, 100 * NK_MIB);
+    nk_gauge_add(&lsm_engine_stats(host->engine)->pinned_bytes, 100 * NK_MIB);
+}
+
+Test(shardhost_evacuation, slow_reclaiming_transfers_leadership_if_a_quorum_has_space)
+{
+    for (size_t pinned_count = 1; pinned_count <= 2; pinned_count++) {
+        struct test_cluster cluster;
+        test_cluster_open(&cluster);
+        for (size_t at = 0; at < pinned_count; at++) {
+            pin_disk(&cluster, at);
+        }
+        test_cluster_run(&cluster, 3000);
+        const struct host *host = cluster.hosts[0].role;
+        cr_assert(disk_is_reclaiming(&host->disk));
+        cr_expect_eq(test_cluster_leader(&cluster, 0), 0, "no put is waiting");
+
+        (void)test_host_send_put(&cluster.hosts[0], "a", "1");
+        test_cluster_run(&cluster, 3000);
+        size_t leader = test_cluster_leader(&cluster, 0);
+        cr_assert_eq(leader != 0, pinned_count == 1);
+        if (leader != 0) {
+            cr_expect_eq(test_cluster_put(&cluster, leader, "a", "1"), NK_OK);
+        }
+        cr_expect_not(host->disk.full);
+        test_cluster_close(&cluster);
+    }
+}
+
 Test(shardhost_evacuation, full_quorum_rejects_puts_and_accepts_deletes)
 {
     struct test_cluster cluster;
