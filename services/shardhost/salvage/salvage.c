@@ -587,8 +587,19 @@ static void choose_new_identity(struct salvage *salvage)
              nk_cluster_registry_find(&salvage->registry, salvage->identity.store) != NULL);
 }
 
+/* Returns whether the log is on another mount, so that it cannot be moved. Linux reports that for a
+ * rename before it looks up the file, which does not exist. */
+static bool is_log_mounted(const struct nk_fs *fs)
+{
+    return nk_fs_rename(fs, DATA_LOG_DIRECTORY "/missing", "missing") == NK_IO;
+}
+
 static enum nk_err replace_store(struct salvage *salvage, struct nk_text *reason)
 {
+    if (is_log_mounted(salvage->fs)) {
+        nk_text_add(reason, "cannot move data_dir/raft; it must not be a mount point");
+        return NK_IO;
+    }
     choose_new_identity(salvage);
     enum nk_err err = salvage->alone ? issue_salvage_registry(salvage, reason) : NK_OK;
     if (err == NK_OK) {

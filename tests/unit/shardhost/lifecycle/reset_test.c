@@ -258,3 +258,32 @@ Test(shardhost_reset, starts_empty_if_the_salvage_fails_and_can_be_salvaged_late
     cr_expect_eq(last_index(&cluster), last);
     test_cluster_close(&cluster);
 }
+
+static const struct nk_fs_ops *unmounted_ops;
+
+static enum nk_err rename_unless_log(void *ctx, const char *from, const char *to)
+{
+    bool is_log = strcmp(from, "raft") == 0 || strncmp(from, "raft/", 5) == 0;
+    return is_log ? NK_IO : unmounted_ops->rename(ctx, from, to);
+}
+
+Test(shardhost_reset, a_salvage_changes_nothing_if_the_log_is_a_mount_point)
+{
+    struct test_cluster cluster;
+    (void)open_and_corrupt(&cluster);
+    struct fake_env *fake = &cluster.hosts[VICTIM].fake;
+    unmounted_ops = fake->env.fs.ops;
+    struct nk_fs_ops ops = *unmounted_ops;
+    ops.rename = rename_unless_log;
+    fake->env.fs.ops = &ops;
+    uint64_t used_bytes = sim_fs_used_bytes(fake->fs);
+    char memory[512];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_buf report = {0};
+    cr_expect_eq(salvage_store(&fake->context, &report, &reason), NK_IO);
+    cr_expect_not_null(strstr(memory, "mount point"), "%s", memory);
+    cr_expect_eq(sim_fs_used_bytes(fake->fs), used_bytes);
+    fake->env.fs.ops = unmounted_ops;
+    test_cluster_close(&cluster);
+}
