@@ -414,11 +414,12 @@ static bool has_applied_configuration(const struct replica *replica)
 /* On a disk that cannot hold the shard twice, compactions make a checkpoint yield, and the follower
  * never finishes if they rewrite tables faster than it fetches them. The puts of a shard that lacks
  * redundancy are therefore paced by the transfer once an attempt has yielded. They are released if
- * the follower goes idle. */
+ * the follower goes idle, for example because it lacks space, before they reach their timeout. */
 static void update_pacing(struct checkpoint *checkpoint)
 {
     struct replica *replica = checkpoint->replica;
-    replica->source.paces_puts = checkpoint->is_repeated && !checkpoint->released &&
+    bool is_idle = host_now_us(replica->host) - checkpoint->active_us >= CHARGE_TIMEOUT_US / 2;
+    replica->source.paces_puts = checkpoint->is_repeated && !checkpoint->released && !is_idle &&
                                  checkpoint->charge != 0 && !checkpoint->snapshot.for_move;
 }
 
