@@ -359,6 +359,18 @@ static void reject_deferred_writes(struct host *host)
 
 /* ---- Proposing ---- */
 
+/* Returns how long before their expiry keys may be touched once half of the reserve is used. The
+ * holder of a long lock gives up before the last minute, so half of the TTL applies as long as the
+ * disk could flush its memtables into the third quarter of the reserve. */
+static uint64_t renewal_period_ms(const struct replica *replica, const struct kv_request *decoded)
+{
+    const struct host *host = replica->host;
+    const struct disk *disk = &host->disk;
+    bool has_space = disk->free_bytes >=
+                     disk->reserve_bytes / 4 + disk->usage.flush_bytes + host->totals.entry_bytes;
+    return nk_max_u64(URGENT_RENEWAL_MS, has_space ? decoded->touch_ttl_ms / 2 : 0);
+}
+
 /* Treats a request like a put unless its touches are renewals. The touched records are known once
  * they have been prefetched. Returns false if the request must wait or has been rejected. */
 static bool admit_touches(const struct request *write, const struct kv_request *decoded)
@@ -375,7 +387,7 @@ static bool admit_touches(const struct request *write, const struct kv_request *
     }
     bool is_critical = state == DISK_CRITICAL;
     size_t bytes_max = is_critical ? URGENT_RENEWAL_BYTES_MAX : RENEWAL_BYTES_MAX;
-    uint64_t urgent_ms = replica_time_ms(replica) + URGENT_RENEWAL_MS;
+    uint64_t urgent_ms = replica_time_ms(replica) + renewal_period_ms(replica, decoded);
     if (kv_rewrite_bytes(replica->kv, decoded) <= bytes_max &&
         (!is_critical || kv_touched_keys_expire_before(replica->kv, decoded, urgent_ms))) {
         return true;

@@ -429,6 +429,7 @@ static void describe_request(const struct kv_command *command, struct kv_request
     out_request->op = command->op;
     out_request->adds_data = command->restore != NULL && command->restore->n_records > 0;
     out_request->has_touch = false;
+    out_request->touch_ttl_ms = UINT64_MAX;
     out_request->retry_until_ms = command->retry_until_ms;
     out_request->costly_bit = 0;
     out_request->command = command;
@@ -438,7 +439,10 @@ static void describe_request(const struct kv_command *command, struct kv_request
         const struct kv_key_op *op = &command->ops[i];
         out_request->keys[i] = op->key;
         out_request->adds_data |= op->type == KV_KEY_PUT || op->type == KV_KEY_INCREMENT;
-        out_request->has_touch |= op->type == KV_KEY_TOUCH;
+        if (op->type == KV_KEY_TOUCH) {
+            out_request->has_touch = true;
+            out_request->touch_ttl_ms = nk_min_u64(out_request->touch_ttl_ms, op->ttl_ms);
+        }
     }
     const write_message *write = command->keyspace;
     out_request->is_chunk = write != NULL && write->command_case == KEYSPACE_COMMAND(CHUNK);

@@ -169,6 +169,9 @@ struct kv_request {
     /* Whether the request has a touch. Otherwise, kv_rewrite_bytes returns 0. */
     bool has_touch;
 
+    /* The shortest TTL that a touch of the request sets. It is 0 if a touch removes a TTL. */
+    uint64_t touch_ttl_ms;
+
     /* Whether the request imports a chunk of a keyspace. */
     bool is_chunk;
 

@@ -216,6 +216,20 @@ Test(shardhost_disk_space, touches_leave_half_of_the_reserve_to_locks)
     cr_expect_eq(touch_value(touched), NK_OK);
 }
 
+Test(shardhost_disk_space, a_long_lock_is_renewed_after_half_of_its_ttl)
+{
+    Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
+    touch.key = test_host_key(&node, "lock");
+    touch.ttl_ms = 600000;
+    cr_assert_eq(await_result(test_host_send_put_with_ttl(&node, "lock", touch.ttl_ms / 2)), NK_OK);
+    leave_free(RESERVE_BYTES * 7 / 16);
+    for (size_t i = 0; i < 2; i++) {
+        uint64_t id = test_host_send_message(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH,
+                                             &touch.base);
+        cr_expect_eq(await_result(id), i == 0 ? NK_OK : NK_NO_SPACE);
+    }
+}
+
 /* The free space holds one table, but not two. */
 Test(shardhost_disk_space, deletes_free_space_when_little_of_the_reserve_is_left)
 {
