@@ -16,8 +16,15 @@ static uint64_t saturating_subtract(uint64_t a, uint64_t b)
     return a > b ? a - b : 0;
 }
 
+static bool is_learner(const struct replica *replica)
+{
+    return replica_is_participating(replica) &&
+           !raft_is_voter(raft_current_configuration(replica->raft), replica->replica_id);
+}
+
 /* A single snapshot may use all space above the reserve, whereas concurrent snapshots leave the
- * margin unless they belong to learners, which have already been admitted. A disk that is already
+ * margin unless they belong to learners, which have already been admitted. A learner that has
+ * had to wait leaves the margin too, unless the rest of the repair fits into it. A disk that is already
  * full receives snapshots for as long as it receives entries (disk_pressure.h), because the quorum
  * for a delete may depend on them. */
 static struct free_space measure_free_space(const struct replica *replica)
@@ -37,8 +44,13 @@ static struct free_space measure_free_space(const struct replica *replica)
     uint64_t bytes = disk->full ? free_bytes
                                 : saturating_subtract(disk_data_max_bytes(disk),
                                                       disk->usage.data_bytes + excess_log_bytes);
-    uint64_t kept_bytes =
-        others_bytes + (others_bytes > 0 && own_bytes == 0 ? disk_margin_bytes(disk) : 0);
+    uint64_t margin_bytes = disk_margin_bytes(disk);
+    if (others_bytes == 0) {
+        uint64_t unplaced_bytes =
+            is_learner(replica) ? copy_space_unplaced_bytes(replica->host) : 0;
+        margin_bytes = nk_min_u64(margin_bytes, unplaced_bytes);
+    }
+    uint64_t kept_bytes = others_bytes + (own_bytes == 0 ? margin_bytes : 0);
     return (struct free_space){saturating_subtract(nk_min_u64(bytes, free_bytes), kept_bytes),
                                bytes};
 }
@@ -140,7 +152,9 @@ enum snapshot_space_action snapshot_space_acquire(struct replica *replica,
 
 void snapshot_space_end(struct replica *replica)
 {
-    if (replica->snapshot_space.state == SNAPSHOT_SPACE_RESERVED) {
+    /* A learner keeps its reservation until it has the data. Otherwise, another learner would be
+     * admitted into that space between two attempts. */
+    if (replica->snapshot_space.state == SNAPSHOT_SPACE_RESERVED && !is_learner(replica)) {
         copy_space_release(replica);
     }
     replica->snapshot_space = (struct replica_snapshot_space){0};

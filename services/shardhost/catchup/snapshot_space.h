@@ -30,7 +30,7 @@ enum snapshot_space_action snapshot_space_acquire(struct replica *replica,
                                                   const struct raft_snapshot *snapshot,
                                                   uint64_t needed_bytes);
 
-/* Releases the space of a fetch that has ended. */
+/* Releases the space of a fetch that has ended, unless the replica is a learner. */
 void snapshot_space_end(struct replica *replica);
 
 /* Returns whether the snapshot needs the space of the replica's tables, but the release check has

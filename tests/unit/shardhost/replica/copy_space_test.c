@@ -6,6 +6,7 @@
 #include "common/base/prng.h"
 #include "services/shardhost/api/manual_move.h"
 #include "services/shardhost/catchup/copy_budget.h"
+#include "services/shardhost/catchup/snapshot_space.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/replica/copy_space.h"
@@ -165,6 +166,30 @@ Test(shardhost_copy_space, a_repair_uses_the_margin_only_if_it_completes)
         cr_expect_not(host_at(&cluster, 2)->disk.full);
         test_cluster_close(&cluster);
     }
+}
+
+Test(shardhost_copy_space, a_learner_does_not_lose_its_space_to_other_copies_between_snapshots)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, SHARD_BYTES * 3 / 2);
+    limit_spare_space(&cluster, SHARD_BYTES * 3 / 2);
+    struct host *host = host_at(&cluster, 2);
+    const struct raft_configuration group = {
+        .members = {{1, STORE_0, RAFT_VOTER, RAFT_VOTER}, {2, STORE_2, RAFT_LEARNER, RAFT_LEARNER}},
+        .count = 2,
+    };
+    struct replica *learner;
+    cr_assert_eq(lifecycle_create_replica(host, FIRST_SHARD, 2, &group, &learner), NK_OK);
+    const struct raft_snapshot snapshot = {.index = 100, .size_bytes = SHARD_BYTES};
+    cr_assert_eq(snapshot_space_acquire(learner, &snapshot, SHARD_BYTES), SNAPSHOT_SPACE_FETCH);
+    snapshot_space_end(learner);
+    cr_expect(copy_space_is_reserved(learner));
+
+    /* Without its reservation, the learner may not use the margin for an incomplete repair. */
+    copy_space_release(learner);
+    copy_space_set_missing(host, SHARD_BYTES, 10 * SHARD_BYTES);
+    cr_expect_eq(snapshot_space_acquire(learner, &snapshot, SHARD_BYTES), SNAPSHOT_SPACE_WAIT);
+    test_cluster_close(&cluster);
 }
 
 /* The missing replicas are much larger than any replica that the host has. */
