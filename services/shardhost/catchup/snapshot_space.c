@@ -24,9 +24,9 @@ static bool is_learner(const struct replica *replica)
 
 /* A single snapshot may use all space above the reserve, whereas concurrent snapshots leave the
  * margin unless they belong to learners, which have already been admitted. A learner that has
- * had to wait leaves the margin too, unless the rest of the repair fits into it. A disk that is already
- * full receives snapshots for as long as it receives entries (disk_pressure.h), because the quorum
- * for a delete may depend on them. */
+ * had to wait leaves the margin too, unless the rest of the repair fits into it. A disk that is
+ * already full receives snapshots for as long as it receives entries (disk_pressure.h), because the
+ * quorum for a delete may depend on them. */
 static struct free_space measure_free_space(const struct replica *replica)
 {
     const struct disk *disk = &replica->host->disk;

@@ -58,8 +58,8 @@ bool lost_data_awaits_operator(const struct host *host);
  * never offered while a shard has no leader, because a recovery may need it. */
 bool lost_data_is_releasable(const struct host *host, enum lost_data_kind kind);
 
-/* Returns the size of the data in lost/ unless it is offered for deletion or being deleted, plus the
- * size of the data in salvaged/ until the cluster has admitted this store. */
+/* Returns the size of the data in lost/ unless it is offered for deletion or being deleted, plus
+ * the size of the data in salvaged/ until the cluster has admitted this store. */
 uint64_t lost_data_needed_bytes(const struct host *host);
 
 /* Deletes the whole directory with the next tick, without any check. */
