@@ -191,6 +191,9 @@ void kv_reader_acquire(struct kv *kv, struct kv_reader *out_reader)
 
 void kv_reader_release(struct kv_reader *reader)
 {
+    if (reader->snapshot != NULL) {
+        lsm_report_skipped_records(reader->snapshot);
+    }
     lsm_snapshot_release(&reader->snapshot);
 }
 

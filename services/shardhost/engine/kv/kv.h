@@ -377,7 +377,8 @@ enum nk_err kv_get(struct kv *kv, struct nk_bytes key, enum lsm_reach reach,
                    struct kv_value *out_value, struct nk_buf *out_bytes);
 
 /* A snapshot for reads that may block on disk I/O. It must be acquired and released on the event
- * loop thread, but can be read from any thread. */
+ * loop thread, but can be read from any thread. Releasing it may start the compaction of the dead
+ * records that its reads have skipped. */
 struct kv_reader {
     struct lsm_snapshot *snapshot;
     uint64_t time_ms;

@@ -68,10 +68,9 @@ struct cursor {
     /* Set if the cursor has passed a key that is deleted or expired. */
     bool passed_dead_key;
 
-    /* The ranges to report: the keys before the first live record, and all keys that the cursor has
-     * passed. A range without an upper bound is not reported. */
+    /* The keys before the first live record, which are reported unless the range has no upper
+     * bound. */
     struct nk_key_range empty;
-    struct nk_key_range passed;
 };
 
 struct kv_scan {
@@ -146,14 +145,11 @@ static struct nk_key_range passed_range(struct kv_scan *scan, const struct curso
     return range;
 }
 
-/* Determines the ranges that a cursor reports after the page is complete. */
+/* Determines the range that a cursor reports after the page is complete. */
 static void finish_report(struct kv_scan *scan, struct cursor *cursor)
 {
     if (cursor->live_count == 0 && cursor->passed_dead_key) {
         cursor->empty = passed_range(scan, cursor);
-    }
-    if (cursor->charged_count > 0) {
-        cursor->passed = passed_range(scan, cursor);
     }
 }
 
@@ -162,9 +158,6 @@ static void send_report(const struct kv_scan *scan, const struct cursor *cursor)
     const struct lsm_snapshot *snapshot = cursor->source.reader.snapshot;
     if (cursor->empty.end.size > 0 && !scan->has_foreign_time) {
         lsm_report_empty_range(snapshot, cursor->empty);
-    }
-    if (cursor->passed.end.size > 0) {
-        lsm_report_skipped_records(snapshot, cursor->passed);
     }
 }
 

@@ -30,6 +30,7 @@ struct lsm_iter {
     /* The keys of the bounds point into `keys`. */
     struct lsm_scope scope;
 
+    struct lsm_snapshot *snapshot;
     struct lsm_superversion *superversion;
     struct nk_buf gap;
     enum position position;
@@ -69,6 +70,7 @@ static void open_iterator(struct lsm_snapshot *snapshot, struct nk_bytes start,
     *iter = (struct lsm_iter){.scope.reach = LSM_DISK, .position = POSITION_START};
     iter->scope.bounds.start = copy_bound(iter->keys, start);
     iter->scope.bounds.end = copy_bound(iter->keys + start.size, limit);
+    iter->snapshot = snapshot;
     iter->superversion = snapshot->superversion;
     const struct lsm_superversion *superversion = snapshot->superversion;
     const struct lsm_level *levels = superversion->version->levels;
@@ -213,10 +215,20 @@ void lsm_iter_charge_skipped(struct lsm_iter *iter, uint64_t count)
     /* The first sources are the memtables of the superversion. */
     size_t at = iter->merge.heap[0];
     const struct lsm_merge_source *source = &iter->merge.sources[at];
-    _Atomic uint64_t *total = source->tables != NULL
-                                  ? lsm_table_skipped_count(source->tables[source->at])
+    struct lsm_table *table = source->tables != NULL ? source->tables[source->at] : NULL;
+    _Atomic uint64_t *total = table != NULL
+                                  ? lsm_table_skipped_count(table)
                                   : lsm_memtable_skipped_count(iter->superversion->memtables[at]);
-    atomic_fetch_add_explicit(total, count, memory_order_relaxed);
+    uint64_t charged = atomic_fetch_add_explicit(total, count, memory_order_relaxed) + count;
+
+    struct lsm_snapshot *snapshot = iter->snapshot;
+    snapshot->has_charged = true;
+    if (table != NULL &&
+        (snapshot->charged_table == NULL ||
+         charged > atomic_load_explicit(lsm_table_skipped_count(snapshot->charged_table),
+                                        memory_order_relaxed))) {
+        snapshot->charged_table = table;
+    }
 }
 
 size_t lsm_iter_memory_bytes(const struct lsm_iter *iter)

@@ -647,12 +647,13 @@ void lsm_report_empty_range(const struct lsm_snapshot *snapshot, struct nk_key_r
 void lsm_forget_empty_ranges(struct lsm_db *db);
 
 /* Charges `count` skipped records to the memtable or table that holds the record which the iterator
- * has just returned. That record is either dead or shadows the skipped records. */
+ * has just returned. That record is either dead or shadows the skipped records. Only one
+ * thread at a time may charge the iterators of a snapshot. */
 void lsm_iter_charge_skipped(struct lsm_iter *iter, uint64_t count);
 
-/* Reports that an iterator of the snapshot has charged records in `range`. The engine flushes the
- * memtable or compacts a table of that range once its charges justify the cost. */
-void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_key_range range);
+/* Reports the charges of the snapshot's iterators, if there are any. The engine flushes the
+ * memtable, or compacts the table with the highest charges, once the charges justify the cost. */
+void lsm_report_skipped_records(const struct lsm_snapshot *snapshot);
 
 /* ---- Checkpoints ----
  *

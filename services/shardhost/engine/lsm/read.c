@@ -117,6 +117,8 @@ struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db)
     snapshot->superversion->references++;
     snapshot->index_max = db->position.applied.index;
     snapshot->is_retained = false;
+    snapshot->has_charged = false;
+    snapshot->charged_table = NULL;
     db->snapshot_count++;
     return snapshot;
 }
@@ -124,9 +126,8 @@ struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db)
 struct lsm_snapshot *lsm_snapshot_copy(const struct lsm_snapshot *snapshot, uint64_t index)
 {
     struct lsm_snapshot *copy = nk_alloc(sizeof *copy);
-    *copy = *snapshot;
-    copy->index_max = index;
-    copy->is_retained = false;
+    *copy = (struct lsm_snapshot){
+        .db = snapshot->db, .superversion = snapshot->superversion, .index_max = index};
     copy->superversion->references++;
     copy->db->snapshot_count++;
     return copy;

@@ -104,25 +104,30 @@ static uint64_t compaction_cost(const struct lsm_db *db, size_t level, struct ls
     return cost_of(bytes);
 }
 
-/* Returns a table in `range` whose charges have reached the cost of compacting it, or NULL. */
-static struct lsm_table *find_due_table(const struct lsm_db *db, struct nk_key_range range)
+static bool level_has_table(const struct lsm_db *db, size_t number, const struct lsm_table *table)
 {
-    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        const struct lsm_level *level = &db->versions.current->levels[i];
-        size_t first = 0;
-        size_t count = i == 0
-                           ? level->count
-                           : lsm_table_find_overlapping(level->tables, level->count, range, &first);
-        for (size_t t = first; t < first + count; t++) {
-            struct lsm_table *table = level->tables[t];
-            uint64_t charged =
-                atomic_load_explicit(lsm_table_skipped_count(table), memory_order_relaxed);
-            if (charged >= COMPACTION_COST_MIN && charged >= compaction_cost(db, i, table)) {
-                return table;
-            }
+    const struct lsm_level *level = &db->versions.current->levels[number];
+    size_t at = 0;
+    if (number > 0 && level->count > 0) {
+        at = lsm_table_find(level->tables, level->count, lsm_table_meta(table)->smallest);
+    }
+    while (number == 0 && at < level->count && level->tables[at] != table) {
+        at++;
+    }
+    return at < level->count && level->tables[at] == table;
+}
+
+/* Returns whether a table is still current, and its charges have reached the cost of compacting
+ * it. */
+static bool table_is_due(const struct lsm_db *db, struct lsm_table *table)
+{
+    uint64_t charged = atomic_load_explicit(lsm_table_skipped_count(table), memory_order_relaxed);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT && charged >= COMPACTION_COST_MIN; i++) {
+        if (level_has_table(db, i, table)) {
+            return charged >= compaction_cost(db, i, table);
         }
     }
-    return NULL;
+    return false;
 }
 
 void lsm_db_compact_skipped_table(struct lsm_db *db)
@@ -140,16 +145,16 @@ void lsm_db_compact_skipped_table(struct lsm_db *db)
     }
 }
 
-void lsm_report_skipped_records(const struct lsm_snapshot *snapshot, struct nk_key_range range)
+void lsm_report_skipped_records(const struct lsm_snapshot *snapshot)
 {
     /* While disk space is low, it is reserved for the compactions that reclaim the most. */
     struct lsm_db *db = snapshot->db;
-    if (db->skipped.flush_index != 0 || lsm_compaction_pending(db) || db->paused ||
+    if (!snapshot->has_charged || db->skipped.flush_index != 0 || lsm_compaction_pending(db) || db->paused ||
         db->ingest != NULL || lsm_engine_space_is_short(db->engine)) {
         return;
     }
-    struct lsm_table *table = find_due_table(db, range);
-    if (table != NULL) {
+    struct lsm_table *table = snapshot->charged_table;
+    if (table != NULL && table_is_due(db, table)) {
         atomic_store_explicit(lsm_table_skipped_count(table), 0, memory_order_relaxed);
 
         /* The flush persists the log time, without which expired records cannot be dropped. */

@@ -28,4 +28,9 @@ struct lsm_snapshot {
 
     /* See lsm_snapshot_retain. */
     bool is_retained;
+
+    /* Whether the snapshot's iterators have charged any skipped records, and the table with the
+     * highest total among those that they have charged, or NULL. */
+    bool has_charged;
+    struct lsm_table *charged_table;
 };

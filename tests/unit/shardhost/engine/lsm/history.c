@@ -198,7 +198,7 @@ static void take_or_check_snapshot(struct history *history)
         lsm_iter_open(held->snapshot, range.start, range.end, &iter);
         if (lsm_iter_next(iter, &key, &entry, NULL) == NK_OK) {
             lsm_iter_charge_skipped(iter, 100000);
-            lsm_report_skipped_records(held->snapshot, range);
+            lsm_report_skipped_records(held->snapshot);
         }
         lsm_iter_close(&iter);
     }

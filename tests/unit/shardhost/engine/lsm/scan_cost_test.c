@@ -298,7 +298,7 @@ static bool skip_tombstone(struct nk_key_range range, uint64_t count)
     bool found = lsm_iter_next(iter, &key, &entry, NULL) == NK_OK && entry.tombstone;
     if (found) {
         lsm_iter_charge_skipped(iter, count);
-        lsm_report_skipped_records(snapshot, range);
+        lsm_report_skipped_records(snapshot);
     }
     lsm_iter_close(&iter);
     lsm_snapshot_release(&snapshot);
