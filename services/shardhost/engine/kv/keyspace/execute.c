@@ -98,6 +98,7 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
                                !plan.view.has_record);
         }
         plan.outcome.meta = plan.view.meta;
+        plan.outcome.work = plan.view.work;
         plan.outcome.result_count = plan.results.size / sizeof(struct keyspace_result);
         nk_buf_reserve(out, sizeof plan.outcome + plan.results.size + plan.batch.size);
         nk_buf_append(out, nk_bytes_of(&plan.outcome, sizeof plan.outcome));
@@ -106,7 +107,7 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
     } else if (err == NK_CONFLICT) {
         NK_ASSERT(plan.outcome.error != KEYSPACE_ERROR(NONE));
         const struct keyspace_outcome rejected = {
-            .error = plan.outcome.error, .shard = reader->keyspaces, .meta = before};
+            .error = plan.outcome.error, .shard = reader->keyspaces, .meta = before, .work = plan.view.work};
         nk_buf_append(out, nk_bytes_of(&rejected, sizeof rejected));
         err = NK_OK;
     }

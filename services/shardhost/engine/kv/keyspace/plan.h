@@ -38,6 +38,9 @@ struct keyspace_outcome {
     /* Set if the keyspace has been replaced, so that the deadlines of its leases are unknown. */
     bool is_replaced;
 
+    /* The work of planning (see struct keyspace_view), which differs among the replicas. */
+    size_t work;
+
     /* Set when the plan is applied. `hash` is the contribution to the digest. */
     const write_message *request;
     uint64_t hash;

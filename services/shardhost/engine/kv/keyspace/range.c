@@ -109,7 +109,7 @@ enum nk_err keyspace_range_run(struct keyspace_range *range)
         }
         if (range->is_rewinding) {
             err = rewind_key(range);
-        } else if ((err = keyspace_next_head(&range->cursor, &range->key, &range->head)) == NK_OK) {
+        } else if ((err = keyspace_step_head(&range->cursor, &range->key, &range->head)) == NK_OK) {
             range->is_rewinding = !keyspace_is_before(range->head.position, range->position);
         }
         if (err == NK_OK && !range->is_rewinding && range->head.version != 0) {

@@ -1,8 +1,8 @@
 #pragma once
 
 /* Reads one page of a range at a position. The read runs in slices, because it can take long to
- * count a large range, or to follow the events of a key that has been written often since that
- * position. */
+ * count a large range, to skip its tombstones, or to follow the events of a key that has been
+ * written often since that position. */
 
 #include "output.h"
 #include "view.h"

@@ -234,27 +234,58 @@ void keyspace_cursor_close(struct keyspace_cursor *cursor)
     lsm_iter_close(&cursor->iter);
 }
 
-enum nk_err keyspace_next_record(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
+/* Moves the iterator by one record, which may be a tombstone. As in a native scan, the dead records
+ * that outnumber the live ones are charged to the tree, which then compacts them. */
+static enum nk_err step_iterator(struct keyspace_cursor *cursor, struct nk_bytes *out_key,
                                  struct nk_bytes *out_value)
 {
     struct keyspace_view *view = cursor->view;
+    if (must_leave_event_loop(view)) {
+        return NK_WOULD_BLOCK;
+    }
+    uint64_t shadowed_before = lsm_iter_shadowed_count(cursor->iter);
+    enum nk_err err = lsm_iter_next(cursor->iter, out_key, &cursor->entry, out_value);
+    size_t shadowed = (size_t)(lsm_iter_shadowed_count(cursor->iter) - shadowed_before);
+    view->work += 1 + shadowed + (err == NK_OK ? out_value->size / WORK_UNIT_BYTES : 0);
+    if (err != NK_OK) {
+        return err;
+    }
+    size_t skipped = shadowed + cursor->entry.tombstone;
+    view->skip_allowance += !cursor->entry.tombstone;
+    if (skipped > view->skip_allowance) {
+        lsm_iter_charge_skipped(cursor->iter, skipped - view->skip_allowance);
+    }
+    view->skip_allowance -= nk_min_size(skipped, view->skip_allowance);
+    return NK_OK;
+}
+
+/* Returns the next record, and sets cursor->entry.tombstone if it is a tombstone. */
+static enum nk_err step_cursor(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
+                               struct nk_bytes *out_value)
+{
     struct nk_bytes key = kv_key_bytes(&cursor->start);
     enum nk_err err = NK_NOT_FOUND;
     if (cursor->start_is_pending) {
         cursor->start_is_pending = false;
-        err = keyspace_get(view, &cursor->start);
-        *out_value = nk_buf_bytes(&view->value);
+        cursor->entry.tombstone = false;
+        err = keyspace_get(cursor->view, &cursor->start);
+        *out_value = nk_buf_bytes(&cursor->view->value);
     } else if (cursor->iter != NULL) {
-        do {
-            err = must_leave_event_loop(view)
-                      ? NK_WOULD_BLOCK
-                      : lsm_iter_next(cursor->iter, &key, &cursor->entry, out_value);
-            view->work += 1 + (err == NK_OK ? out_value->size / WORK_UNIT_BYTES : 0);
-        } while (err == NK_OK && cursor->entry.tombstone);
+        err = step_iterator(cursor, &key, out_value);
     }
     if (err == NK_OK) {
         *out_suffix = without_prefix(key, cursor->prefix_size);
     }
+    return err;
+}
+
+enum nk_err keyspace_next_record(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
+                                 struct nk_bytes *out_value)
+{
+    enum nk_err err;
+    do {
+        err = step_cursor(cursor, out_suffix, out_value);
+    } while (err == NK_OK && cursor->entry.tombstone);
     return err;
 }
 
@@ -269,6 +300,18 @@ enum nk_err keyspace_next_head(struct keyspace_cursor *cursor, struct nk_bytes *
 {
     struct nk_bytes value;
     enum nk_err err = keyspace_next_record(cursor, out_key, &value);
+    return err == NK_OK ? keyspace_head_decode(value, out_head) : err;
+}
+
+enum nk_err keyspace_step_head(struct keyspace_cursor *cursor, struct nk_bytes *out_key,
+                               struct keyspace_head *out_head)
+{
+    struct nk_bytes value;
+    enum nk_err err = step_cursor(cursor, out_key, &value);
+    if (err == NK_OK && cursor->entry.tombstone) {
+        *out_head = (struct keyspace_head){0};
+        return NK_OK;
+    }
     return err == NK_OK ? keyspace_head_decode(value, out_head) : err;
 }
 

@@ -14,8 +14,13 @@ struct keyspace_view {
     const struct kv_reader *reader;
     enum lsm_reach reach;
 
-    /* One unit for each record that has been read, plus one for every 2 KiB of its value. */
+    /* One unit for each record that has been read or skipped, plus one for every 2 KiB of its
+     * value. */
     size_t work;
+
+    /* The number of records that cursors may skip before they charge them for compaction. Each live
+     * record adds one. */
+    size_t skip_allowance;
     struct keyspace_meta meta;
 
     /* Whether the selected keyspace has a record. */
@@ -108,6 +113,12 @@ NK_MUST_CHECK enum nk_err keyspace_next_event(struct keyspace_cursor *cursor,
                                               struct keyspace_event *out_event);
 NK_MUST_CHECK enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor,
                                               struct keyspace_lease *out_lease);
+
+/* Returns the next head like keyspace_next_head, but returns a zeroed head for a tombstone instead
+ * of skipping it. The caller can therefore stop within a long run of tombstones. */
+NK_MUST_CHECK enum nk_err keyspace_step_head(struct keyspace_cursor *cursor,
+                                             struct nk_bytes *out_key,
+                                             struct keyspace_head *out_head);
 
 /* Directs the cursor's view to the next keyspace that exists. The cursor must be over
  * KV_SPACE_KEYSPACE_NAME. */

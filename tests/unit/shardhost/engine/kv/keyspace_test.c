@@ -24,6 +24,9 @@ static struct store follower;
 static size_t deferred_count;
 static size_t slice_count;
 
+/* The work of the last command that the follower has applied. */
+static size_t command_work;
+
 static void start_stores(void)
 {
     store_start(&store);
@@ -92,6 +95,7 @@ static void apply_on_follower(struct nk_bytes payload)
     }
     cr_assert_eq(err, NK_OK);
     cr_assert_eq(kv_digest(follower.kv).hash, kv_digest(store.kv).hash);
+    command_work = result.keyspace != NULL ? result.keyspace->work : 0;
     nk_buf_deinit(&request);
     nk_buf_deinit(&plan);
 }
@@ -789,6 +793,65 @@ KEYSPACE_TEST(a_transaction_cannot_skip_the_same_deleted_keys_without_limit)
     }
     cr_expect_eq(apply_write(test_write_txn(ops, 256))->error, 0);
     cr_expect_eq(apply_write(test_write_txn(ops, 257))->error, KEYSPACE_ERROR(TOO_MANY_KEYS));
+}
+
+/* Runs the flushes and compactions that the follower has scheduled itself. */
+static void work_on_follower(void)
+{
+    for (struct lsm_db *db; (db = lsm_engine_pick(follower.engine, 0)) != NULL;) {
+        for (bool more = true; more;) {
+            cr_assert_eq(lsm_work(db, SIZE_MAX, &more), NK_OK);
+        }
+        lsm_work_ended(db, 0);
+    }
+}
+
+/* Gives the follower a memtable that no test fills, so that only a request causes a flush. */
+static void enlarge_follower_memtable(void)
+{
+    store_close(&follower);
+    follower.options.memtable_bytes = 32 * NK_MIB;
+    follower.options.write_buffer_total_bytes = 64 * NK_MIB;
+    store_recover(&follower);
+}
+
+/* Leaves `count` tombstones in place of the heads from "n00000" on. */
+static void leave_tombstones(size_t count)
+{
+    enlarge_follower_memtable();
+    put_many(count, 0);
+    (void)apply_write(WRITE({.remove = "n", .end = "o"}));
+    (void)apply_write(COMMAND(COMPACT, put("a", "1")));
+    (void)maintain(KV_COLLECTION_DELAY_MS, 0);
+}
+
+KEYSPACE_TEST(revocations_cause_the_compaction_of_the_tombstones_that_they_skip)
+{
+    enlarge_follower_memtable();
+    (void)apply_write(test_write_grant(7, 60));
+    put_many(5000, 7);
+    (void)apply_write(COMMAND(REVOKE_LEASE, 7));
+    size_t total_work = 0;
+    for (size_t i = 0; i < 200; i++) {
+        (void)apply_write(test_write_grant(7, 60));
+        cr_assert_eq(apply_write(COMMAND(REVOKE_LEASE, 7))->error, 0);
+        total_work += command_work;
+        work_on_follower();
+    }
+    cr_expect_lt(command_work, 10);
+    cr_expect_lt(total_work, 20 * 5000);
+}
+
+KEYSPACE_TEST(a_range_skips_tombstones_in_slices_and_causes_their_compaction)
+{
+    leave_tombstones(10000);
+    EXPECT_READ(READ_ALL(0), "13: [a=1@13]");
+    cr_expect_geq(slice_count, 3);
+    for (size_t i = 0; i < 20; i++) {
+        EXPECT_READ(READ_ALL(0), "13: [a=1@13]");
+        work_on_follower();
+    }
+    cr_expect_leq(slice_count, 1);
 }
 
 /* ---- Invariants ---- */
