@@ -4,5 +4,5 @@ nk_library(kv LAYER 3
     keyspace/check.c keyspace/discard.c keyspace/execute.c keyspace/export.c keyspace/history.c
     keyspace/import.c keyspace/lease.c keyspace/lookahead.c keyspace/maintenance.c keyspace/output.c
     keyspace/plan.c keyspace/query.c keyspace/range.c keyspace/records.c keyspace/request.c
-    keyspace/txn.c keyspace/view.c
+    keyspace/scanner.c keyspace/txn.c keyspace/view.c
   DEPS lsm nk_proto nk_base nk_env)

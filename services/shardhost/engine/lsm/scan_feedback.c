@@ -149,8 +149,8 @@ void lsm_report_skipped_records(const struct lsm_snapshot *snapshot)
 {
     /* While disk space is low, it is reserved for the compactions that reclaim the most. */
     struct lsm_db *db = snapshot->db;
-    if (!snapshot->has_charged || db->skipped.flush_index != 0 || lsm_compaction_pending(db) || db->paused ||
-        db->ingest != NULL || lsm_engine_space_is_short(db->engine)) {
+    if (!snapshot->has_charged || db->skipped.flush_index != 0 || lsm_compaction_pending(db) ||
+        db->paused || db->ingest != NULL || lsm_engine_space_is_short(db->engine)) {
         return;
     }
     struct lsm_table *table = snapshot->charged_table;

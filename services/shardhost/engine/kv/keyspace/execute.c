@@ -106,8 +106,10 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
         nk_buf_append(out, nk_buf_bytes(&plan.batch));
     } else if (err == NK_CONFLICT) {
         NK_ASSERT(plan.outcome.error != KEYSPACE_ERROR(NONE));
-        const struct keyspace_outcome rejected = {
-            .error = plan.outcome.error, .shard = reader->keyspaces, .meta = before, .work = plan.view.work};
+        const struct keyspace_outcome rejected = {.error = plan.outcome.error,
+                                                  .shard = reader->keyspaces,
+                                                  .meta = before,
+                                                  .work = plan.view.work};
         nk_buf_append(out, nk_bytes_of(&rejected, sizeof rejected));
         err = NK_OK;
     }

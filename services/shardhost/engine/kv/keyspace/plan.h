@@ -87,6 +87,9 @@ struct keyspace_plan {
     /* The numbers of ranges that have been compared or deleted, and of deleted keys in them. */
     size_t scanned_ranges;
     size_t skipped_keys;
+
+    /* Set while a transaction is being planned. */
+    struct keyspace_scanner *scanner;
 };
 
 /* Starts a plan for the keyspace `name`, which it borrows. The caller must then direct the

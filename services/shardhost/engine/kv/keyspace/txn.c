@@ -5,14 +5,12 @@
 
 #include "common/base/alloc.h"
 
+#include "scanner.h"
+
 #define TARGET(name)       ETCDSERVERPB__COMPARE__COMPARE_TARGET__##name
 #define RESULT(name)       ETCDSERVERPB__COMPARE__COMPARE_RESULT__##name
 
-/* The numbers of deleted keys that a transaction may skip, and of ranges that it may scan. A
- * deleted key keeps its head until its history is collected, and takes about 100 ns to skip. The
- * second limit bounds the cost of tombstones, which cannot be counted. Only a nested transaction
- * can exceed it. */
-#define SKIPPED_KEYS_MAX   ((size_t)1000000)
+/* The number of ranges that a transaction may scan. Only a nested transaction can exceed it. */
 #define SCANNED_RANGES_MAX ((size_t)256)
 
 /* The values of keyspace_plan.written. Only their addresses matter. */
@@ -29,28 +27,22 @@ static enum nk_err charge_read(struct keyspace_plan *plan, size_t keys, size_t b
     plan->read_bytes += bytes;
     bool within = plan->read_keys <= NK_KEYSPACE_READ_KEYS_MAX &&
                   plan->read_bytes <= NK_KEYSPACE_READ_BYTES_MAX &&
-                  plan->skipped_keys <= SKIPPED_KEYS_MAX &&
                   plan->scanned_ranges <= SCANNED_RANGES_MAX;
     return within ? NK_OK : keyspace_reject(plan, KEYSPACE_ERROR(TOO_MANY_KEYS));
 }
 
-static void open_range(struct keyspace_plan *plan, struct keyspace_cursor *cursor,
-                       ProtobufCBinaryData key, ProtobufCBinaryData range_end)
+static void start_range(struct keyspace_plan *plan, ProtobufCBinaryData key,
+                        ProtobufCBinaryData range_end)
 {
     plan->scanned_ranges += range_end.len > 0;
-    keyspace_open_heads(cursor, &plan->view, nk_bytes_of_binary(key),
-                        nk_bytes_of_binary(range_end));
+    keyspace_scanner_start(plan->scanner, nk_bytes_of_binary(key), nk_bytes_of_binary(range_end));
 }
 
-static enum nk_err next_live_key(struct keyspace_plan *plan, struct keyspace_cursor *cursor,
-                                 struct nk_bytes *out_key, struct keyspace_head *out_head)
+static enum nk_err next_live_key(struct keyspace_plan *plan, struct nk_bytes *out_key,
+                                 struct keyspace_head *out_head)
 {
-    enum nk_err err;
-    while ((err = charge_read(plan, 0, 0)) == NK_OK &&
-           (err = keyspace_next_head(cursor, out_key, out_head)) == NK_OK &&
-           out_head->version == 0) {
-        plan->skipped_keys++;
-    }
+    enum nk_err err = charge_read(plan, 0, 0);
+    err = err == NK_OK ? keyspace_scanner_next(plan->scanner, out_key, out_head) : err;
     return err == NK_OK ? charge_read(plan, 1, out_key->size) : err;
 }
 
@@ -143,8 +135,7 @@ static enum nk_err compare_key(struct keyspace_plan *plan, const Etcdserverpb__C
 static enum nk_err compare_range(struct keyspace_plan *plan, const Etcdserverpb__Compare *compare,
                                  bool *out_holds)
 {
-    struct keyspace_cursor cursor;
-    open_range(plan, &cursor, compare->key, compare->range_end);
+    start_range(plan, compare->key, compare->range_end);
 
     /* This result stands if the range has no keys. */
     struct keyspace_head head = {0};
@@ -152,10 +143,10 @@ static enum nk_err compare_range(struct keyspace_plan *plan, const Etcdserverpb_
     enum nk_err err;
     do {
         struct nk_bytes key;
-        err = next_live_key(plan, &cursor, &key, &head);
+        err = next_live_key(plan, &key, &head);
         err = err == NK_OK ? compare_key(plan, compare, &head, out_holds) : err;
     } while (err == NK_OK && *out_holds);
-    return keyspace_cursor_finish(&cursor, err);
+    return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
 static enum nk_err evaluate_condition(struct keyspace_plan *plan, const op_message *op,
@@ -209,12 +200,11 @@ static enum nk_err plan_put(struct keyspace_plan *plan, const Etcdserverpb__PutR
 static enum nk_err plan_delete_range(struct keyspace_plan *plan,
                                      const Etcdserverpb__DeleteRangeRequest *range, bool is_alone)
 {
-    struct keyspace_cursor cursor;
-    open_range(plan, &cursor, range->key, range->range_end);
+    start_range(plan, range->key, range->range_end);
     struct nk_bytes key;
     struct keyspace_head head;
     enum nk_err err;
-    while ((err = next_live_key(plan, &cursor, &key, &head)) == NK_OK) {
+    while ((err = next_live_key(plan, &key, &head)) == NK_OK) {
         const void *earlier =
             is_alone ? NULL : nk_map_put(&plan->written, key, (void *)(uintptr_t)&delete_marker);
         if (earlier == &put_marker) {
@@ -225,7 +215,7 @@ static enum nk_err plan_delete_range(struct keyspace_plan *plan,
             keyspace_plan_delete(plan, key, &head);
         }
     }
-    return keyspace_cursor_finish(&cursor, err);
+    return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
 /* Replaces *position if the range names a revision or a position, and checks that it is readable.
@@ -280,6 +270,9 @@ enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn
 {
     /* For each condition that has been executed, the guard of the branch that it has selected. */
     int32_t *selected = nk_alloc_zero(txn->n_ops + 1, sizeof *selected);
+    struct keyspace_scanner scanner;
+    keyspace_scanner_init(&scanner, plan, txn);
+    plan->scanner = &scanner;
     keyspace_error range_error = KEYSPACE_ERROR(NONE);
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < txn->n_ops && err == NK_OK; i++) {
@@ -295,6 +288,8 @@ enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn
         int32_t number = (int32_t)i + 1;
         selected[number] = result.succeeded ? number : -number;
     }
+    plan->scanner = NULL;
+    keyspace_scanner_deinit(&scanner);
     nk_free(selected);
     NK_ASSERT(plan->event_count <= NK_KEYSPACE_OPS_MAX + NK_KEYSPACE_READ_KEYS_MAX);
     keyspace_plan_end_revision(plan);

@@ -854,6 +854,76 @@ KEYSPACE_TEST(a_range_skips_tombstones_in_slices_and_causes_their_compaction)
     cr_expect_leq(slice_count, 1);
 }
 
+KEYSPACE_TEST(a_transaction_visits_each_tombstone_and_each_deleted_key_once)
+{
+    leave_tombstones(6000);
+    put_many(3000, 0);
+    (void)apply_write(WRITE({.remove = "n", .end = "n02999"}));
+    static struct test_op ops[256];
+    for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+        size_t inset = i * 37 % NK_COUNT_OF(ops);
+        const char *key = test_keyspace_printf("n%05zu", inset);
+        ops[i] = (struct test_op){.remove = i % 2 == 1 ? key : NULL,
+                                  .compare = i % 2 == 0 ? key : NULL,
+                                  .end = test_keyspace_printf("n%05zu", 6000 - inset)};
+    }
+    EXPECT_WRITE(test_write_txn(ops, NK_COUNT_OF(ops)), "14: -1");
+    cr_expect_lt(command_work, 2 * 6000);
+}
+
+/* The outcome must be that of version 0.11.0, which visits a deleted key once for every range. */
+KEYSPACE_TEST(a_deleted_key_counts_for_every_range_that_passes_it)
+{
+    put_many(10000, 0);
+    (void)apply_write(WRITE({.remove = "n", .end = "o"}));
+    (void)put("n05000x", "1");
+    static struct test_op ops[104];
+    for (size_t i = 0; i < 99; i++) {
+        ops[i + 1] = (struct test_op){.remove = "n", .end = ""};
+    }
+
+    /* Each comparison fails at the live key. These four ranges pass 10,000 deleted keys. */
+    ops[0] = (struct test_op){.compare = "n", .end = "o"};
+    ops[100] = (struct test_op){.compare = "n04000", .end = "n09000"};
+    ops[101] = (struct test_op){.remove = "n06000", .end = "n09997"};
+    ops[102] = (struct test_op){.compare = "n00000"};
+    ops[103] = ops[102];
+    EXPECT_WRITE(test_write_txn(ops, 104), "TOO_MANY_KEYS");
+    cr_expect_eq(apply_write(test_write_txn(ops, 103))->error, 0);
+}
+
+KEYSPACE_TEST(overlapping_ranges_of_a_transaction_find_the_same_keys_as_separate_ones)
+{
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    for (size_t round = 0; round < 300; round++) {
+        for (size_t i = 0; i < 4; i++) {
+            const char *key = test_keyspace_printf("%c", 'a' + (int)nk_prng_below(&prng, 20));
+            (void)put(key, nk_prng_below(&prng, 4) == 0 ? "x" : "v");
+        }
+        struct test_op ops[8];
+        bool expected[NK_COUNT_OF(ops)];
+        for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+            int end = (int)nk_prng_below(&prng, 24);
+            ops[i] = (struct test_op){
+                .compare = test_keyspace_printf("%c", 'a' + (int)nk_prng_below(&prng, 20)),
+                .end = end < 20 ? test_keyspace_printf("%c", 'a' + end) : "",
+                .value = "v"};
+            const page_message *page =
+                run_read(READ({.get = ops[i].compare, .end = ops[i].end}))->results[0]->page;
+            expected[i] = page->n_kvs > 0;
+            for (size_t k = 0; k < page->n_kvs; k++) {
+                expected[i] &= page->kvs[k]->value.data[0] == 'v';
+            }
+        }
+        const response_message *response = run_read(test_read_txn(ops, NK_COUNT_OF(ops)));
+        for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+            cr_assert_eq(response->results[i]->succeeded, expected[i], "round %zu", round);
+        }
+        (void)apply_write(WRITE({.remove = ops[0].compare, .end = ops[0].end}));
+    }
+}
+
 /* ---- Invariants ---- */
 
 /* Writes a record directly to the tree, or deletes it if `value` is NULL. Then advances log time
