@@ -47,6 +47,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/codec.h"
 #include "common/base/limits.h"
 #include "common/base/prng.h"
 #include "common/base/warm.h"
@@ -214,6 +215,12 @@ static size_t match_of(struct nk_bytes a, struct nk_bytes b, size_t from)
 {
     size_t common = a.size < b.size ? a.size : b.size;
     size_t i = from;
+    for (; i + 8 <= common; i += 8) {
+        uint64_t difference = nk_get_u64(a.data + i) ^ nk_get_u64(b.data + i);
+        if (difference != 0) {
+            return i + (size_t)__builtin_ctzll(difference) / 8;
+        }
+    }
     while (i < common && a.data[i] == b.data[i]) {
         i++;
     }
