@@ -247,7 +247,7 @@ static void apply_prefetch_done(struct nk_job *job)
     enum nk_err err = prefetch->err;
     if (err == NK_OK && replica_applies_entries(replica)) {
         /* The copies are current, because the replica has been paused since the job began. */
-        kv_provide_records(replica->kv, nk_buf_bytes(&prefetch->records));
+        kv_provide_records(replica->kv, &prefetch->records);
     }
     free_prefetch(prefetch);
     job_counter_end(&replica->host->jobs);

@@ -102,9 +102,16 @@ enum nk_err kv_reader_copy(const struct kv_reader *reader, struct nk_bytes keys,
     return err;
 }
 
-void kv_provide_records(struct kv *kv, struct nk_bytes records)
+void kv_provide_records(struct kv *kv, struct nk_buf *records)
 {
-    nk_buf_append(&kv->provided, records);
+    if (kv->provided.size > 0) {
+        nk_buf_append(&kv->provided, nk_buf_bytes(records));
+        nk_buf_deinit(records);
+    } else {
+        nk_buf_deinit(&kv->provided);
+        kv->provided = *records;
+        *records = (struct nk_buf){0};
+    }
 }
 
 /* Looks up a record in kv->provided. Returns NK_WOULD_BLOCK if the record was not provided, and

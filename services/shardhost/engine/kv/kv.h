@@ -401,8 +401,8 @@ NK_MUST_CHECK enum nk_err kv_reader_copy(const struct kv_reader *reader, struct 
                                          struct nk_buf *out_records);
 
 /* Makes the result of kv_reader_copy available to kv_apply until an entry has been applied. No
- * entry may have been applied since the reader was acquired. */
-void kv_provide_records(struct kv *kv, struct nk_bytes records);
+ * entry may have been applied since the reader was acquired. Leaves `records` empty. */
+void kv_provide_records(struct kv *kv, struct nk_buf *records);
 
 /* Determines whether the shard has any live key or any keyspace, scanning until it finds one. May
  * be called on any thread. Returns NK_BUSY or a read error on failure. */

@@ -80,11 +80,13 @@ static void assert_plan_is_complete(const struct keyspace_plan *plan, const writ
     }
 }
 
-/* Appends the finished plan to `out`, as its outcome, its results and its batch. */
+/* Stores the finished plan in the empty buffer `out`, as its batch, its results and its outcome.
+ * The batch comes first so that it is not copied, because it can have 30 MB. */
 static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach reach,
                                 const write_message *request, struct kv_time time,
                                 struct nk_buf *out)
 {
+    NK_ASSERT(out->size == 0);
     struct nk_bytes name = nk_bytes_of_binary(request->keyspace);
     struct keyspace_plan plan;
     keyspace_plan_init(&plan, reader, reach, name, time);
@@ -100,10 +102,12 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
         plan.outcome.meta = plan.view.meta;
         plan.outcome.work = plan.view.work;
         plan.outcome.result_count = plan.results.size / sizeof(struct keyspace_result);
-        nk_buf_reserve(out, sizeof plan.outcome + plan.results.size + plan.batch.size);
-        nk_buf_append(out, nk_bytes_of(&plan.outcome, sizeof plan.outcome));
+        nk_buf_deinit(out);
+        *out = plan.batch;
+        plan.batch = (struct nk_buf){0};
+        nk_buf_reserve(out, plan.results.size + sizeof plan.outcome);
         nk_buf_append(out, nk_buf_bytes(&plan.results));
-        nk_buf_append(out, nk_buf_bytes(&plan.batch));
+        nk_buf_append(out, nk_bytes_of(&plan.outcome, sizeof plan.outcome));
     } else if (err == NK_CONFLICT) {
         NK_ASSERT(plan.outcome.error != KEYSPACE_ERROR(NONE));
         const struct keyspace_outcome rejected = {.error = plan.outcome.error,
@@ -153,6 +157,13 @@ enum nk_err keyspace_plan_deferred(const struct kv_reader *reader, struct nk_byt
 
 /* ---- Applying ---- */
 
+static struct nk_bytes take_suffix(struct nk_bytes *bytes, size_t size)
+{
+    NK_ASSERT(size <= bytes->size);
+    bytes->size -= size;
+    return nk_bytes_of(bytes->data + bytes->size, size);
+}
+
 enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
                              const write_message *request, struct nk_bytes packed,
                              struct kv_result *result)
@@ -164,14 +175,12 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
 
     /* The outcome and the results are copied, because the response needs them after the commit has
      * freed kv->provided. */
-    NK_ASSERT(kv->provided.size >= sizeof(struct keyspace_outcome));
-    size_t result_count = ((const struct keyspace_outcome *)kv->provided.data)->result_count;
-    size_t size = sizeof(struct keyspace_outcome) + result_count * sizeof(struct keyspace_result);
-    NK_ASSERT(size <= kv->provided.size);
+    struct nk_bytes batch = nk_buf_bytes(&kv->provided);
     nk_buf_clear(&kv->scratch);
-    nk_buf_append(&kv->scratch, nk_bytes_of(kv->provided.data, size));
+    nk_buf_append(&kv->scratch, take_suffix(&batch, sizeof(struct keyspace_outcome)));
+    size_t result_count = ((const struct keyspace_outcome *)kv->scratch.data)->result_count;
+    nk_buf_append(&kv->scratch, take_suffix(&batch, result_count * sizeof(struct keyspace_result)));
     struct keyspace_outcome *outcome = (struct keyspace_outcome *)kv->scratch.data;
-    struct nk_bytes batch = nk_bytes_of(kv->provided.data + size, kv->provided.size - size);
     outcome->request = request;
     outcome->hash = nk_xxh64(batch, (uint64_t)outcome->error);
 

@@ -45,7 +45,7 @@ struct keyspace_outcome {
     const write_message *request;
     uint64_t hash;
 
-    /* In a finished plan, the results follow this struct in memory. */
+    /* Once the plan is applied, the results follow this struct in memory. */
     size_t result_count;
 };
 

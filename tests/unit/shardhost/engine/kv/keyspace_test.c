@@ -89,7 +89,7 @@ static void apply_on_follower(struct nk_bytes payload)
         kv_reader_acquire(follower.kv, &reader);
         cr_assert_eq(kv_reader_copy(&reader, nk_buf_bytes(&request), &plan), NK_OK);
         kv_reader_release(&reader);
-        kv_provide_records(follower.kv, nk_buf_bytes(&plan));
+        kv_provide_records(follower.kv, &plan);
         nk_buf_clear(&request);
         err = kv_apply(follower.kv, version, payload, &request, &result);
     }

@@ -224,7 +224,7 @@ size_t store_apply_without_blocking(struct store *store, const struct request *r
         kv_reader_acquire(store->kv, &reader);
         cr_assert_eq(kv_reader_copy(&reader, nk_buf_bytes(&keys), &records), NK_OK);
         kv_reader_release(&reader);
-        kv_provide_records(store->kv, nk_buf_bytes(&records));
+        kv_provide_records(store->kv, &records);
         nk_buf_deinit(&records);
         nk_buf_clear(&keys);
     }
