@@ -98,6 +98,9 @@ set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE}
 # This test gets a whole core, because its attacker uses all the CPU time that it can get.
 set_tests_properties(system.hostile_traffic PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
 
+# This test runs alone, because it saturates three nodes, and its victims have two-second deadlines.
+set_tests_properties(system.hostile_tenant PROPERTIES RUN_SERIAL TRUE)
+
 # These tests also get a whole core, because the clients treat a two-second stall as a failure.
 set_tests_properties(system.client_api system.client_faults system.client_locks
   system.client_scale system.client_upgrade PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE} COST 1000)

@@ -109,6 +109,7 @@ class Client:
     def __init__(self, case, address, metadata=(), connect=clients.channel):
         self.case = case
         self.metadata = metadata
+        self.timeout_s = harness.TIMEOUT_S
         self.channel = connect(address)
         case.addCleanup(self.channel.close)
         self._methods = {}
@@ -126,8 +127,8 @@ class Client:
         """Sends one request, also to a streaming method, and returns the first response."""
         request, function = self._methods[method]
         if method in STREAMS:
-            return next(function(iter([request(**fields)]), harness.TIMEOUT_S, self.metadata))
-        return function(request(**fields), harness.TIMEOUT_S, self.metadata)
+            return next(function(iter([request(**fields)]), self.timeout_s, self.metadata))
+        return function(request(**fields), self.timeout_s, self.metadata)
 
     def open(self, method):
         stream = Stream(*self._methods[method], self.metadata)
