@@ -1,5 +1,6 @@
 /* Writes a message directly from its packed form, which already omits default values. The elements
- * of a repeated field need not be adjacent, so the message is searched once for each field. */
+ * of a repeated field need not be adjacent, so the rest of the message is searched for each
+ * field. */
 
 #include "common/data_json/data_json.h"
 
@@ -23,6 +24,10 @@ struct open_object {
      * written value, or 0. */
     unsigned field_index;
     size_t position;
+
+    /* The size of the first values in `packed` that have all been written. Searches skip them,
+     * because a search through millions of keys would delay the other clients of the thread. */
+    size_t written_bytes;
 };
 
 static void open_object(struct nk_etcd_json_writer *writer, const ProtobufCMessageDescriptor *type,
@@ -78,8 +83,11 @@ static void start_value(struct nk_etcd_json_writer *writer, const ProtobufCField
 static bool find_next_value(struct open_object *object, uint32_t number,
                             struct wire_field *out_value)
 {
-    while (wire_next(object->packed, &object->position, out_value) == NK_OK) {
+    object->position = nk_max_size(object->position, object->written_bytes);
+    bool is_adjacent = object->position == object->written_bytes;
+    for (; wire_next(object->packed, &object->position, out_value) == NK_OK; is_adjacent = false) {
         if (out_value->number == number) {
+            object->written_bytes = is_adjacent ? object->position : object->written_bytes;
             return true;
         }
     }

@@ -738,6 +738,7 @@ static uint64_t gateway_tick(void *role)
     gateway_scans_tick(gateway->scans, now);
     key_watches_tick(gateway->key_watches, now);
     keyspace_client_tick(&gateway->keyspace_client);
+    next_us = nk_min_u64(next_us, etcd_calls_tick(&gateway->etcd_calls));
     etcd_watches_tick(gateway->etcd_watches, now);
     next_us = nk_min_u64(next_us, lock_waits_tick(gateway->lock_waits));
     next_us = nk_min_u64(next_us, send_heartbeats(gateway, now));
@@ -832,6 +833,7 @@ void gateway_abort(struct gateway *gateway)
         drain_watch_queues(gateway);
         gateway_scans_tick(gateway->scans, now_us(gateway));
         keyspace_client_tick(&gateway->keyspace_client);
+        (void)etcd_calls_tick(&gateway->etcd_calls);
         nk_calls_cancel_all(gateway->calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
     }
@@ -1012,6 +1014,7 @@ static void open_etcd_api(struct gateway *gateway)
         .completed = handle_request_completed,
         .ctx = gateway,
     };
+    nk_list_init(&gateway->etcd_calls.packing);
     etcd_calls_register_metrics(&gateway->etcd_calls, context->metrics);
     nk_prng_init(&gateway->etcd_calls.prng, context->env->random_seed);
     const struct etcd_watches_options options = {
@@ -1439,6 +1442,7 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
     if (atomic_load(&request->progress) == GATEWAY_PROGRESS_CANCELED) {
         request->err = NK_CANCELLED;
         request->response = nk_bytes_of(NULL, 0);
+        request->response_buffer = NULL;
         request->long_text = NULL;
         struct nk_text text;
         nk_text_init(&text, request->text, sizeof request->text);

@@ -118,7 +118,8 @@ static void check_response(struct etcd_txn *txn, struct nk_arena *arena)
     }
 
     struct nk_buf packed = {0};
-    etcd_txn_pack_response(txn, &(etcd_header)ETCD_PB(RESPONSE_HEADER__INIT), &packed);
+    while (!etcd_txn_pack_slice(txn, &(etcd_header)ETCD_PB(RESPONSE_HEADER__INIT), &packed)) {
+    }
     NK_ASSERT(count_responses(nk_buf_bytes(&packed), arena) == first.n_results);
     nk_buf_deinit(&packed);
 }

@@ -36,8 +36,9 @@ struct call {
     /* Set once a revocation has deleted a part of its keys. */
     bool is_revoking;
 
-    /* The packed response. */
+    /* The packed response, and the link in etcd_calls.packing. */
     struct nk_buf response;
+    struct nk_list packing_link;
 };
 
 /* ---- Completion ---- */
@@ -45,6 +46,7 @@ struct call {
 static void free_call(struct call *call)
 {
     keyspace_call_cancel(&call->shard);
+    nk_list_remove(&call->packing_link);
     etcd_txn_deinit(&call->txn);
     nk_arena_deinit(&call->request_arena);
     nk_arena_deinit(&call->arena);
@@ -66,6 +68,7 @@ static void complete_call(struct call *call)
     nk_buf_init(&call->response);
     free_call(call);
     request->response = nk_buf_bytes(&response);
+    request->response_buffer = &response;
     calls->completed(calls->ctx, request);
     nk_buf_deinit(&response);
 }
@@ -279,6 +282,17 @@ static void start_txn(struct call *call)
     }
 }
 
+/* Packs one slice of the response, and either completes the call or queues it for the next. */
+static void pack_txn_slice(struct call *call)
+{
+    etcd_header header = header_of(call);
+    if (etcd_txn_pack_slice(&call->txn, &header, &call->response)) {
+        complete_call(call);
+    } else if (reserve_memory(call, call->received_bytes)) {
+        nk_list_append(&call->calls->packing, &call->packing_link);
+    }
+}
+
 static void continue_txn(struct call *call, const keyspace_response *response)
 {
     if (response == call->first ? !etcd_txn_add_results(&call->txn, response)
@@ -289,9 +303,7 @@ static void continue_txn(struct call *call, const keyspace_response *response)
     size_t remaining_bytes = 0;
     keyspace_txn *next = etcd_txn_next_page(&call->txn, &remaining_bytes);
     if (next == NULL) {
-        etcd_header header = header_of(call);
-        etcd_txn_pack_response(&call->txn, &header, &call->response);
-        complete_call(call);
+        pack_txn_slice(call);
     } else if (reserve_response(call, remaining_bytes)) {
         read_txn(call, next);
     }
@@ -673,6 +685,7 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
     call->shard.keyspace = call->tenant.keyspace;
     call->shard.arena = &call->arena;
     call->shard.parent = request;
+    nk_list_init(&call->packing_link);
 
     /* The message of a stream must fit into its fixed cost, because it has no charge that could
      * grow. */
@@ -710,6 +723,16 @@ void etcd_calls_cancel(struct gateway_request *request)
     if (request->entry != NULL) {
         free_call(request->entry);
     }
+}
+
+uint64_t etcd_calls_tick(struct etcd_calls *calls)
+{
+    struct call *call = NK_LIST_FIRST(struct call, &calls->packing, packing_link);
+    if (call != NULL) {
+        nk_list_remove(&call->packing_link);
+        pack_txn_slice(call);
+    }
+    return nk_list_empty(&calls->packing) ? UINT64_MAX : 0;
 }
 
 void etcd_calls_register_metrics(struct etcd_calls *calls, struct nk_registry *registry)

@@ -28,6 +28,9 @@ struct etcd_calls {
     /* Generates lease IDs. */
     struct nk_prng prng;
 
+    /* The calls whose responses need further slices, which take turns. It starts empty. */
+    struct nk_list packing;
+
     /* Called exactly once for each accepted request that is not canceled. */
     void (*completed)(void *ctx, struct gateway_request *request);
     void *ctx;
@@ -42,6 +45,10 @@ void etcd_calls_register_metrics(struct etcd_calls *calls, struct nk_registry *r
 /* Accepts a request, which is borrowed until it completes or is canceled. `completed` may be called
  * before this function returns. */
 void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request);
+
+/* Packs one slice of a large response, and returns the time of the next tick, or UINT64_MAX. Call
+ * it after keyspace_client_tick. */
+uint64_t etcd_calls_tick(struct etcd_calls *calls);
 
 /* Drops a canceled request without calling `completed`. Does nothing if it has completed. */
 void etcd_calls_cancel(struct gateway_request *request);

@@ -273,9 +273,9 @@ void etcd_txn_deinit(struct etcd_txn *txn)
 {
     for (size_t i = 0; i < txn->op_count; i++) {
         nk_buf_deinit(&etcd_txn_op_at(txn, i)->keys);
-        nk_buf_deinit(&etcd_txn_op_at(txn, i)->packed);
     }
     nk_buf_deinit(&txn->ops);
+    nk_buf_deinit(&txn->sort.merged);
 }
 
 keyspace_txn etcd_txn_message(const struct etcd_txn *txn)

@@ -8,7 +8,7 @@
  *   1. Call etcd_txn_init, and send the result of etcd_txn_message.
  *   2. Pass the response to etcd_txn_add_results.
  *   3. While etcd_txn_next_page returns a read, send it and pass the response to etcd_txn_add_page.
- *   4. Call etcd_txn_pack_response.
+ *   4. Call etcd_txn_pack_slice until it returns true.
  *
  * The request and all responses are borrowed until etcd_txn_deinit. */
 
@@ -16,6 +16,12 @@
 
 /* The number of comparisons, and of operations in a branch. This is etcd's default. */
 #define ETCD_TXN_OPS_MAX ((size_t)128)
+
+/* A key of a response. `packed_bytes` is set when the response is measured. */
+struct etcd_txn_key {
+    etcd_key_value *message;
+    size_t packed_bytes;
+};
 
 /* An operation of the flattened transaction. */
 struct etcd_txn_op {
@@ -30,14 +36,27 @@ struct etcd_txn_op {
     /* The result, or NULL if the operation has not been executed. */
     const keyspace_result *result;
 
-    /* The count of the first page, the latest page, and pointers to the etcd_key_value messages of
-     * all pages. */
+    /* The count of the first page, the latest page, and the etcd_txn_key elements of all pages. */
     int64_t count;
     const keyspace_page *page;
     struct nk_buf keys;
 
-    /* For a nested transaction, the packed TxnResponse. */
-    struct nk_buf packed;
+    /* Set if the limit of a range has excluded a key. */
+    bool has_more;
+
+    /* The size of the packed response, including the responses of nested operations. */
+    size_t packed_bytes;
+};
+
+/* The state of a bottom-up merge sort, which can be interrupted after any key. */
+struct etcd_txn_sort {
+    /* The keys that the current pass has merged. */
+    struct nk_buf merged;
+
+    /* The length of the sorted runs, and the number of keys taken from the first of the two runs
+     * that are being merged. */
+    size_t run_length;
+    size_t left_count;
 };
 
 struct etcd_txn {
@@ -55,6 +74,13 @@ struct etcd_txn {
 
     /* The operations before this index have all their keys. */
     size_t complete_count;
+
+    /* The operations are measured from last to first, and then written from first to last.
+     * `key_index` is the next key of the current operation. */
+    size_t measured_count;
+    size_t written_count;
+    size_t key_index;
+    struct etcd_txn_sort sort;
 };
 
 static inline struct etcd_txn_op *etcd_txn_op_at(const struct etcd_txn *txn, size_t index)
@@ -88,5 +114,8 @@ NK_MUST_CHECK bool etcd_txn_add_page(struct etcd_txn *txn, const keyspace_respon
  * size of what remains of the page's range, as far as the first page has reported it. */
 keyspace_txn *etcd_txn_next_page(struct etcd_txn *txn, size_t *out_remaining_bytes);
 
-/* Appends the packed response, whose type corresponds to that of the request. */
-void etcd_txn_pack_response(struct etcd_txn *txn, etcd_header *header, struct nk_buf *out);
+/* Performs a few milliseconds of the work of sorting and packing the response, whose type
+ * corresponds to that of the request. Returns true once all of it has been appended to `out`. Every
+ * call must have the same arguments. */
+NK_MUST_CHECK bool etcd_txn_pack_slice(struct etcd_txn *txn, const etcd_header *header,
+                                       struct nk_buf *out);

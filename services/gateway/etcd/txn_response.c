@@ -1,17 +1,50 @@
-/* Collects the pages of a transaction's results, and builds etcd's response (txn.h). */
+/* Collects the pages of a transaction's results, and builds etcd's response (txn.h).
+ *
+ * The client chooses the size of a response, so it is built in slices. The size of every message is
+ * computed first, and each byte is then written once, however deeply it is nested. */
 
 #include "services/gateway/etcd/txn.h"
 
 #include <stdlib.h>
 
-static etcd_key_value **keys_of(const struct etcd_txn_op *op)
+#include "proto/wire.h"
+
+/* Work is counted in the bytes that are copied or compared. Visiting a key takes
+ * about as long as copying VISIT_WORK bytes, because it usually misses the cache. A slice takes a
+ * few milliseconds, and suffices for a page of keys of ordinary size. */
+#define SLICE_WORK       ((int64_t)(4 * NK_KEYSPACE_PAGE_BYTES_MAX))
+#define VISIT_WORK       128
+
+/* An upper bound on the size of the fields before or after the keys of a response. */
+#define FIELDS_BYTES_MAX (8 * WIRE_HEADER_BYTES_MAX)
+
+/* The field numbers of the responses in proto/etcd/v3/rpc.proto. */
+enum {
+    FIELD_HEADER = 1,
+    FIELD_RANGE_KVS = 2,
+    FIELD_RANGE_MORE = 3,
+    FIELD_RANGE_COUNT = 4,
+    FIELD_PUT_PREV_KV = 2,
+    FIELD_DELETION_DELETED = 2,
+    FIELD_DELETION_PREV_KVS = 3,
+    FIELD_TXN_SUCCEEDED = 2,
+    FIELD_TXN_RESPONSES = 3,
+};
+
+static struct etcd_txn_key *keys_of(const struct etcd_txn_op *op)
 {
-    return (etcd_key_value **)op->keys.data;
+    return (struct etcd_txn_key *)op->keys.data;
 }
 
 static size_t key_count_of(const struct etcd_txn_op *op)
 {
-    return op->keys.size / sizeof(etcd_key_value *);
+    return op->keys.size / sizeof(struct etcd_txn_key);
+}
+
+static void append_key(struct nk_buf *keys, etcd_key_value *message)
+{
+    *(struct etcd_txn_key *)nk_buf_extend(keys, sizeof(struct etcd_txn_key)) =
+        (struct etcd_txn_key){.message = message};
 }
 
 /* ---- Pages ---- */
@@ -19,7 +52,11 @@ static size_t key_count_of(const struct etcd_txn_op *op)
 static void add_page(struct etcd_txn_op *op, const keyspace_page *page)
 {
     op->page = page;
-    nk_buf_append(&op->keys, nk_bytes_of(page->kvs, page->n_kvs * sizeof(etcd_key_value *)));
+    op->has_more = page->more;
+    nk_buf_reserve(&op->keys, page->n_kvs * sizeof(struct etcd_txn_key));
+    for (size_t i = 0; i < page->n_kvs; i++) {
+        append_key(&op->keys, page->kvs[i]);
+    }
 }
 
 bool etcd_txn_add_results(struct etcd_txn *txn, const keyspace_response *response)
@@ -30,6 +67,12 @@ bool etcd_txn_add_results(struct etcd_txn *txn, const keyspace_response *respons
             return false;
         }
         struct etcd_txn_op *op = etcd_txn_op_at(txn, result->op);
+
+        /* An operation is executed only if its condition has been executed. */
+        int32_t guard = op->message.guard;
+        if (guard != 0 && etcd_txn_op_at(txn, (size_t)abs(guard) - 1)->result == NULL) {
+            return false;
+        }
         op->result = result;
         if (result->page != NULL) {
             op->count = result->page->count;
@@ -115,12 +158,6 @@ keyspace_txn *etcd_txn_next_page(struct etcd_txn *txn, size_t *out_remaining_byt
 
 /* ---- Sorting ---- */
 
-/* Each element carries the request, because qsort passes no context. */
-struct sorted_key {
-    etcd_key_value *key;
-    const etcd_range_request *range;
-};
-
 static int compare_numbers(int64_t a, int64_t b)
 {
     return (a > b) - (a < b);
@@ -148,146 +185,208 @@ static int compare_targets(const etcd_range_request *range, const etcd_key_value
     }
 }
 
-/* Keys with equal targets stay in ascending order, whatever the requested order is. */
-static int compare_sorted_keys(const void *left, const void *right)
+/* Returns whether `b` precedes `a` in the requested order. */
+static bool is_out_of_order(const etcd_range_request *range, const etcd_key_value *a,
+                            const etcd_key_value *b, int64_t *work)
 {
-    const struct sorted_key *a = left;
-    const struct sorted_key *b = right;
-    int order = a->range->sort_order == ETCD_PB(RANGE_REQUEST__SORT_ORDER__DESCEND)
-                    ? compare_targets(a->range, b->key, a->key)
-                    : compare_targets(a->range, a->key, b->key);
-    return order != 0 ? order : compare_binary(a->key->key, b->key->key);
+    bool compares_values = range->sort_target == ETCD_PB(RANGE_REQUEST__SORT_TARGET__VALUE);
+    *work -= (int64_t)(compares_values ? nk_min_size(a->value.len, b->value.len) : a->key.len);
+    int order = compare_targets(range, a, b);
+    return range->sort_order == ETCD_PB(RANGE_REQUEST__SORT_ORDER__DESCEND) ? order < 0 : order > 0;
 }
 
-/* Sorts the keys, and then applies the parts of the request that the shardhost has not seen. */
-static void sort_response(struct etcd_txn *txn, const etcd_range_request *range,
-                          Etcdserverpb__RangeResponse *response)
+/* Moves the next key to sort->merged. The sort is stable, so keys with equal targets stay in
+ * ascending order, whatever the requested order is. */
+static void merge_next_key(struct etcd_txn_sort *sort, const struct etcd_txn_op *op, int64_t *work)
 {
-    struct sorted_key *sorted = nk_arena_alloc(txn->arena, response->n_kvs * sizeof *sorted);
-    for (size_t i = 0; i < response->n_kvs; i++) {
-        sorted[i] = (struct sorted_key){response->kvs[i], range};
-    }
-    qsort(sorted, response->n_kvs, sizeof *sorted, compare_sorted_keys);
-    response->more = range->limit > 0 && response->n_kvs > (size_t)range->limit;
-    response->n_kvs = response->more ? (size_t)range->limit : response->n_kvs;
-    for (size_t i = 0; i < response->n_kvs; i++) {
-        response->kvs[i] = sorted[i].key;
-        if (range->keys_only) {
-            response->kvs[i]->value = (ProtobufCBinaryData){0};
+    const struct etcd_txn_key *keys = keys_of(op);
+    size_t merged_count = sort->merged.size / sizeof *keys;
+    size_t taken_count = merged_count % (2 * sort->run_length);
+    sort->left_count = taken_count > 0 ? sort->left_count : 0;
+    size_t start = merged_count - taken_count;
+    size_t left = start + sort->left_count;
+    size_t right = start + sort->run_length + taken_count - sort->left_count;
+    bool takes_right = right < nk_min_size(start + 2 * sort->run_length, key_count_of(op)) &&
+                       (sort->left_count == sort->run_length ||
+                        is_out_of_order(op->range, keys[left].message, keys[right].message, work));
+    sort->left_count += !takes_right;
+    append_key(&sort->merged, keys[takes_right ? right : left].message);
+    *work -= VISIT_WORK;
+}
+
+/* Continues to sort the keys of a range, and then applies the limit, which the shardhost has not
+ * seen. Returns false if `work` is used up first. */
+static bool sort_keys(struct etcd_txn_sort *sort, struct etcd_txn_op *op, int64_t *work)
+{
+    for (sort->run_length = nk_max_size(sort->run_length, 1); sort->run_length < key_count_of(op);
+         sort->run_length *= 2) {
+        nk_buf_reserve(&sort->merged, op->keys.size - sort->merged.size);
+        while (sort->merged.size < op->keys.size) {
+            if (*work <= 0) {
+                return false;
+            }
+            merge_next_key(sort, op, work);
         }
+        struct nk_buf previous = op->keys;
+        op->keys = sort->merged;
+        sort->merged = previous;
+        nk_buf_clear(&sort->merged);
     }
+    sort->run_length = 0;
+    op->has_more = op->range->limit > 0 && key_count_of(op) > (uint64_t)op->range->limit;
+    if (op->has_more) {
+        op->keys.size = (size_t)op->range->limit * sizeof(struct etcd_txn_key);
+    }
+    return true;
 }
 
-/* ---- Responses ---- */
+/* ---- Fields ---- */
 
-struct op_response {
-    Etcdserverpb__ResponseOp wrapper;
-    etcd_header header;
-    union {
-        ProtobufCMessage base;
-        Etcdserverpb__RangeResponse range;
-        Etcdserverpb__PutResponse put;
-        Etcdserverpb__DeleteRangeResponse deletion;
-    };
+/* Returns the size of a length-delimited field whose contents have `bytes`. */
+static size_t field_bytes_of(size_t bytes)
+{
+    uint8_t header[WIRE_HEADER_BYTES_MAX];
+    return wire_put_header(header, 1, WIRE_BYTES, bytes) + bytes;
+}
+
+/* Writes a varint field unless it is 0, and returns its size. */
+static size_t put_number(uint8_t *out, uint32_t field, uint64_t number)
+{
+    return number != 0 ? wire_put_header(out, field, WIRE_VARINT, number) : 0;
+}
+
+/* Writes the fields that precede the keys or the nested responses, and returns their size. `header`
+ * is NULL for a nested operation. As in etcd, its header then has only a revision, and that of a
+ * nested transaction is empty. */
+static size_t put_leading_fields(const struct etcd_txn_op *op, const etcd_header *header,
+                                 uint8_t out[static FIELDS_BYTES_MAX])
+{
+    bool is_txn = op->message.op_case == KEYSPACE_PB(OP__OP_CONDITION);
+    etcd_header nested = ETCD_PB(RESPONSE_HEADER__INIT);
+    nested.revision = is_txn ? 0 : op->result->revision;
+    const ProtobufCMessage *message = header != NULL ? &header->base : &nested.base;
+    size_t size =
+        wire_put_header(out, FIELD_HEADER, WIRE_BYTES, protobuf_c_message_get_packed_size(message));
+    size += protobuf_c_message_pack(message, out + size);
+    if (is_txn) {
+        size += put_number(out + size, FIELD_TXN_SUCCEEDED, op->result->succeeded);
+    } else if (op->message.op_case == KEYSPACE_PB(OP__OP_DELETE_RANGE)) {
+        size += put_number(out + size, FIELD_DELETION_DELETED, op->result->deleted);
+    }
+    return size;
+}
+
+/* Writes the fields that follow the keys, and returns their size. */
+static size_t put_trailing_fields(const struct etcd_txn_op *op,
+                                  uint8_t out[static FIELDS_BYTES_MAX])
+{
+    if (op->message.op_case != KEYSPACE_PB(OP__OP_RANGE)) {
+        return 0;
+    }
+    size_t size = put_number(out, FIELD_RANGE_MORE, op->has_more);
+    return size + put_number(out + size, FIELD_RANGE_COUNT, (uint64_t)op->count);
+}
+
+/* The field numbers of an operation's response within a ResponseOp, and of its keys. */
+static const struct {
+    uint32_t response;
+    uint32_t keys;
+} fields_by_kind[] = {
+    [KEYSPACE_PB(OP__OP_CONDITION)] = {ETCD_PB(RESPONSE_OP__RESPONSE_RESPONSE_TXN), 0},
+    [KEYSPACE_PB(OP__OP_RANGE)] = {ETCD_PB(RESPONSE_OP__RESPONSE_RESPONSE_RANGE), FIELD_RANGE_KVS},
+    [KEYSPACE_PB(OP__OP_PUT)] = {ETCD_PB(RESPONSE_OP__RESPONSE_RESPONSE_PUT), FIELD_PUT_PREV_KV},
+    [KEYSPACE_PB(OP__OP_DELETE_RANGE)] = {ETCD_PB(RESPONSE_OP__RESPONSE_RESPONSE_DELETE_RANGE),
+                                          FIELD_DELETION_PREV_KVS},
 };
 
-static void build_range(struct etcd_txn *txn, const struct etcd_txn_op *op, struct op_response *out)
-{
-    etcdserverpb__range_response__init(&out->range);
-    out->range.header = &out->header;
-    out->range.kvs = keys_of(op);
-    out->range.n_kvs = key_count_of(op);
-    out->range.more = op->page->more;
-    out->range.count = op->count;
-    if (etcd_range_needs_sort(op->range)) {
-        sort_response(txn, op->range, &out->range);
-    }
-    out->wrapper.response_case = ETCD_PB(RESPONSE_OP__RESPONSE_RESPONSE_RANGE);
-    out->wrapper.response_range = &out->range;
-}
+/* ---- Responses ----
+ *
+ * These functions continue at txn->key_index, and return false if `work` is used up first. */
 
-static void build_put(const struct etcd_txn_op *op, struct op_response *out)
-{
-    etcdserverpb__put_response__init(&out->put);
-    out->put.header = &out->header;
-    out->put.prev_kv = key_count_of(op) > 0 ? keys_of(op)[0] : NULL;
-    out->wrapper.response_case = ETCD_PB(RESPONSE_OP__RESPONSE_RESPONSE_PUT);
-    out->wrapper.response_put = &out->put;
-}
-
-static void build_deletion(const struct etcd_txn_op *op, struct op_response *out)
-{
-    etcdserverpb__delete_range_response__init(&out->deletion);
-    out->deletion.header = &out->header;
-    out->deletion.deleted = op->result->deleted;
-    out->deletion.prev_kvs = keys_of(op);
-    out->deletion.n_prev_kvs = key_count_of(op);
-    out->wrapper.response_case = ETCD_PB(RESPONSE_OP__RESPONSE_RESPONSE_DELETE_RANGE);
-    out->wrapper.response_delete_range = &out->deletion;
-}
-
-/* Packs the response of the condition at `index`, whose operations have their responses. */
-static void pack_txn(struct etcd_txn *txn, size_t index, struct op_response *responses,
-                     etcd_header *header, struct nk_buf *out)
-{
-    const struct etcd_txn_op *op = etcd_txn_op_at(txn, index);
-    Etcdserverpb__TxnResponse response = ETCD_PB(TXN_RESPONSE__INIT);
-    response.header = header;
-    response.succeeded = op->result->succeeded;
-    Etcdserverpb__ResponseOp *list[2 * ETCD_TXN_OPS_MAX];
-    response.responses = list;
-    for (size_t i = index + 1; i < op->end; i = etcd_txn_op_at(txn, i)->end) {
-        if (etcd_txn_op_at(txn, i)->result != NULL) {
-            NK_ASSERT(response.n_responses < NK_COUNT_OF(list));
-            list[response.n_responses++] = &responses[i].wrapper;
-        }
-    }
-    nk_pack(&response.base, out);
-    for (size_t i = index + 1; i < op->end; i++) {
-        nk_buf_deinit(&etcd_txn_op_at(txn, i)->packed);
-    }
-}
-
-/* As in etcd, the header of a nested operation has only a revision, and that of a nested
- * transaction is empty. */
-static void build_response(struct etcd_txn *txn, size_t index, struct op_response *responses)
+/* Sorts and measures the response of an executed operation, whose nested operations have been
+ * measured. */
+static bool measure_response(struct etcd_txn *txn, size_t index, const etcd_header *header,
+                             int64_t *work)
 {
     struct etcd_txn_op *op = etcd_txn_op_at(txn, index);
-    struct op_response *out = &responses[index];
-    etcdserverpb__response_op__init(&out->wrapper);
-    etcdserverpb__response_header__init(&out->header);
-    if (op->message.op_case == KEYSPACE_PB(OP__OP_CONDITION)) {
-        pack_txn(txn, index, responses, &out->header, &op->packed);
-        out->wrapper.response_case = ETCD_PB(RESPONSE_OP__RESPONSE_RESPONSE_TXN);
-        out->wrapper.response_txn = nk_binary_of(nk_buf_bytes(&op->packed));
-        return;
+    bool is_sorted = op->range != NULL && etcd_range_needs_sort(op->range);
+    if (is_sorted && txn->key_index == 0 && !sort_keys(&txn->sort, op, work)) {
+        return false;
     }
-    out->header.revision = op->result->revision;
-    if (op->message.op_case == KEYSPACE_PB(OP__OP_RANGE)) {
-        build_range(txn, op, out);
-    } else if (op->message.op_case == KEYSPACE_PB(OP__OP_PUT)) {
-        build_put(op, out);
-    } else {
-        build_deletion(op, out);
-    }
-}
 
-void etcd_txn_pack_response(struct etcd_txn *txn, etcd_header *header, struct nk_buf *out)
-{
-    NK_ASSERT(txn->complete_count == txn->op_count);
-
-    /* The reverse order builds the operations of a transaction before the transaction itself. */
-    struct op_response *responses = nk_arena_alloc(txn->arena, txn->op_count * sizeof *responses);
-    for (size_t i = txn->op_count - 1; i > 0; i--) {
-        if (etcd_txn_op_at(txn, i)->result != NULL) {
-            build_response(txn, i, responses);
+    /* A slice measures at least one key, so that the next slice does not sort the keys again. */
+    while (txn->key_index < key_count_of(op)) {
+        struct etcd_txn_key *key = &keys_of(op)[txn->key_index++];
+        if (is_sorted && op->range->keys_only) {
+            key->message->value = (ProtobufCBinaryData){0};
+        }
+        key->packed_bytes = protobuf_c_message_get_packed_size(&key->message->base);
+        op->packed_bytes += field_bytes_of(key->packed_bytes);
+        if ((*work -= VISIT_WORK) <= 0) {
+            return false;
         }
     }
-    if (etcd_txn_op_at(txn, 0)->message.op_case == KEYSPACE_PB(OP__OP_CONDITION)) {
-        pack_txn(txn, 0, responses, header, out);
-    } else {
-        build_response(txn, 0, responses);
-        responses[0].header = *header;
-        nk_pack(&responses[0].base, out);
+    uint8_t fields[FIELDS_BYTES_MAX];
+    op->packed_bytes += put_leading_fields(op, index == 0 ? header : NULL, fields);
+    op->packed_bytes += put_trailing_fields(op, fields);
+    for (size_t i = index + 1; i < op->end; i = etcd_txn_op_at(txn, i)->end) {
+        const struct etcd_txn_op *nested = etcd_txn_op_at(txn, i);
+        if (nested->result != NULL) {
+            op->packed_bytes += field_bytes_of(field_bytes_of(nested->packed_bytes));
+        }
     }
+    return true;
+}
+
+/* Appends the response of an executed operation. That of a transaction is completed by the
+ * responses of the following operations. */
+static bool write_response(struct etcd_txn *txn, size_t index, const etcd_header *header,
+                           int64_t *work, struct nk_buf *out)
+{
+    const struct etcd_txn_op *op = etcd_txn_op_at(txn, index);
+    uint8_t fields[FIELDS_BYTES_MAX];
+    if (txn->key_index == 0) {
+        if (index == 0) {
+            nk_buf_reserve(out, op->packed_bytes + WIRE_HEADER_BYTES_MAX);
+        } else {
+            wire_add_header(out, FIELD_TXN_RESPONSES, WIRE_BYTES, field_bytes_of(op->packed_bytes));
+            wire_add_header(out, fields_by_kind[op->message.op_case].response, WIRE_BYTES,
+                            op->packed_bytes);
+        }
+        size_t size = put_leading_fields(op, index == 0 ? header : NULL, fields);
+        nk_buf_append(out, nk_bytes_of(fields, size));
+    }
+    while (txn->key_index < key_count_of(op)) {
+        const struct etcd_txn_key *key = &keys_of(op)[txn->key_index++];
+        wire_add_header(out, fields_by_kind[op->message.op_case].keys, WIRE_BYTES,
+                        key->packed_bytes);
+        (void)protobuf_c_message_pack(&key->message->base, nk_buf_extend(out, key->packed_bytes));
+        if ((*work -= VISIT_WORK + (int64_t)key->packed_bytes) <= 0) {
+            return false;
+        }
+    }
+    nk_buf_append(out, nk_bytes_of(fields, put_trailing_fields(op, fields)));
+    return true;
+}
+
+bool etcd_txn_pack_slice(struct etcd_txn *txn, const etcd_header *header, struct nk_buf *out)
+{
+    NK_ASSERT(txn->complete_count == txn->op_count);
+    int64_t work = SLICE_WORK;
+    for (; txn->measured_count < txn->op_count; txn->measured_count++) {
+        size_t index = txn->op_count - 1 - txn->measured_count;
+        if (etcd_txn_op_at(txn, index)->result != NULL &&
+            !measure_response(txn, index, header, &work)) {
+            return false;
+        }
+        txn->key_index = 0;
+    }
+    for (; txn->written_count < txn->op_count; txn->written_count++) {
+        if (etcd_txn_op_at(txn, txn->written_count)->result != NULL &&
+            !write_response(txn, txn->written_count, header, &work, out)) {
+            return false;
+        }
+        txn->key_index = 0;
+    }
+    return true;
 }

@@ -271,6 +271,16 @@ grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes)
     return buffer;
 }
 
+grpc_byte_buffer *frontend_move_to_buffer(struct nk_buf *bytes)
+{
+    grpc_slice slice =
+        bytes->data != NULL ? grpc_slice_new(bytes->data, bytes->size, nk_free) : grpc_empty_slice();
+    nk_buf_init(bytes);
+    grpc_byte_buffer *buffer = grpc_raw_byte_buffer_create(&slice, 1);
+    grpc_slice_unref(slice);
+    return buffer;
+}
+
 uint64_t frontend_deadline_after(uint64_t now_us, uint64_t timeout_us)
 {
     return now_us + timeout_us -

@@ -338,6 +338,9 @@ static inline struct nk_bytes frontend_bytes_of(const grpc_slice *slice)
 /* Copies `bytes` into a new gRPC buffer. May be called on any thread. */
 grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes);
 
+/* Returns a new buffer that owns the memory of `bytes`, which is left empty. */
+grpc_byte_buffer *frontend_move_to_buffer(struct nk_buf *bytes);
+
 /* Returns the gateway's deadline for a client's timeout, which leaves a margin for delivering the
  * response. */
 uint64_t frontend_deadline_after(uint64_t now_us, uint64_t timeout_us);

@@ -84,7 +84,9 @@ static void call_done(struct gateway_request *request)
     struct unary_call *call = NK_CONTAINER_OF(request, struct unary_call, request);
     struct frontend_worker *worker = call->base.worker;
     if (request->err == NK_OK) {
-        call->response = frontend_copy_to_buffer(request->response);
+        call->response = request->response_buffer != NULL
+                             ? frontend_move_to_buffer(request->response_buffer)
+                             : frontend_copy_to_buffer(request->response);
     } else if (request->long_text != NULL) {
         call->long_text = nk_strdup(request->long_text);
     }

@@ -18,8 +18,7 @@
 
 struct response {
     struct nk_list link;
-    size_t size;
-    uint8_t data[];
+    struct nk_buf packed;
 };
 
 struct etcd_call {
@@ -72,23 +71,27 @@ static void unlock_call(struct etcd_call *call)
 }
 
 /* The responses of a watch are charged to the watch. Other calls queue at most one large response,
- * which the gateway has charged to the exchange. */
-static void queue_response(struct etcd_call *call, struct nk_bytes packed)
+ * which the gateway has charged to the exchange. `buffer` is NULL, or holds `packed` and is taken
+ * instead of a copy. */
+static void queue_response(struct etcd_call *call, struct nk_bytes packed, struct nk_buf *buffer)
 {
-    struct response *response = nk_alloc(sizeof *response + packed.size);
-    response->size = packed.size;
-    if (packed.size > 0) {
-        memcpy(response->data, packed.data, packed.size);
+    struct response *response = nk_alloc_zero(1, sizeof *response);
+    if (buffer != NULL) {
+        response->packed = *buffer;
+        nk_buf_init(buffer);
+    } else {
+        nk_buf_append(&response->packed, packed);
     }
     nk_list_init(&response->link);
     nk_list_append(&call->responses, &response->link);
-    nk_charge_add(&call->watch.charge, sizeof *response + response->size);
+    nk_charge_add(&call->watch.charge, sizeof *response + response->packed.capacity);
 }
 
 static void free_response(struct etcd_call *call, struct response *response)
 {
-    nk_charge_remove(&call->watch.charge, sizeof *response + response->size);
+    nk_charge_remove(&call->watch.charge, sizeof *response + response->packed.capacity);
     nk_list_remove(&response->link);
+    nk_buf_deinit(&response->packed);
     nk_free(response);
 }
 
@@ -135,7 +138,7 @@ static void handle_request_done(struct gateway_request *request)
     if (request->err != NK_OK) {
         fail_call(call, request->err, request->text);
     } else if (!is_watch(call)) {
-        queue_response(call, request->response);
+        queue_response(call, request->response, request->response_buffer);
     }
     wake_client(call);
     unlock_call(call);
@@ -147,7 +150,7 @@ static void handle_watch_changed(struct gateway_watch *watch, struct nk_bytes re
     struct etcd_call *call = NK_CONTAINER_OF(watch, struct etcd_call, watch);
     lock_call(call);
     if (call->err == NK_OK) {
-        queue_response(call, response);
+        queue_response(call, response, NULL);
         wake_client(call);
     }
     unlock_call(call);
@@ -225,14 +228,14 @@ static void write_response(struct etcd_call *call, struct response *response, st
     if (!call->is_writing) {
         nk_buf_append_string(out, is_stream ? "{\"result\":" : "");
         nk_etcd_json_writer_init(&call->writer, call->route->response_type,
-                                 nk_bytes_of(response->data, response->size));
+                                 nk_buf_bytes(&response->packed));
     }
     call->is_writing = !nk_etcd_json_write_chunk(&call->writer, out);
     if (!call->is_writing) {
         nk_buf_append_string(out, is_stream ? "}\n" : "\n");
         nk_etcd_json_writer_deinit(&call->writer);
         if (is_watch(call)) {
-            gateway_watch_consumed(call->gateway, &call->watch, response->size);
+            gateway_watch_consumed(call->gateway, &call->watch, response->packed.size);
         }
         free_response(call, response);
     }

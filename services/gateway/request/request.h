@@ -137,6 +137,10 @@ struct gateway_request {
     char text[GATEWAY_TEXT_BYTES_MAX];
     struct nk_bytes response;
 
+    /* The buffer that holds exactly `response`, or NULL. `done` may take its memory and leave it
+     * empty, because copying a response of the etcd API could stall the event loop. */
+    struct nk_buf *response_buffer;
+
     /* The complete message if an admin error does not fit in `text`, for example because it
      * contains a long path. Otherwise NULL. */
     const char *long_text;

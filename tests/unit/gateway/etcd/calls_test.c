@@ -142,6 +142,98 @@ Test(etcd_calls, sorts_all_pages_before_it_applies_the_limit)
     cr_expect(response->more);
 }
 
+/* Answers a range with `count` keys in pages of 1 MiB. Key i is the big-endian number i, its
+ * version is a pseudorandom number below 100, and its value has `value_bytes`. */
+static void reply_with_keys(uint32_t count, size_t value_bytes)
+{
+    uint8_t *value = memset(nk_arena_alloc(&rig.arena, value_bytes), 'v', value_bytes);
+    for (uint32_t next = 0; next < count;) {
+        keyspace_page page = KEYSPACE_PB(PAGE__INIT);
+        size_t page_count = NK_MIB / (value_bytes + 16);
+        page.kvs = nk_arena_alloc(&rig.arena, page_count * sizeof *page.kvs);
+        for (; next < count && page.n_kvs < page_count; next++) {
+            etcd_key_value *key = nk_arena_alloc(&rig.arena, sizeof *key + 4);
+            mvccpb__key_value__init(key);
+            const uint8_t name[] = {0, (uint8_t)(next >> 16), (uint8_t)(next >> 8), (uint8_t)next};
+            key->key = (ProtobufCBinaryData){4, memcpy(key + 1, name, 4)};
+            key->value = (ProtobufCBinaryData){value_bytes, value};
+            key->version = next * 2654435761U % 100;
+            page.kvs[page.n_kvs++] = key;
+        }
+        page.next_key = binary_of_string(next < count ? "b" : "");
+        page.count = count;
+        keyspace_result result = KEYSPACE_PB(RESULT__INIT);
+        result.page = &page;
+        keyspace_response response = KEYSPACE_PB(RESPONSE__INIT);
+        response.results = (keyspace_result *[]){&result};
+        response.n_results = 1;
+        etcd_rig_reply(&rig, 0, NK_OK, &response);
+    }
+}
+
+/* Returns the number of further event loop iterations that the call needs. */
+static size_t count_ticks(void)
+{
+    size_t count = 0;
+    for (; !call.is_done; count++) {
+        uint64_t next_us = etcd_calls_tick(&rig.calls);
+        cr_assert_eq(next_us, call.is_done ? UINT64_MAX : 0);
+    }
+    return count;
+}
+
+Test(etcd_calls, packs_a_large_response_in_several_iterations)
+{
+    etcd_range_request request = range_request();
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    reply_with_keys(24, 1000000);
+    cr_expect_geq(count_ticks(), 3);
+    const Etcdserverpb__RangeResponse *response =
+        response_as(&etcdserverpb__range_response__descriptor);
+    cr_assert_eq(response->n_kvs, 24);
+    cr_expect_eq(response->count, 24);
+    for (size_t i = 0; i < response->n_kvs; i++) {
+        cr_expect(response->kvs[i]->key.data[3] == i && response->kvs[i]->value.len == 1000000);
+    }
+}
+
+Test(etcd_calls, sorts_many_keys_in_several_iterations)
+{
+    etcd_range_request request = range_request();
+    request.limit = 50000;
+    request.keys_only = true;
+    request.sort_target = ETCD_PB(RANGE_REQUEST__SORT_TARGET__VERSION);
+    request.sort_order = ETCD_PB(RANGE_REQUEST__SORT_ORDER__DESCEND);
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    reply_with_keys(50001, 1);
+    cr_expect_geq(count_ticks(), 10);
+    const Etcdserverpb__RangeResponse *response =
+        response_as(&etcdserverpb__range_response__descriptor);
+    cr_assert_eq(response->n_kvs, 50000);
+    cr_expect(response->more);
+    bool is_sorted = true;
+    for (size_t i = 1; i < response->n_kvs; i++) {
+        const etcd_key_value *a = response->kvs[i - 1];
+        const etcd_key_value *b = response->kvs[i];
+        is_sorted &= b->value.len == 0 &&
+                     (a->version != b->version ? a->version > b->version
+                                               : memcmp(a->key.data, b->key.data, 4) < 0);
+    }
+    cr_expect(is_sorted);
+}
+
+Test(etcd_calls, a_call_can_be_canceled_between_two_slices)
+{
+    etcd_range_request request = range_request();
+    request.sort_target = ETCD_PB(RANGE_REQUEST__SORT_TARGET__VERSION);
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
+    reply_with_keys(50000, 1);
+    cr_assert_not(call.is_done);
+    cr_expect_geq(budget_used_bytes(rig.budget), 50000 * sizeof(etcd_key_value));
+    etcd_rig_end(&call);
+    cr_expect_eq(etcd_calls_tick(&rig.calls), UINT64_MAX);
+}
+
 Test(etcd_calls, rejects_a_response_that_exceeds_half_of_the_budget)
 {
     etcd_range_request request = range_request();

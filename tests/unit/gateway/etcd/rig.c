@@ -49,6 +49,7 @@ void etcd_rig_settle(struct etcd_rig *rig)
 {
     do {
         keyspace_client_tick(&rig->client);
+        (void)etcd_calls_tick(&rig->calls);
         etcd_watches_tick(rig->watches, rig->fake.now_us);
         (void)gateway_dispatcher_tick(rig->dispatcher, rig->fake.now_us);
     } while (keyspace_client_next_us(&rig->client) == 0);
@@ -167,6 +168,7 @@ void etcd_rig_open(struct etcd_rig *rig)
         .response_bytes_max = ETCD_RIG_BYTES_MAX / 2,
         .completed = record_result,
     };
+    nk_list_init(&rig->calls.packing);
     nk_prng_init(&rig->calls.prng, 1);
     const struct etcd_watches_options watches = {
         .client = &rig->client,

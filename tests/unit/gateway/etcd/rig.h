@@ -48,7 +48,7 @@ struct etcd_rig_call {
 void etcd_rig_open(struct etcd_rig *rig);
 void etcd_rig_close(struct etcd_rig *rig);
 
-/* Runs the gateway until it has nothing to do, and receives its requests. */
+/* Runs the gateway until no response of the shardhost is pending, and receives its requests. */
 void etcd_rig_settle(struct etcd_rig *rig);
 
 /* Advances the clock while the shardhost sends heartbeats. */
