@@ -9,6 +9,11 @@
  * match every watch, and the limit keeps the event loop from stalling for more than about 30 ms. */
 #define MATCHES_MAX       ((size_t)1 << 21)
 
+/* The limit on the events that a feed copies for all of its watches before it sends them, which
+ * takes about as long. No further revision is started after half of it, and the watches that a
+ * single revision takes beyond it read that revision again with their own streams. */
+#define COPIED_BYTES_MAX  ((size_t)(16 * NK_MIB))
+
 #define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
 
 /* ---- Responses ---- */
@@ -27,6 +32,7 @@ void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *res
     nk_pack(&response->base, &packed);
     nk_buf_append(&packed, events);
     atomic_fetch_add(&stream->base->backlog_bytes, (int64_t)packed.size);
+    stream->base->response_buffer = &packed;
     stream->base->changed(stream->base, nk_buf_bytes(&packed));
     nk_buf_deinit(&packed);
 }
@@ -85,7 +91,7 @@ static bool has_room(const struct etcd_watch *watch)
     const struct etcd_stream *stream = watch->stream;
     int64_t unsent_bytes =
         atomic_load(&stream->base->backlog_bytes) + (int64_t)stream->collected_bytes;
-    return unsent_bytes < ETCD_WINDOW_BYTES &&
+    return unsent_bytes < ETCD_WINDOW_BYTES && watch->feed->copied_bytes < COPIED_BYTES_MAX &&
            (watch->feed == &stream->catch_up ||
             nk_charge_may_add_output(stream->charge, (size_t)unsent_bytes, false));
 }
@@ -139,6 +145,7 @@ static void collect_event(struct etcd_watch *watch, int64_t revision, struct nk_
     size_t capacity = watch->events.capacity;
     nk_buf_append(&watch->events, packed);
     stream->collected_bytes += packed.size;
+    watch->feed->copied_bytes += packed.size;
     if (watch->events.capacity > capacity) {
         nk_charge_add(stream->charge, watch->events.capacity - capacity);
         stream->is_reclaimed = !nk_charge_grow(stream->charge, 0);
@@ -189,10 +196,17 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
     /* An incomplete revision that follows complete ones is read again, so that the cursor stays
      * inside a revision only while that revision alone exceeds a page. */
     bool is_same_revision = events->next->revision == feed->cursor.revision;
+    feed->copied_bytes = feed->cursor.event > 0 ? feed->copied_bytes : 0;
     feed->cursor.revision = events->next->revision;
     feed->cursor.event = is_same_revision ? events->next->event : 0;
     for (size_t i = 0; i < events->n_events; i++) {
-        if (is_same_revision || events->events[i]->kv->mod_revision < feed->cursor.revision) {
+        int64_t revision = events->events[i]->kv->mod_revision;
+        if (feed->copied_bytes >= COPIED_BYTES_MAX / 2 && i > 0 &&
+            revision > events->events[i - 1]->kv->mod_revision) {
+            feed->cursor.revision = revision;
+            break;
+        }
+        if (is_same_revision || revision < feed->cursor.revision) {
             match_event(feed, events->events[i]);
         }
     }

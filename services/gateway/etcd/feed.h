@@ -27,6 +27,9 @@ struct etcd_feed {
     /* The watches that have matched an event since the cursor was last between two revisions. */
     struct nk_list matched;
 
+    /* The size of the events that those watches have collected. */
+    size_t copied_bytes;
+
     /* In a stream's own feed, the one watch of `matched` that may exceed the window in order to
      * complete its revision, or NULL. */
     struct etcd_watch *oversized;
@@ -154,8 +157,8 @@ void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed);
 void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
                     struct nk_key_range range, uint32_t wait_ms);
 
-/* Sends the complete revisions of a response and advances the cursor. Calls `fell_behind` for each
- * watch that has left the feed because its stream is full. */
+/* Sends the first complete revisions of a response and advances the cursor past them. Calls
+ * `fell_behind` for each watch that has left the feed because its stream is full. */
 void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__KeyspaceEvents *events,
                        etcd_header header, void (*fell_behind)(struct etcd_watch *watch));
 

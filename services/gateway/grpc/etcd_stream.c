@@ -42,17 +42,18 @@ static bool is_watch(const struct frontend_stream *stream)
 
 /* ---- Callbacks of the gateway (event loop thread) ---- */
 
-static struct frontend_message *new_response(struct nk_bytes packed)
+/* Takes the memory of `packed`. */
+static struct frontend_message *new_response(struct nk_buf *packed)
 {
-    return frontend_message_new(frontend_copy_to_buffer(packed), FRONTEND_MESSAGE_APPEND,
-                                packed.size + RESPONSE_OVERHEAD_BYTES);
+    size_t bytes = packed->size + RESPONSE_OVERHEAD_BYTES;
+    return frontend_message_new(frontend_move_to_buffer(packed), FRONTEND_MESSAGE_APPEND, bytes);
 }
 
 static void complete_request(struct gateway_request *base)
 {
     struct stream_request *request = NK_CONTAINER_OF(base, struct stream_request, base);
     if (base->err == NK_OK && base->response.size > 0) {
-        request->response = new_response(base->response);
+        request->response = new_response(base->response_buffer);
     }
     frontend_task_complete(&request->task);
 }
@@ -60,7 +61,8 @@ static void complete_request(struct gateway_request *base)
 static void post_watch_response(struct gateway_watch *watch, struct nk_bytes packed)
 {
     struct etcd_call *call = NK_CONTAINER_OF(watch, struct etcd_call, watch.base);
-    frontend_stream_post(&call->stream, new_response(packed));
+    NK_ASSERT(packed.data == watch->response_buffer->data);
+    frontend_stream_post(&call->stream, new_response(watch->response_buffer));
 }
 
 /* ---- The stream ---- */

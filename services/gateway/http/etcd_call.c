@@ -71,17 +71,12 @@ static void unlock_call(struct etcd_call *call)
 }
 
 /* The responses of a watch are charged to the watch. Other calls queue at most one large response,
- * which the gateway has charged to the exchange. `buffer` is NULL, or holds `packed` and is taken
- * instead of a copy. */
-static void queue_response(struct etcd_call *call, struct nk_bytes packed, struct nk_buf *buffer)
+ * which the gateway has charged to the exchange. Takes the memory of `packed`. */
+static void queue_response(struct etcd_call *call, struct nk_buf *packed)
 {
-    struct response *response = nk_alloc_zero(1, sizeof *response);
-    if (buffer != NULL) {
-        response->packed = *buffer;
-        nk_buf_init(buffer);
-    } else {
-        nk_buf_append(&response->packed, packed);
-    }
+    struct response *response = nk_alloc(sizeof *response);
+    response->packed = *packed;
+    nk_buf_init(packed);
     nk_list_init(&response->link);
     nk_list_append(&call->responses, &response->link);
     nk_charge_add(&call->watch.charge, sizeof *response + response->packed.capacity);
@@ -138,7 +133,7 @@ static void handle_request_done(struct gateway_request *request)
     if (request->err != NK_OK) {
         fail_call(call, request->err, request->text);
     } else if (!is_watch(call)) {
-        queue_response(call, request->response, request->response_buffer);
+        queue_response(call, request->response_buffer);
     }
     wake_client(call);
     unlock_call(call);
@@ -150,7 +145,8 @@ static void handle_watch_changed(struct gateway_watch *watch, struct nk_bytes re
     struct etcd_call *call = NK_CONTAINER_OF(watch, struct etcd_call, watch);
     lock_call(call);
     if (call->err == NK_OK) {
-        queue_response(call, response, NULL);
+        NK_ASSERT(response.data == watch->response_buffer->data);
+        queue_response(call, watch->response_buffer);
         wake_client(call);
     }
     unlock_call(call);

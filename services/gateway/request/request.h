@@ -137,8 +137,8 @@ struct gateway_request {
     char text[GATEWAY_TEXT_BYTES_MAX];
     struct nk_bytes response;
 
-    /* The buffer that holds exactly `response`, or NULL. `done` may take its memory and leave it
-     * empty, because copying a response of the etcd API could stall the event loop. */
+    /* The buffer that holds exactly the `response` of an etcd request, and otherwise NULL. `done`
+     * may take its memory and leave it empty, because a copy could stall the event loop. */
     struct nk_buf *response_buffer;
 
     /* The complete message if an admin error does not fit in `text`, for example because it
@@ -250,6 +250,10 @@ struct gateway_watch {
      * gateway_watch_close. */
     void (*changed)(struct gateway_watch *watch, struct nk_bytes response);
     void (*responded)(struct gateway_watch *watch, const struct watch_response *response);
+
+    /* For an etcd stream, the buffer of the response during `changed`, which may take its memory
+     * and leave it empty. */
+    struct nk_buf *response_buffer;
 
     /* Delivers a packed heartbeat if the request asks for heartbeats, under the same rules. The
      * frontend must discard it if the watch has unsent responses, and need not report it to

@@ -6,8 +6,11 @@
 
 #include "tests/unit/gateway/etcd/rig.h"
 
-#define EVENTS_MAX  4096
-#define WATCHES_MAX 64
+#define EVENTS_MAX          4096
+#define WATCHES_MAX         64
+
+/* The number of clients that take random steps. */
+#define RANDOM_CLIENT_COUNT 3
 
 /* Keys are single letters. */
 struct model_event {
@@ -49,7 +52,7 @@ struct client {
 };
 
 static struct etcd_rig rig;
-static struct client clients[3];
+static struct client clients[40];
 static struct model_event history[EVENTS_MAX];
 static size_t history_size;
 static int64_t revision;
@@ -336,7 +339,7 @@ static void send_random_request(struct client *client, struct nk_prng *prng)
 static void take_random_step(struct nk_prng *prng)
 {
     static const char *const revisions[] = {"a", "b", "c", "e", "db", "abcde"};
-    struct client *client = &clients[nk_prng_below(prng, NK_COUNT_OF(clients))];
+    struct client *client = &clients[nk_prng_below(prng, RANDOM_CLIENT_COUNT)];
     uint64_t choice = nk_prng_below(prng, 20);
     if (choice < 2) {
         write_keys(revisions[nk_prng_below(prng, NK_COUNT_OF(revisions))]);
@@ -359,7 +362,7 @@ Test(etcd_watches, delivers_every_event_under_any_order_of_reads_and_stalls)
             value_bytes = seed % 10 == 0 ? 100 * NK_KIB : 0;
             take_random_step(&prng);
         }
-        for (struct client *client = clients; client < clients + NK_COUNT_OF(clients); client++) {
+        for (struct client *client = clients; client < clients + RANDOM_CLIENT_COUNT; client++) {
             set_stalled(client, false);
             serve_all(3);
             (void)watch_all(client, 0);
@@ -446,6 +449,40 @@ Test(etcd_watches, copies_a_large_revision_for_one_watch_at_a_time)
     for (size_t i = 0; i < 40; i++) {
         cr_expect_eq(clients[0].watches[i].event_count, 5);
     }
+}
+
+/* Writes two revisions for a watch of every client, and returns the number of events that the first
+ * response of the shardhost delivers. All watches must receive both revisions in the end. */
+static size_t count_events_of_first_step(size_t bytes)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
+        create_watch(&clients[i], (struct model_watch){.first_key = 'a', 'z'}, false);
+        serve_all(8);
+    }
+    value_bytes = bytes;
+    write_keys("a");
+    write_keys("b");
+    serve_request(0, 8);
+    size_t count = 0;
+    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
+        count += clients[i].watches[0].event_count;
+    }
+    serve_all(8);
+    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
+        cr_expect_eq(clients[i].watches[0].event_count, 2);
+    }
+    return count;
+}
+
+Test(etcd_watches, postpones_the_revisions_that_would_make_a_step_long)
+{
+    cr_expect_eq(count_events_of_first_step(NK_MIB / 4), NK_COUNT_OF(clients));
+    cr_expect_eq(fake_env_metric(&rig.fake, "gateway_etcd_watches_paused_total"), 0);
+}
+
+Test(etcd_watches, divides_the_copies_of_one_large_revision_among_several_steps)
+{
+    cr_expect_eq(count_events_of_first_step(NK_MIB), 16);
 }
 
 Test(etcd_watches, cancels_only_the_watch_for_which_a_revision_is_too_large)
