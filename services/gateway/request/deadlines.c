@@ -2,48 +2,104 @@
 
 #include "common/base/alloc.h"
 
-/* Senders with at least the average number of requests need this multiple of the expected
- * latency before their deadline. The margin covers the variance of the latency, and the time that
- * the request and the response spend in socket buffers, which the gateway cannot measure. */
+/* Connections with at least their user's average number of requests need this multiple of the
+ * expected latency before their deadline. The margin covers the variance of the latency, and the
+ * time that the request and the response spend in socket buffers, which the gateway cannot
+ * measure. */
 #define DEADLINE_FACTOR 6
 
-/* Deadlines are checked only while this many requests of an operation are running. With fewer
- * requests, rejections would hardly reduce the load, and no samples would lower the average. */
+/* Deadlines are checked only while a user has this many running requests of an operation. With
+ * fewer requests, rejections would hardly reduce the load, and no samples would lower the
+ * average. */
 #define BUSY_COUNT      32
 
 /* Each sample contributes the reciprocal of this value to a moving average. */
 #define SAMPLE_COUNT    64
 
-static struct nk_bytes bytes_of_key(const struct gateway_sender_key *key)
+/* Idle users are freed when there are this many users, which is twice the limit on users. */
+#define USERS_SWEEP     ((size_t)2048)
+
+struct op_load {
+    size_t count;
+
+    /* The moving averages of the latency, and of `count` when the same requests were admitted. */
+    double latency_us;
+    double admitted_count;
+};
+
+struct user_load {
+    /* The number of running requests, and the sum of the squares of the connections' counts. */
+    size_t count;
+    size_t squares;
+
+    /* Indexed by enum gateway_op. */
+    struct op_load ops[GATEWAY_OP_END];
+};
+
+/* The running requests of one connection of a user. */
+struct gateway_sender {
+    struct sender_key {
+        struct user_load *user;
+        const struct nk_account *account;
+    } key;
+    size_t count;
+};
+
+static void free_idle_users(struct gateway_deadlines *deadlines)
+{
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&deadlines->users, &position)) != NULL) {
+        if (((const struct user_load *)entry->value)->count == 0) {
+            nk_user_id id;
+            memcpy(&id, entry->key, sizeof id);
+            nk_free(nk_map_remove(&deadlines->users, nk_map_key_u64(&id)));
+        }
+    }
+}
+
+static struct user_load *find_or_add_user(struct gateway_deadlines *deadlines, nk_user_id id)
+{
+    struct user_load *user = nk_map_get(&deadlines->users, nk_map_key_u64(&id));
+    if (user == NULL) {
+        if (deadlines->users.count >= USERS_SWEEP) {
+            free_idle_users(deadlines);
+        }
+        user = nk_alloc_zero(1, sizeof *user);
+        (void)nk_map_put(&deadlines->users, nk_map_key_u64(&id), user);
+    }
+    return user;
+}
+
+static struct nk_bytes bytes_of_key(const struct sender_key *key)
 {
     return nk_bytes_of(key, sizeof *key);
 }
 
-/* Counts a request for the child `id` of `parent`, and returns the child. */
+/* Counts a request of a caller, and returns the sender. */
 static struct gateway_sender *add_request(struct gateway_deadlines *deadlines,
-                                          struct gateway_sender *parent, uint64_t id)
+                                          const struct gateway_caller *caller)
 {
-    struct gateway_sender_key key = {parent, id};
+    struct sender_key key = {find_or_add_user(deadlines, caller->user), caller->account};
     struct gateway_sender *sender = nk_map_get(&deadlines->senders, bytes_of_key(&key));
     if (sender == NULL) {
         sender = nk_alloc(sizeof *sender);
         *sender = (struct gateway_sender){.key = key};
         (void)nk_map_put(&deadlines->senders, bytes_of_key(&key), sender);
     }
-    parent->squares += 2 * sender->count++ + 1;
+    key.user->count++;
+    key.user->squares += 2 * sender->count++ + 1;
     return sender;
 }
 
-/* Reverses add_request, and returns the parent. */
-static struct gateway_sender *remove_request(struct gateway_deadlines *deadlines,
-                                             struct gateway_sender *sender)
+/* Reverses add_request. */
+static void remove_request(struct gateway_deadlines *deadlines, struct gateway_sender *sender)
 {
-    struct gateway_sender *parent = sender->key.parent;
-    parent->squares -= 2 * --sender->count + 1;
+    sender->key.user->count--;
+    sender->key.user->squares -= 2 * --sender->count + 1;
     if (sender->count == 0) {
         nk_free(nk_map_remove(&deadlines->senders, bytes_of_key(&sender->key)));
     }
-    return parent;
 }
 
 /* Returns part / whole, but at most 1. */
@@ -52,23 +108,25 @@ static double fraction(double part, double whole)
     return part < whole ? part / whole : 1;
 }
 
-/* Returns a sender's count as a fraction of the average count of its parent's children. The average
- * is weighted by requests, which makes it squares / count. */
+/* Returns a sender's count as a fraction of the average count of its user's connections. The
+ * average is weighted by requests, which makes it squares / count. */
 static double relative_load(const struct gateway_sender *sender)
 {
-    const struct gateway_sender *parent = sender->key.parent;
-    return fraction((double)(sender->count * parent->count), (double)parent->squares);
+    const struct user_load *user = sender->key.user;
+    return fraction((double)(sender->count * user->count), (double)user->squares);
 }
 
 void gateway_deadlines_init(struct gateway_deadlines *deadlines)
 {
-    *deadlines = (struct gateway_deadlines){0};
+    nk_map_init(&deadlines->users);
     nk_map_init(&deadlines->senders);
 }
 
 void gateway_deadlines_deinit(struct gateway_deadlines *deadlines)
 {
-    NK_ASSERT(deadlines->root.count == 0);
+    NK_ASSERT(deadlines->senders.count == 0);
+    free_idle_users(deadlines);
+    nk_map_deinit(&deadlines->users);
     nk_map_deinit(&deadlines->senders);
 }
 
@@ -78,10 +136,8 @@ bool gateway_deadlines_admit(struct gateway_deadlines *deadlines, struct gateway
     if (request->caller.account == NULL || gateway_op_is_admin(request->op)) {
         return true;
     }
-    struct gateway_op_load *op = &deadlines->ops[request->op];
-    deadlines->root.count++;
-    struct gateway_sender *user = add_request(deadlines, &deadlines->root, request->caller.user);
-    request->sender = add_request(deadlines, user, (uintptr_t)request->caller.account);
+    request->sender = add_request(deadlines, &request->caller);
+    struct op_load *op = &request->sender->key.user->ops[request->op];
     request->admitted_count = ++op->count;
     if (op->count <= BUSY_COUNT) {
         return true;
@@ -92,9 +148,9 @@ bool gateway_deadlines_admit(struct gateway_deadlines *deadlines, struct gateway
      * requests may run in parallel. */
     double latency_us = op->latency_us * fraction((double)op->count, op->admitted_count);
 
-    /* The margin grows with the load, so the senders that cause an overload are rejected first. */
-    double load = relative_load(user) * relative_load(request->sender);
-    double factor = 1 + (DEADLINE_FACTOR - 1) * load;
+    /* The margin grows with the load, so the connections that cause an overload are rejected
+     * first. */
+    double factor = 1 + (DEADLINE_FACTOR - 1) * relative_load(request->sender);
     return request->deadline_us > now_us + (uint64_t)(factor * latency_us);
 }
 
@@ -104,10 +160,9 @@ void gateway_deadlines_release(struct gateway_deadlines *deadlines, struct gatew
     if (request->sender == NULL) {
         return;
     }
-    struct gateway_op_load *op = &deadlines->ops[request->op];
+    struct op_load *op = &request->sender->key.user->ops[request->op];
     op->count--;
-    struct gateway_sender *user = remove_request(deadlines, request->sender);
-    remove_request(deadlines, user)->count--;
+    remove_request(deadlines, request->sender);
     request->sender = NULL;
 
     /* Failed requests are not sampled, because the timeouts of one unavailable shard would

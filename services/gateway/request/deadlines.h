@@ -2,40 +2,19 @@
 
 /* Rejects the requests that are unlikely to complete before their deadlines, so that an overloaded
  * cluster spends little time on requests that would time out. README.md ("Rejection by deadline")
- * explains the rule. Times are microseconds on the monotonic clock. */
+ * explains the rule. Only the requests of the same user count. Times are microseconds on the
+ * monotonic clock. */
 
 #include "common/base/map.h"
 #include "services/gateway/request/request.h"
 
-/* The running requests of the gateway, of one of its users, or of one connection of a user. */
-struct gateway_sender {
-    struct gateway_sender_key {
-        struct gateway_sender *parent;
-        uint64_t id;
-    } key;
-    size_t count;
-
-    /* The sum of the squares of the children's counts. */
-    size_t squares;
-};
-
-struct gateway_op_load {
-    size_t count;
-
-    /* The moving averages of the latency, and of `count` when the same requests were admitted. */
-    double latency_us;
-    double admitted_count;
-};
-
 /* The fields are private. */
 struct gateway_deadlines {
-    struct gateway_sender root;
+    /* Maps the IDs of users to their loads. A load outlasts its requests. */
+    struct nk_map users;
 
-    /* Maps the keys of the users and connections that have running requests to their senders. */
+    /* Maps the keys of the connections that have running requests to their senders. */
     struct nk_map senders;
-
-    /* Indexed by enum gateway_op. */
-    struct gateway_op_load ops[GATEWAY_OP_END];
 };
 
 void gateway_deadlines_init(struct gateway_deadlines *deadlines);

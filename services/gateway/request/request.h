@@ -172,7 +172,7 @@ struct gateway_request {
     struct gateway_output output;
 
     /* The connection while the request counts as running (deadlines.h), or NULL, and the number of
-     * running requests of the operation when this request was admitted. */
+     * its user's running requests of the operation when this request was admitted. */
     struct gateway_sender *sender;
     size_t admitted_count;
 

@@ -111,18 +111,31 @@ Test(gateway_deadlines, many_lighter_connections_do_not_make_a_light_connection_
     }
 }
 
-Test(gateway_deadlines, a_light_user_needs_less_time_than_a_user_with_many_light_connections)
+Test(gateway_deadlines, the_queue_of_one_user_causes_no_rejections_for_another)
 {
     complete_puts(NK_OK);
     for (size_t connection = LIGHT + 1; connection < CONNECTION_COUNT; connection++) {
         cr_assert(starts(connection, GATEWAY_OP_PUT, LONG_US));
     }
     user++;
-    for (size_t i = 0; i < 10; i++) {
-        cr_expect(starts(LIGHT, GATEWAY_OP_PUT, 2 * LATENCY_US));
+    for (size_t i = 0; i < 2 * BUSY_COUNT; i++) {
+        cr_expect(starts(LIGHT, GATEWAY_OP_PUT, LATENCY_US / 100));
     }
     user--;
     cr_expect_not(starts(HEAVY, GATEWAY_OP_PUT, 5 * LATENCY_US));
+}
+
+Test(gateway_deadlines, the_history_of_removed_users_does_not_accumulate)
+{
+    complete_puts(NK_OK);
+    start_puts(BUSY_COUNT);
+    for (user = 1; user < 5000; user++) {
+        start_puts(1);
+        release(&requests[--request_count], NK_OK);
+    }
+    cr_expect_leq(deadlines.users.count, 2048);
+    user = 0;
+    cr_expect_not(starts(HEAVY, GATEWAY_OP_PUT, LATENCY_US));
 }
 
 Test(gateway_deadlines, the_latency_of_a_long_queue_does_not_count_after_it_has_drained)
