@@ -30,7 +30,8 @@ struct account_group {
     struct nk_heap children[NK_RESOURCE_COUNT];
     struct nk_heap_node ranks[NK_RESOURCE_COUNT];
 
-    /* The open charges, oldest first. A user also lists its stalled charges, from all hosts. */
+    /* The open charges, oldest first. On probation, the age of a connection is the time since its
+     * last input. A user also lists its stalled charges, from all hosts. */
     struct nk_list by_age[NK_RESOURCE_COUNT];
     struct nk_list stalled[NK_RESOURCE_COUNT];
 
@@ -45,6 +46,9 @@ struct nk_account {
     struct nk_budget *budget;
     struct account_group *group;
     struct nk_endpoint peer;
+
+    /* Whether `group` is on probation. It may be read without the lock. */
+    _Atomic bool is_on_probation;
 
     /* The charge of the connection itself while it is open, and otherwise NULL. */
     struct nk_charge *connection;
@@ -166,6 +170,17 @@ static struct account_group *user_of(struct account_group *group)
     return group->parent->parent != NULL ? group->parent : group;
 }
 
+/* Ranks a group among its siblings, after those that hold as much. */
+static void rank_group(struct account_group *group, enum nk_resource resource)
+{
+    struct nk_heap *siblings = &group->parent->children[resource];
+    nk_heap_remove(siblings, &group->ranks[resource]);
+    group->ranks[resource].order = UINT64_MAX - group->held[resource];
+    if (group->held[resource] > 0) {
+        nk_heap_push(siblings, &group->ranks[resource]);
+    }
+}
+
 /* Replaces `previous` of a resource with `amount` in a group and its ancestors. */
 static void change_held(struct account_group *group, enum nk_resource resource, size_t previous,
                         size_t amount)
@@ -173,12 +188,7 @@ static void change_held(struct account_group *group, enum nk_resource resource, 
     for (; group != NULL && amount != previous; group = group->parent) {
         group->held[resource] += amount - previous;
         if (group->parent != NULL) {
-            struct nk_heap *siblings = &group->parent->children[resource];
-            nk_heap_remove(siblings, &group->ranks[resource]);
-            group->ranks[resource].order = UINT64_MAX - group->held[resource];
-            if (group->held[resource] > 0) {
-                nk_heap_push(siblings, &group->ranks[resource]);
-            }
+            rank_group(group, resource);
         }
     }
 }
@@ -444,14 +454,29 @@ static size_t probation_limit(const struct nk_budget *budget, enum nk_resource r
                        margin_of(budget, resource));
 }
 
-/* Reclaims the oldest work of the largest host on probation until `amount` fits. */
+/* Returns the connection that has waited longest for its client, at the host on probation that has
+ * the most connections. Memory does not rank hosts, because a handshake in progress holds more than
+ * an idle socket. The exception is a host that holds half of the memory that probation can rely on,
+ * because the calls of one connection could otherwise displace all other connections. */
+static struct nk_charge *first_to_reclaim_on_probation(struct nk_budget *budget,
+                                                       enum nk_resource resource)
+{
+    struct account_group *host = largest_child(&budget->probation, resource);
+    struct account_group *busiest = largest_child(&budget->probation, CONNECTIONS);
+    if (busiest != NULL && host->held[resource] <= margin_of(budget, resource) / 2) {
+        host = busiest;
+        resource = CONNECTIONS;
+    }
+    return charge_by_age(host, resource, host->by_age[resource].next);
+}
+
+/* Reclaims work on probation until `amount` fits. */
 static bool make_space_on_probation(struct nk_budget *budget, enum nk_resource resource,
                                     size_t amount)
 {
     size_t limit = probation_limit(budget, resource);
     while (amount <= limit && budget->probation.held[resource] + amount > limit) {
-        struct account_group *host = largest_child(&budget->probation, resource);
-        reclaim_charge(charge_by_age(host, resource, host->by_age[resource].next),
+        reclaim_charge(first_to_reclaim_on_probation(budget, resource),
                        "the budget is exhausted, and the client has not authenticated");
     }
     return amount <= limit;
@@ -624,6 +649,7 @@ struct nk_account *nk_account_open(struct nk_charge *charge, const struct nk_end
         *account = (struct nk_account){.budget = budget,
                                        .group = acquire_group(budget, NK_USER_ID_UNKNOWN, peer),
                                        .peer = *peer,
+                                       .is_on_probation = true,
                                        .connection = charge};
         nk_list_init(&account->charges);
         nk_list_init(&account->waiting);
@@ -649,6 +675,7 @@ static void move_account(struct nk_account *account, struct account_group *group
     group->output_bytes += account->output_bytes;
     update_wait_links(account, false);
     account->group = group;
+    atomic_store(&account->is_on_probation, is_on_probation(group));
     update_wait_links(account, !nk_list_empty(&account->waiting));
     NK_LIST_FOR_EACH (struct nk_charge, charge, &account->charges, link) {
         link_to_group(charge);
@@ -678,6 +705,21 @@ bool nk_account_assign(struct nk_account *account, nk_user_id user)
     }
     unlock_budget(budget);
     return fits;
+}
+
+void nk_account_record_input(struct nk_account *account)
+{
+    if (!atomic_load(&account->is_on_probation)) {
+        return;
+    }
+    lock_budget(account->budget);
+    if (account->connection != NULL && is_on_probation(account->group)) {
+        struct nk_list *link = &account->connection->age_links[CONNECTIONS];
+        nk_list_remove(link);
+        nk_list_append(&account->group->by_age[CONNECTIONS], link);
+        rank_group(account->group, CONNECTIONS);
+    }
+    unlock_budget(account->budget);
 }
 
 nk_user_id nk_account_user(const struct nk_account *account)

@@ -141,6 +141,10 @@ struct nk_account *nk_account_open(struct nk_charge *charge, const struct nk_end
  * Returns false if it does not fit. The connection then stays on probation. */
 bool nk_account_assign(struct nk_account *account, nk_user_id user);
 
+/* Records that the client has sent data. Among the connections of equal hosts, probation reclaims
+ * the one whose client has been silent longest. */
+void nk_account_record_input(struct nk_account *account);
+
 /* Returns the user of a connection, which is unknown while it is on probation. */
 nk_user_id nk_account_user(const struct nk_account *account);
 

@@ -520,6 +520,7 @@ static void read_client(struct connection *connection)
     if (!is_blocked(&connection->client)) {
         connection->has_progressed = true;
         nk_charge_set_stall(&connection->charge, 0);
+        nk_account_record_input(connection->base.account);
     }
     if (connection->tls != NULL) {
         bytes = decrypt_input(connection, bytes);

@@ -346,6 +346,39 @@ Test(accounts, probation_reclaims_the_oldest_of_its_largest_host_and_never_from_
     cr_expect_eq(used_bytes() - probation_bytes(), LIMIT);
 }
 
+Test(accounts, a_handshake_outlasts_the_idle_connections_of_many_hosts)
+{
+    (void)fill(connect_as(ALICE, 1), 10);
+    struct work *probe = connect_on_probation(1, MARGIN / 10);
+    nk_charge_add(&probe->charge, MARGIN / 5);
+    struct work *oldest = connect_on_probation(2, MARGIN / 10);
+    for (uint8_t host = 3; host < 100; host++) {
+        nk_account_record_input(probe->account);
+        (void)connect_on_probation(host, MARGIN / 10);
+    }
+    cr_expect(is_reclaimed(oldest));
+    cr_expect_not(is_reclaimed(probe));
+}
+
+Test(accounts, probation_reclaims_the_silent_connection_of_the_host_with_the_most_connections)
+{
+    (void)fill(connect_as(ALICE, 1), 10);
+    (void)connect_on_probation(1, MARGIN / 2);
+    struct work *active = connect_on_probation(2, MARGIN / 5);
+    struct work *silent = connect_on_probation(2, MARGIN / 5);
+    nk_account_record_input(active->account);
+    (void)connect_on_probation(3, MARGIN / 5);
+    EXPECT_RECLAIMED(silent, 1);
+}
+
+Test(accounts, the_calls_of_one_connection_on_probation_do_not_displace_other_hosts)
+{
+    (void)fill(connect_as(ALICE, 1), 10);
+    struct work *probe = connect_on_probation(1, MARGIN / 10);
+    (void)fill(connect_on_probation(2, MARGIN / 10), MARGIN / 10);
+    cr_expect_not(is_reclaimed(probe));
+}
+
 Test(accounts, a_connection_that_does_not_fit_stays_on_probation)
 {
     struct work *newest = fill(connect_as(ALICE, 1), 10);
