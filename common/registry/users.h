@@ -22,6 +22,9 @@
 #define NK_USER_ROOT              "root"
 #define NK_USER_SECRET            "secret"
 
+/* The keyspace of administrators, and of all clients in a cluster that has never had users. */
+#define NK_DEFAULT_KEYSPACE       "default"
+
 /* The error message for an invalid keyspace name. Such a name has the syntax of a node ID. */
 #define NK_KEYSPACE_NAME_TEXT                                                                      \
     "a keyspace name must consist of 1 to 64 letters, digits, dots, underscores or hyphens"

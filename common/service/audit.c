@@ -31,8 +31,8 @@ static const struct {
             "read and modify all data"},
     {"plaintext", "tls.cert_file is not set: client traffic, including tokens, is not encrypted"},
     {"anonymous", "access control is disabled: unauthenticated clients have full access"},
-    {"users_ignored", "the cluster has users, but cluster.secret_file is not set: tokens are "
-                      "ignored and all clients have full access"},
+    {"users_ignored", "the cluster has users, but cluster.secret_file is not set: this node "
+                      "serves no data until all nodes restart with a secret"},
 };
 
 struct entry {

@@ -134,6 +134,9 @@ struct gateway {
     struct nk_heap waiting_requests;
     struct nk_heap waiting_watches;
 
+    /* The generation of the authorizer against which those waiters were last checked. */
+    uint64_t waiters_generation;
+
     /* Any thread may read the published JSON documents. */
     struct cluster_watches *cluster_watches;
 
@@ -227,6 +230,10 @@ struct watch_kind {
 
     /* Whether a new watch is added even while the user list is loading. */
     bool ignores_user_list;
+
+    /* The kind of permission that a watch needs, which determines whether it waits for that
+     * list. */
+    enum gateway_permission permission;
 
     /* Checks the permission of a watch, and sets its `text` on failure. The gateway calls it for a
      * new watch and whenever the permissions change, and also ends such a watch at shutdown. If it
@@ -351,16 +358,20 @@ static const struct watch_kind watch_kinds[] = {
                                .authorize = authorize_cluster_watch, .add = add_cluster_watch,
                                .remove = remove_cluster_watch},
     [GATEWAY_WATCH_KEYS] = {NK_INTERRUPTED, KEY_WATCHES_STOPPING_TEXT, .is_rate_limited = true,
-                            .reclaim = reclaim_key_watch, .consumed = consume_key_watch,
-                            .add = add_key_watch, .remove = remove_key_watch},
+                            .permission = GATEWAY_PERMISSION_READ, .reclaim = reclaim_key_watch,
+                            .consumed = consume_key_watch, .add = add_key_watch,
+                            .remove = remove_key_watch},
     [GATEWAY_WATCH_LOCK] = {NK_INTERRUPTED, GATEWAY_STOPPING_TEXT,
+                            .permission = GATEWAY_PERMISSION_READ,
                             .heartbeat = lock_waits_heartbeat, .add = add_lock_wait,
                             .remove = remove_lock_wait},
     [GATEWAY_WATCH_HEARTBEAT] = {NK_INTERRUPTED, GATEWAY_STOPPING_TEXT, .ignores_user_list = true,
                                  .authorize = authorize_heartbeat_stream,
                                  .add = add_heartbeat_stream, .remove = remove_heartbeat_stream},
-    [GATEWAY_WATCH_ETCD] = {NK_INTERRUPTED, GATEWAY_STOPPING_TEXT, .consumed = consume_etcd_stream,
-                            .add = add_etcd_stream, .remove = remove_etcd_stream},
+    [GATEWAY_WATCH_ETCD] = {NK_INTERRUPTED, GATEWAY_STOPPING_TEXT,
+                            .permission = GATEWAY_PERMISSION_KEYSPACE,
+                            .consumed = consume_etcd_stream, .add = add_etcd_stream,
+                            .remove = remove_etcd_stream},
 };
 static_assert(NK_COUNT_OF(watch_kinds) == GATEWAY_WATCH_KIND_COUNT, "every kind needs a row");
 
@@ -436,10 +447,11 @@ enum nk_err gateway_authorize(struct gateway *gateway, const struct gateway_call
     return gateway_authorizer_check(gateway->authorizer, caller, permission, key, text);
 }
 
-bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *caller)
+bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *caller,
+                       enum gateway_permission permission)
 {
-    return gateway_authorizer_is_loading(gateway->authorizer) && !atomic_load(&gateway->stopping) &&
-           gateway_authorizer_needs_users(gateway->authorizer, caller);
+    return gateway_authorizer_awaits_users(gateway->authorizer, caller, permission) &&
+           !atomic_load(&gateway->stopping);
 }
 
 uint64_t gateway_default_deadline_us(const struct gateway *gateway)
@@ -1308,6 +1320,21 @@ static void end_reclaimed_watches(struct gateway *gateway)
     }
 }
 
+/* A batch needs the permissions of its operations. */
+static bool must_delay_request(struct gateway *gateway, const struct gateway_request *request)
+{
+    return gateway_must_wait(gateway, &request->caller,
+                             request->op == GATEWAY_OP_BATCH
+                                 ? GATEWAY_PERMISSION_READ
+                                 : gateway_operation_of(request->op)->permission);
+}
+
+static bool must_delay_watch(struct gateway *gateway, const struct gateway_watch *watch)
+{
+    const struct watch_kind *kind = kind_of(watch);
+    return !kind->ignores_user_list && gateway_must_wait(gateway, &watch->caller, kind->permission);
+}
+
 /* Queues a request until the user list has been loaded. */
 static void delay_request(struct gateway *gateway, struct gateway_request *request)
 {
@@ -1345,23 +1372,47 @@ static struct nk_heap_node *take_waiter(struct nk_heap *waiters, uint64_t due_us
     return waiter;
 }
 
-/* Dequeues and processes all waiting requests and watches once the user list has been loaded or
- * shutdown has begun. Before that, only waiters whose deadline has passed are dequeued. If the user
- * list is still missing, authorization fails with NK_UNAVAILABLE. */
+/* Moves all waiters from `source` to `target`, and frees `source`. */
+static void return_waiters(struct nk_heap *source, struct nk_heap *target)
+{
+    for (struct nk_heap_node *waiter; (waiter = take_waiter(source, UINT64_MAX)) != NULL;) {
+        nk_heap_push(target, waiter);
+    }
+    nk_heap_deinit(source);
+}
+
+/* Dequeues and processes the waiting requests and watches whose permissions can now be checked, or
+ * all of them once shutdown has begun. A waiter whose deadline has passed is also processed, and
+ * its authorization fails with NK_UNAVAILABLE. */
 static void resume_waiters(struct gateway *gateway)
 {
-    bool loading =
-        gateway_authorizer_is_loading(gateway->authorizer) && !atomic_load(&gateway->stopping);
-    uint64_t due_us = loading ? now_us(gateway) : UINT64_MAX;
+    uint64_t now = now_us(gateway);
+    uint64_t generation = gateway_authorizer_generation(gateway->authorizer);
+    bool has_changed = generation != gateway->waiters_generation || atomic_load(&gateway->stopping);
+    gateway->waiters_generation = generation;
+    uint64_t due_us = has_changed ? UINT64_MAX : now;
+    struct nk_heap remaining;
+    nk_heap_init(&remaining);
     struct nk_heap_node *waiter;
     while ((waiter = take_waiter(&gateway->waiting_requests, due_us)) != NULL) {
         struct gateway_request *request = NK_CONTAINER_OF(waiter, struct gateway_request, waiter);
-        accept_request(gateway, request, now_us(gateway));
+        if (waiter->order > now && must_delay_request(gateway, request)) {
+            nk_heap_push(&remaining, waiter);
+        } else {
+            accept_request(gateway, request, now_us(gateway));
+        }
     }
+    return_waiters(&remaining, &gateway->waiting_requests);
+    nk_heap_init(&remaining);
     while ((waiter = take_waiter(&gateway->waiting_watches, due_us)) != NULL) {
         struct gateway_watch *watch = NK_CONTAINER_OF(waiter, struct gateway_watch, waiter);
-        accept_watch(gateway, watch);
+        if (waiter->order > now && must_delay_watch(gateway, watch)) {
+            nk_heap_push(&remaining, waiter);
+        } else {
+            accept_watch(gateway, watch);
+        }
     }
+    return_waiters(&remaining, &gateway->waiting_watches);
 }
 
 /* Drains the request queues. The cancellation queue is detached before the submit queue. This
@@ -1376,7 +1427,7 @@ static void drain_request_queues(struct gateway *gateway)
         struct gateway_request *request =
             NK_CONTAINER_OF(node, struct gateway_request, submit_node);
         node = node->next;
-        if (gateway_must_wait(gateway, &request->caller)) {
+        if (must_delay_request(gateway, request)) {
             delay_request(gateway, request);
         } else {
             accept_request(gateway, request, now);
@@ -1399,7 +1450,7 @@ static void drain_watch_queues(struct gateway *gateway)
         struct gateway_watch *watch = NK_CONTAINER_OF(node, struct gateway_watch, node);
         node = node->next;
         heartbeats_start(&gateway->heartbeats, watch, now_us(gateway));
-        if (!kind_of(watch)->ignores_user_list && gateway_must_wait(gateway, &watch->caller)) {
+        if (must_delay_watch(gateway, watch)) {
             delay_watch(gateway, watch);
         } else {
             accept_watch(gateway, watch);

@@ -51,10 +51,11 @@ NK_MUST_CHECK enum nk_err gateway_authorize(struct gateway *gateway,
                                             enum gateway_permission permission, struct nk_bytes key,
                                             struct nk_text *text);
 
-/* Returns whether a request from this caller would be queued because the gateway is still loading
- * the user list. In that case, the frontend must submit the request instead of calling
+/* Returns whether a request that needs `permission` would be queued because the gateway is still
+ * loading the user list. In that case, the frontend must submit the request instead of calling
  * gateway_authorize, which does not wait for the list. Thread-safe. */
-bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *caller);
+bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *caller,
+                       enum gateway_permission permission);
 
 /* Returns the current time plus limits.request_timeout_ms. Thread-safe. */
 uint64_t gateway_default_deadline_us(const struct gateway *gateway);

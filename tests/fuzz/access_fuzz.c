@@ -89,7 +89,7 @@ static void try_users(struct nk_bytes bytes)
         const struct gateway_caller caller = {.certificate_name = "a"};
         const struct nk_bytes key = nk_bytes_of_string("key");
         struct nk_buf table = {0};
-        gateway_users_build(list->users, list->n_users, true, &table);
+        gateway_users_build(list, true, &table);
         const struct gateway_user *user = gateway_users_find(nk_buf_bytes(&table), &caller);
         NK_ASSERT(!gateway_user_has_permission(user, GATEWAY_PERMISSION_READ, key) ||
                   any_may_read(list, "a", key));

@@ -527,11 +527,23 @@ static void report_exposure(struct job *job)
     }
 }
 
-/* Anonymous clients can reach a keyspace only as administrators. Whether a backup has keyspaces is
- * known only once it is read, so send_batch makes this check. */
+/* Returns whether anonymous clients could read a restored keyspace that they could not read before.
+ * An administrator can read any keyspace, by restoring it under another name. Whether a backup has
+ * keyspaces is known only once it is read, so send_batch makes this check. */
 static bool exposes_keyspaces(const struct job *job)
 {
-    return users_effective_anonymous(job->admin).admin && !source_permissions(job).admin;
+    Norikv__V1__User source = source_permissions(job);
+    Norikv__V1__User target = users_effective_anonymous(job->admin);
+    if (source.admin || target.admin || target.keyspace == NULL) {
+        return target.admin && !source.admin;
+    }
+    const char *name = source_keyspace(job);
+    if (name != NULL && strcmp(target_keyspace(job), target.keyspace->name) != 0) {
+        return false;
+    }
+    return source.keyspace == NULL ||
+           !message_equal(&source.keyspace->base, &target.keyspace->base) ||
+           (name != NULL && strcmp(name, target.keyspace->name) != 0);
 }
 
 static void reject_exposure(struct task *task)
@@ -1199,8 +1211,10 @@ static void add_restored_users(struct task *task)
     struct system_record *record = job->admin->users;
     Norikv__Internal__V1__UserList *list = users_stored(job->admin);
     if (job->admin->context->secret == NULL) {
-        append_warning(
-            job, "the backup contains users, but access control requires cluster.secret_file");
+        /* A gateway without a secret would serve no data after its next restart. */
+        append_warning(job, "the users were not restored, because access control requires "
+                            "cluster.secret_file");
+        return;
     }
     if (!trusts_users(job)) {
         append_warning(job, "the users were not restored because the backup is not authenticated, "
@@ -1216,7 +1230,8 @@ static void add_restored_users(struct task *task)
 
     /* An admin process of version 0.10.0 may have restored the users without this entry. */
     Norikv__V1__User anonymous = restored_permissions(job);
-    bool adds_anonymous = !anonymous.admin && !users_have_anonymous(job->admin);
+    bool adds_anonymous =
+        (!anonymous.admin || anonymous.keyspace != NULL) && !users_have_anonymous(job->admin);
     bool adds_users = list->restored_through < job->operation->id;
     if (!adds_anonymous && !adds_users) {
         return;

@@ -1,8 +1,10 @@
 #include "services/admin/state/users.h"
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/secret/secret.h"
 #include "common/registry/users.h"
+#include "common/service/version.h"
 
 /* The list is limited because every gateway reads it twice a second. */
 #define USERS_MAX           ((size_t)1024)
@@ -147,10 +149,12 @@ static enum nk_err validate_keyspace(const user_message *user, struct nk_text *r
     if (!nk_cluster_node_id_valid(user->keyspace->name)) {
         return reject_request(reason, NK_INVALID, NK_KEYSPACE_NAME_TEXT);
     }
-    if (is_anonymous(user) || user->admin || user->operator_ || user->n_read + user->n_write > 0) {
+    bool may_be_admin =
+        is_anonymous(user) && strcmp(user->keyspace->name, NK_DEFAULT_KEYSPACE) == 0;
+    if ((user->admin && !may_be_admin) || user->operator_ || user->n_read + user->n_write > 0) {
         return reject_request(reason, NK_INVALID,
-                              "a user with a keyspace cannot be anonymous, an administrator or an "
-                              "operator, and cannot access native keys");
+                              "a user with a keyspace cannot be an operator or access native keys, "
+                              "and only anonymous can combine --admin with --keyspace default");
     }
     return NK_OK;
 }
@@ -189,6 +193,21 @@ static enum nk_err validate_user(const user_message *user, struct nk_text *reaso
     return NK_OK;
 }
 
+static bool has_tenants(const user_list *list)
+{
+    bool found = false;
+    for (size_t i = 0; i < list->n_users && !found; i++) {
+        found = list->users[i]->keyspace != NULL;
+    }
+    return found;
+}
+
+/* Returns whether all gateways know UserList.has_had_tenants. */
+static bool records_tenants(const struct admin *admin)
+{
+    return nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) >= NK_VERSION_0_12;
+}
+
 /* Adds a user or replaces the user of the same name. `user` may point into the replaced entry. */
 static enum nk_err store_user(struct admin *admin, user_message user, struct nk_buf *response,
                               struct nk_text *reason)
@@ -197,6 +216,10 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     user.base.n_unknown_fields = 0;
     enum nk_err err = validate_user(&user, reason);
     err = err == NK_OK && user.keyspace != NULL ? validate_keyspace(&user, reason) : err;
+    if (err == NK_OK && user.keyspace != NULL && is_anonymous(&user) && !records_tenants(admin)) {
+        err = reject_request(reason, NK_CONFLICT,
+                             "a keyspace for anonymous requires cluster version 0.12.0");
+    }
     size_t at = find_user_index(list, user.name);
     size_t bytes = protobuf_c_message_get_packed_size(&user.base);
     for (size_t i = 0; i < list->n_users && err == NK_OK; i++) {
@@ -215,6 +238,11 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     }
     if (err != NK_OK) {
         return err;
+    }
+
+    /* If version 0.11.0 has added the earlier tenants, users_upgrade sets the field. */
+    if (user.keyspace != NULL && (is_anonymous(&user) || !has_tenants(list))) {
+        list->has_had_tenants |= records_tenants(admin);
     }
     user_message *copy = message_copy(&user.base);
     if (at < list->n_users) {
@@ -298,7 +326,7 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     if (existing == NULL && !is_anonymous(parameters)) {
         return no_such_user(parameters->name, reason);
     }
-    if (existing != NULL && existing->keyspace != NULL && parameters->keyspace == NULL) {
+    if (!is_anonymous(parameters) && existing->keyspace != NULL && parameters->keyspace == NULL) {
         return reject_request(reason, NK_CONFLICT,
                               "the user has a keyspace; repeat --keyspace, or remove the user "
                               "and add it again for the native API");
@@ -310,6 +338,7 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     user.n_read = parameters->n_read;
     user.write = parameters->write;
     user.n_write = parameters->n_write;
+    user.keyspace = NULL;
     Norikv__V1__KeyspaceAccess access;
     set_keyspace(&user, parameters, existing, &access);
     return store_user(admin, user, response, reason);
@@ -446,10 +475,9 @@ user_message users_anonymous_of_backup(const Norikv__Internal__V1__Manifest *man
         user.n_read = entry->n_read;
         user.write = entry->write;
         user.n_write = entry->n_write;
+        user.keyspace = entry->keyspace;
     }
-    bool valid =
-        prefixes_are_valid(user.read, user.n_read) && prefixes_are_valid(user.write, user.n_write);
-    return valid ? user : anonymous(false);
+    return all_prefixes_are_valid(&user) ? user : anonymous(false);
 }
 
 void users_restore(struct admin *admin, const user_message *user)
@@ -469,6 +497,36 @@ void users_restore(struct admin *admin, const user_message *user)
         (void)!store_user(admin, anonymous(false), &response, &ignored);
     }
     nk_buf_deinit(&response);
+}
+
+bool users_need_upgrade(const struct admin *admin)
+{
+    const user_list *list = users_stored(admin);
+    return !list->has_had_tenants && has_tenants(list) && records_tenants(admin);
+}
+
+bool users_upgrade(struct admin *admin, bool default_has_data)
+{
+    NK_ASSERT(users_need_upgrade(admin));
+    user_message user = users_effective_anonymous(admin);
+    bool is_granted = default_has_data && user.admin;
+    if (is_granted) {
+        Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
+        access.name = (char *)NK_DEFAULT_KEYSPACE;
+        access.read = access.write = &(ProtobufCBinaryData){0};
+        access.n_read = access.n_write = 1;
+        user = anonymous(true);
+        user.keyspace = &access;
+        char memory[1];
+        struct nk_text ignored;
+        nk_text_init(&ignored, memory, sizeof memory);
+        struct nk_buf response = {0};
+        is_granted = store_user(admin, user, &response, &ignored) == NK_OK;
+        nk_buf_deinit(&response);
+    }
+    users_stored(admin)->has_had_tenants = true;
+    (void)system_record_save(admin->users);
+    return is_granted;
 }
 
 user_message users_denied_anonymous(void)

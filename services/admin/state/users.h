@@ -42,6 +42,14 @@ Norikv__V1__User users_anonymous_of_backup(const Norikv__Internal__V1__Manifest 
  * exists. If the entry for anonymous cannot be stored, anonymous access is denied. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);
 
+/* Returns whether the list has tenants that were added before cluster version 0.12.0, so that
+ * anonymous clients may still get the default keyspace without a grant. */
+bool users_need_upgrade(const struct admin *admin);
+
+/* Ends that access. If they have it and the keyspace has data, replaces it with a grant and returns
+ * true. */
+bool users_upgrade(struct admin *admin, bool default_has_data);
+
 /* Returns the entry that denies all access to anonymous clients. */
 Norikv__V1__User users_denied_anonymous(void);
 

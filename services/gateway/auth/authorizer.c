@@ -40,6 +40,19 @@ static const char *const actions[] = {
     [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",
 };
 
+/* What a gateway without a cluster secret knows about the users, whom it could not authenticate. */
+enum user_check {
+    USER_CHECK_PENDING,
+
+    /* The system shard has no leader, and one of its replicas has no users. That suffices for
+     * native keys, because they do not depend on the user. The etcd API waits for the leader. */
+    USER_CHECK_PROVISIONAL,
+
+    /* The cluster has no users, or the gateway has a secret. */
+    USER_CHECK_PASSED,
+    USER_CHECK_FAILED,
+};
+
 struct gateway_authorizer {
     const struct nk_service_context *context;
     struct nk_calls *calls;
@@ -49,6 +62,9 @@ struct gateway_authorizer {
 
     /* The time at which the table becomes stale, or 0 if it has never been loaded. */
     _Atomic uint64_t fresh_until_us;
+
+    /* Any thread may read the result of the check. */
+    _Atomic enum user_check user_check;
 
     /* Incremented whenever an authorization decision may have changed. */
     uint64_t generation;
@@ -71,6 +87,9 @@ struct gateway_authorizer {
     struct nk_call call;
     struct nk_buf request;
     bool poll_in_progress;
+
+    /* Set if the current or next poll accepts the response of any replica. */
+    bool poll_is_stale;
 
     uint64_t poll_started_us;
     uint64_t next_poll_us;
@@ -99,12 +118,18 @@ struct access_check {
 
 /* ---- User cache ---- */
 
+/* Returns whether the user list has never been loaded. Thread-safe. */
+static bool is_loading(const struct gateway_authorizer *authorizer)
+{
+    return atomic_load(&authorizer->fresh_until_us) == 0;
+}
+
 static void publish_user_table(struct gateway_authorizer *authorizer,
-                               Norikv__V1__User *const *users, size_t count)
+                               const Norikv__Internal__V1__UserList *list)
 {
     const struct nk_service_context *context = authorizer->context;
     struct nk_buf table = {0};
-    gateway_users_build(users, count, context->config->auth.required, &table);
+    gateway_users_build(list, context->config->auth.required, &table);
     nk_shared_bytes_set(&authorizer->table, nk_buf_bytes(&table));
     const struct gateway_caller anonymous_caller = {.token = ""};
     nk_audit_set_insecure(context->audit, NK_PROTECTION_AUTH,
@@ -136,17 +161,20 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
     atomic_store(&authorizer->next_expiry_ms, UINT64_MAX);
     register_token_gauge(context->metrics, "expiring", &authorizer->expiring_tokens);
     register_token_gauge(context->metrics, "expired", &authorizer->expired_tokens);
+    atomic_store(&authorizer->user_check, USER_CHECK_PASSED);
     if (context->secret == NULL) {
-        publish_user_table(authorizer, NULL, 0);
+        publish_user_table(authorizer,
+                           &(Norikv__Internal__V1__UserList)NORIKV__INTERNAL__V1__USER_LIST__INIT);
         atomic_store(&authorizer->fresh_until_us, UINT64_MAX);
-
-        /* The users are read only in order to warn about them, which requires an audit log. */
-        authorizer->next_poll_us = context->audit != NULL ? 0 : UINT64_MAX;
         authorizer->current = true;
+
+        /* Only a gateway that is embedded in a test has no audit log. */
+        if (context->audit != NULL) {
+            atomic_store(&authorizer->user_check, USER_CHECK_PENDING);
+        } else {
+            authorizer->next_poll_us = UINT64_MAX;
+        }
     }
-    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
-    get.key = (ProtobufCBinaryData){strlen(NK_USERS_KEY), (uint8_t *)NK_USERS_KEY};
-    nk_pack(&get.base, &authorizer->request);
     *out_authorizer = authorizer;
 }
 
@@ -189,15 +217,29 @@ static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes 
     if (list == NULL) {
         return false;
     }
-    publish_user_table(authorizer, list->users, list->n_users);
+    publish_user_table(authorizer, list);
     authorizer->term = term;
     authorizer->index = index;
     return true;
 }
 
-/* Warns if a GetResponse contains named users, which a gateway without a cluster secret ignores. */
-static void report_ignored_users(const struct gateway_authorizer *authorizer,
-                                 struct nk_bytes response, struct nk_arena *arena)
+/* Makes every client an administrator, with the keyspace that the list gives the anonymous user.
+ * The list must have no other users. */
+static void publish_open_access(struct gateway_authorizer *authorizer,
+                                Norikv__Internal__V1__UserList list)
+{
+    Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
+    anonymous.name = (char *)NK_USER_ANONYMOUS;
+    anonymous.admin = true;
+    anonymous.keyspace = list.n_users > 0 ? list.users[0]->keyspace : NULL;
+    list.users = (Norikv__V1__User *[]){&anonymous};
+    list.n_users = 1;
+    publish_user_table(authorizer, &list);
+}
+
+/* Decides from a GetResponse whether a gateway without a cluster secret may serve data. */
+static void check_for_users(struct gateway_authorizer *authorizer, struct nk_bytes response,
+                            struct nk_arena *arena)
 {
     const Norikv__V1__GetResponse *found =
         (const void *)nk_unpack(&norikv__v1__get_response__descriptor, response, arena);
@@ -207,12 +249,22 @@ static void report_ignored_users(const struct gateway_authorizer *authorizer,
     struct nk_bytes value = nk_bytes_of(found->value.data, found->value.len);
     const Norikv__Internal__V1__UserList *list =
         (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, value, arena);
-    for (size_t i = 0; list != NULL && i < list->n_users; i++) {
-        if (strcmp(list->users[i]->name, NK_USER_ANONYMOUS) != 0) {
-            nk_audit_set_insecure(authorizer->context->audit, NK_PROTECTION_USERS, true);
-            return;
-        }
+    if (list == NULL) {
+        return;
     }
+    bool has_users = false;
+    for (size_t i = 0; i < list->n_users; i++) {
+        has_users |= strcmp(list->users[i]->name, NK_USER_ANONYMOUS) != 0;
+    }
+    if (!has_users) {
+        publish_open_access(authorizer, *list);
+    }
+    nk_audit_set_insecure(authorizer->context->audit, NK_PROTECTION_USERS, has_users);
+    atomic_store(&authorizer->user_check, has_users                   ? USER_CHECK_FAILED
+                                          : authorizer->poll_is_stale ? USER_CHECK_PROVISIONAL
+                                                                      : USER_CHECK_PASSED);
+    authorizer->generation++;
+    authorizer->next_poll_us = authorizer->poll_is_stale ? 0 : UINT64_MAX;
 }
 
 static void handle_users_response(struct nk_call *call, enum nk_err err, const char *text,
@@ -223,8 +275,7 @@ static void handle_users_response(struct nk_call *call, enum nk_err err, const c
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     if (err == NK_OK && authorizer->context->secret == NULL) {
-        report_ignored_users(authorizer, response, &arena);
-        authorizer->next_poll_us = UINT64_MAX;
+        check_for_users(authorizer, response, &arena);
     } else if (err == NK_OK && update_users(authorizer, response, &arena)) {
         atomic_store(&authorizer->fresh_until_us,
                      authorizer->poll_started_us +
@@ -232,6 +283,33 @@ static void handle_users_response(struct nk_call *call, enum nk_err err, const c
     }
     nk_arena_deinit(&arena);
     authorizer->poll_in_progress = false;
+    authorizer->poll_is_stale =
+        !authorizer->poll_is_stale && atomic_load(&authorizer->user_check) == USER_CHECK_PENDING;
+}
+
+/* While the check for users is pending, the polls alternate between the leader and any replica, so
+ * that a cluster without users can restart while its system shard has no quorum. */
+static void start_poll(struct gateway_authorizer *authorizer, uint64_t now_us)
+{
+    const struct nk_config *config = authorizer->context->config;
+    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
+    get.key = (ProtobufCBinaryData){strlen(NK_USERS_KEY), (uint8_t *)NK_USERS_KEY};
+    get.consistency = (char *)(authorizer->poll_is_stale ? "stale_ok" : "");
+    nk_buf_clear(&authorizer->request);
+    nk_pack(&get.base, &authorizer->request);
+    bool alternates = atomic_load(&authorizer->user_check) == USER_CHECK_PENDING;
+    authorizer->call = (struct nk_call){
+        .callee = NK_CALLEE_LEADER,
+        .shard = config->cluster.total_shards,
+        .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
+        .request = nk_buf_bytes(&authorizer->request),
+        .timeout_us = alternates ? 2 * NK_USERS_POLL_INTERVAL_US : UINT64_MAX,
+        .done = handle_users_response,
+    };
+    authorizer->poll_in_progress = true;
+    authorizer->poll_started_us = now_us;
+    authorizer->next_poll_us = now_us + NK_USERS_POLL_INTERVAL_US;
+    nk_call_begin(authorizer->calls, &authorizer->call);
 }
 
 static void update_token_gauges(struct gateway_authorizer *authorizer, uint64_t wall_ms)
@@ -253,33 +331,18 @@ uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t
         atomic_store(&authorizer->next_expiry_ms, UINT64_MAX);
         authorizer->generation++;
     }
-    if (now_us >= authorizer->next_count_us && !gateway_authorizer_is_loading(authorizer)) {
+    if (now_us >= authorizer->next_count_us && !is_loading(authorizer)) {
         authorizer->next_count_us = now_us + TOKEN_COUNT_INTERVAL_US;
         update_token_gauges(authorizer, wall_ms);
     }
-    bool current = now_us < atomic_load(&authorizer->fresh_until_us);
+    bool current = now_us < atomic_load(&authorizer->fresh_until_us) &&
+                   atomic_load(&authorizer->user_check) != USER_CHECK_FAILED;
     authorizer->generation += current != authorizer->current;
     authorizer->current = current;
     if (!authorizer->poll_in_progress && now_us >= authorizer->next_poll_us) {
-        authorizer->call = (struct nk_call){
-            .callee = NK_CALLEE_LEADER,
-            .shard = authorizer->context->config->cluster.total_shards,
-            .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
-            .request = nk_buf_bytes(&authorizer->request),
-            .timeout_us = UINT64_MAX,
-            .done = handle_users_response,
-        };
-        authorizer->poll_in_progress = true;
-        authorizer->poll_started_us = now_us;
-        authorizer->next_poll_us = now_us + NK_USERS_POLL_INTERVAL_US;
-        nk_call_begin(authorizer->calls, &authorizer->call);
+        start_poll(authorizer, now_us);
     }
     return authorizer->poll_in_progress ? UINT64_MAX : authorizer->next_poll_us;
-}
-
-bool gateway_authorizer_is_loading(const struct gateway_authorizer *authorizer)
-{
-    return atomic_load(&authorizer->fresh_until_us) == 0;
 }
 
 /* ---- Access checks ---- */
@@ -309,12 +372,23 @@ static enum nk_err verify_built_in(const struct nk_service_context *context,
     return NK_OK;
 }
 
-bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
-                                    const struct gateway_caller *caller)
+/* Returns whether a permission depends on the check for users. Operators never wait for that check,
+ * because they may have to repair the system shard. */
+static bool awaits_user_check(enum user_check check, enum gateway_permission permission)
+{
+    return gateway_permission_is_for_keyspace(permission)
+               ? check == USER_CHECK_PENDING || check == USER_CHECK_PROVISIONAL
+               : check == USER_CHECK_PENDING && gateway_permission_is_for_native_keys(permission);
+}
+
+bool gateway_authorizer_awaits_users(const struct gateway_authorizer *authorizer,
+                                     const struct gateway_caller *caller,
+                                     enum gateway_permission permission)
 {
     enum gateway_credential_kind kind;
-    return authorizer->context->secret != NULL &&
-           verify_built_in(authorizer->context, caller, &kind) == NK_NOT_FOUND;
+    return is_loading(authorizer)
+               ? verify_built_in(authorizer->context, caller, &kind) == NK_NOT_FOUND
+               : awaits_user_check(atomic_load(&authorizer->user_check), permission);
 }
 
 static enum nk_err audit_denial(const struct gateway_authorizer *authorizer,
@@ -400,9 +474,8 @@ static void add_denial_advice(struct nk_text *text, const struct access_check *c
         nk_text_add_escaped(text, nk_bytes_of_string(check->caller->certificate_name));
     } else if (user->anonymous) {
         nk_text_add(text, "; provide a token or a client certificate");
-    } else if (user->keyspace[0] != '\0' && (check->permission == GATEWAY_PERMISSION_READ ||
-                                             check->permission == GATEWAY_PERMISSION_WRITE ||
-                                             check->permission == GATEWAY_PERMISSION_READ_WRITE)) {
+    } else if (user->keyspace[0] != '\0' &&
+               gateway_permission_is_for_native_keys(check->permission)) {
         nk_text_add(text, "; the user is bound to a keyspace and must use an etcd client");
     }
 }
@@ -411,6 +484,16 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
                                   struct access_check *check, const struct gateway_user *user,
                                   struct nk_text *text)
 {
+    enum user_check user_check = atomic_load(&authorizer->user_check);
+    if (user_check == USER_CHECK_FAILED && check->permission != GATEWAY_PERMISSION_VIEW) {
+        nk_text_add(text, "NOT_LEADER: the cluster has users, but this node has no "
+                          "cluster.secret_file; restart all nodes with a secret");
+        return NK_UNAVAILABLE;
+    }
+    if (awaits_user_check(user_check, check->permission)) {
+        nk_text_add(text, "NOT_LEADER: this gateway has not reached the system shard yet");
+        return NK_UNAVAILABLE;
+    }
     memcpy(check->user, user->name, sizeof check->user);
     bool is_permitted = check->range != NULL
                             ? gateway_user_may_access_range(user, check->permission, *check->range)
@@ -462,7 +545,7 @@ static bool accept_until(struct gateway_authorizer *authorizer, uint64_t expires
 static nk_user_id find_user_id(struct gateway_authorizer *authorizer,
                                const struct gateway_caller *caller)
 {
-    if (gateway_authorizer_is_loading(authorizer)) {
+    if (is_loading(authorizer)) {
         return NK_USER_ID_UNKNOWN;
     }
     struct nk_shared_bytes_block *block;
@@ -506,11 +589,11 @@ void gateway_authorizer_audit_limit(struct gateway_authorizer *authorizer,
                                    .action = "key-value request",
                                    .reason = reason};
     struct nk_shared_bytes_block *block;
-    bool is_loading = gateway_authorizer_is_loading(authorizer);
+    bool is_loaded = !is_loading(authorizer);
     struct nk_bytes table = nk_shared_bytes_ref(&authorizer->table, &block);
     if (authorizer->context->secret == NULL) {
         event.user = NK_USER_ANONYMOUS;
-    } else if (!is_loading) {
+    } else if (is_loaded) {
         const struct gateway_user *user = gateway_users_find(table, caller);
         event.user = user != NULL ? user->name : NULL;
     }
@@ -553,7 +636,7 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct ac
     }
     if (context->secret != NULL &&
         nk_mono_us(&context->env->clock) >= atomic_load(&authorizer->fresh_until_us)) {
-        nk_text_add(text, gateway_authorizer_is_loading(authorizer)
+        nk_text_add(text, is_loading(authorizer)
                               ? "NOT_LEADER: this gateway has not loaded the user list yet"
                               : "NOT_LEADER: this gateway's user list is stale");
         nk_text_add(text,
@@ -661,7 +744,7 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
 
 uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer, const char *keyspace)
 {
-    if (gateway_authorizer_is_loading(authorizer)) {
+    if (is_loading(authorizer)) {
         return 0;
     }
     struct nk_shared_bytes_block *block;
@@ -687,7 +770,7 @@ enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *author
         nk_copy_string(out_tenant->keyspace, sizeof out_tenant->keyspace,
                        gateway_user_keyspace(user));
         out_tenant->quota_bytes =
-            user->admin ? gateway_authorizer_quota_bytes(authorizer, GATEWAY_DEFAULT_KEYSPACE)
+            user->admin ? gateway_authorizer_quota_bytes(authorizer, out_tenant->keyspace)
                         : user->quota_bytes;
 
         /* Only the empty prefix matches the empty key. */

@@ -2,12 +2,13 @@
 
 /* Authenticates and authorizes clients against this gateway's cached user list.
  *
- * Without a cluster secret, credentials are ignored and every client is the anonymous user. The
- * gateway then reads the user list only once, in order to warn if the cluster has users. With a
- * secret, the gateway polls the system shard for the user list twice a second. Requests are
- * rejected until the first poll succeeds, and whenever the list is older than
- * auth.users_max_age_ms. The gateway delays requests in the first case. The built-in
- * users "root" and "secret" do not depend on the list.
+ * With a cluster secret, the gateway polls the system shard for the user list twice a second.
+ * Requests are rejected until the first poll succeeds, and whenever the list is older than
+ * auth.users_max_age_ms. The gateway delays requests in the first case. The built-in users "root"
+ * and "secret" do not depend on the list.
+ *
+ * Without a secret, credentials are ignored and every client is the anonymous user. The gateway
+ * then reads the list only at startup, and serves no data unless it has found no users in it.
  *
  * Functions must be called on the event loop thread unless they are marked as thread-safe. */
 
@@ -50,16 +51,16 @@ void gateway_authorizer_close(struct gateway_authorizer **authorizer);
  * since the previous increase. Open streams must then be authorized again. */
 uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authorizer);
 
-/* Returns whether the user list was loaded and not stale at the last tick. */
+/* Returns whether the user list was loaded and not stale at the last tick. Without a cluster
+ * secret, returns true unless the cluster has users. */
 bool gateway_authorizer_is_current(const struct gateway_authorizer *authorizer);
 
-/* Returns whether the user list has never been loaded. Thread-safe. */
-bool gateway_authorizer_is_loading(const struct gateway_authorizer *authorizer);
-
-/* Returns whether the user list is needed to authorize the caller. The list is not needed for the
- * built-in users. Thread-safe. */
-bool gateway_authorizer_needs_users(const struct gateway_authorizer *authorizer,
-                                    const struct gateway_caller *caller);
+/* Returns whether the caller's permission cannot be checked until the user list has been loaded.
+ * The built-in users need no list. The generation increases whenever the result may have changed.
+ * Thread-safe. */
+bool gateway_authorizer_awaits_users(const struct gateway_authorizer *authorizer,
+                                     const struct gateway_caller *caller,
+                                     enum gateway_permission permission);
 
 /* Starts a poll of the user list if one is due, and returns the time of the next tick. Must be
  * called before nk_calls_tick. */

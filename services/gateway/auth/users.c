@@ -107,9 +107,22 @@ static void add_previous_tokens(struct table *table, const struct gateway_user *
     }
 }
 
-void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool required,
+/* A client becomes the anonymous user when its login fails. If it could be a tenant, it must not
+ * get the default keyspace, because it would take that keyspace for its own. */
+static void select_anonymous_keyspace(struct gateway_user *anonymous,
+                                      const Norikv__Internal__V1__UserList *list)
+{
+    if (anonymous->admin && anonymous->keyspace[0] == '\0' && !list->has_had_tenants) {
+        memcpy(anonymous->keyspace, NK_DEFAULT_KEYSPACE, sizeof NK_DEFAULT_KEYSPACE);
+    }
+    anonymous->quota_bytes = find_quota_bytes(list->users, list->n_users, anonymous->keyspace);
+}
+
+void gateway_users_build(const Norikv__Internal__V1__UserList *list, bool required,
                          struct nk_buf *out)
 {
+    Norikv__V1__User *const *users = list->users;
+    size_t count = list->n_users;
     size_t capacity = 1 + count;
     for (size_t i = 0; i < count; i++) {
         capacity += users[i]->n_previous_tokens;
@@ -117,7 +130,7 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
     size_t size = sizeof(struct table) + capacity * sizeof(struct gateway_user);
     struct table *table = memset(nk_buf_extend(out, size), 0, size);
     struct nk_buf grants = {0};
-    table->default_quota_bytes = find_quota_bytes(users, count, GATEWAY_DEFAULT_KEYSPACE);
+    table->default_quota_bytes = find_quota_bytes(users, count, NK_DEFAULT_KEYSPACE);
     table->users[table->count++] =
         (struct gateway_user){.name = NK_USER_ANONYMOUS, .admin = !required, .anonymous = true};
 
@@ -144,6 +157,7 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
             add_previous_tokens(table, user, message);
         }
     }
+    select_anonymous_keyspace(&table->users[0], list);
     qsort(table->users + 1, table->count - 1, sizeof *table->users, compare_credentials);
     for (size_t i = 0; i < table->count; i++) {
         struct gateway_user *user = &table->users[i];
@@ -205,7 +219,7 @@ struct gateway_token_counts gateway_users_count_tokens(struct nk_bytes bytes, ui
 uint64_t gateway_users_quota_bytes(struct nk_bytes bytes, const char *keyspace)
 {
     const struct table *table = (const void *)bytes.data;
-    if (strcmp(keyspace, GATEWAY_DEFAULT_KEYSPACE) == 0) {
+    if (strcmp(keyspace, NK_DEFAULT_KEYSPACE) == 0) {
         return table->default_quota_bytes;
     }
     for (size_t i = 0; i < table->count; i++) {
@@ -251,6 +265,9 @@ bool gateway_user_has_permission(const struct gateway_user *user,
                                  enum gateway_permission permission, struct nk_bytes key)
 {
     struct nk_bytes prefix;
+    if (gateway_permission_is_for_keyspace(permission) && gateway_user_keyspace(user)[0] == '\0') {
+        return false;
+    }
     switch (permission) {
     case GATEWAY_PERMISSION_VIEW:
         return !user->anonymous || user->admin || user->is_operator || user->grants_bytes > 0;
@@ -265,7 +282,7 @@ bool gateway_user_has_permission(const struct gateway_user *user,
     case GATEWAY_PERMISSION_OPERATE:
         return user->admin || user->is_operator;
     case GATEWAY_PERMISSION_KEYSPACE:
-        return user->admin || user->keyspace[0] != '\0';
+        return true;
     case GATEWAY_PERMISSION_LEASE:
         return user->admin || find_grant(user, GATEWAY_PERMISSION_KEYSPACE_WRITE, NULL, &prefix);
     case GATEWAY_PERMISSION_ADMIN:
@@ -297,7 +314,7 @@ bool gateway_user_may_access_range(const struct gateway_user *user,
 
 const char *gateway_user_keyspace(const struct gateway_user *user)
 {
-    return user->admin ? GATEWAY_DEFAULT_KEYSPACE : user->keyspace;
+    return user->admin && !user->anonymous ? NK_DEFAULT_KEYSPACE : user->keyspace;
 }
 
 /* Writes the prefixes for which the user has a permission, as an array of base64 strings. */

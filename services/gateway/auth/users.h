@@ -4,11 +4,8 @@
  * module performs no I/O. */
 
 #include "common/base/key_range.h"
-#include "proto/norikv/v1/admin.pb-c.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/gateway/request/request.h"
-
-/* The keyspace of administrators, and thus of all clients in a cluster without users. */
-#define GATEWAY_DEFAULT_KEYSPACE "default"
 
 /* One credential of a user. During the overlap of a rotation, a user has several entries. */
 struct gateway_user {
@@ -46,8 +43,8 @@ bool gateway_user_id_is_admin(nk_user_id id);
 
 /* Writes the table to `out`, which must be empty. Invalid users are skipped. If `required` is set,
  * the anonymous user has no permissions. Otherwise, the anonymous user is an administrator unless
- * `users` contains an entry for that user. */
-void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool required,
+ * the list contains an entry for that user. */
+void gateway_users_build(const Norikv__Internal__V1__UserList *list, bool required,
                          struct nk_buf *out);
 
 /* Stores the hash of the caller's token, or else of its certificate name, in caller->credential.

@@ -161,7 +161,7 @@ static bool reject_unauthenticated_call(struct frontend_call *call)
     if (call->method->handler->is_public || call->method->op == GATEWAY_OP_ETCD_AUTHENTICATE ||
         call->caller.user != NK_USER_ID_UNKNOWN ||
         nk_account_user(call->caller.account) == NK_USER_ID_UNKNOWN ||
-        gateway_must_wait(gateway, &call->caller)) {
+        gateway_must_wait(gateway, &call->caller, GATEWAY_PERMISSION_VIEW)) {
         return false;
     }
     char memory[GATEWAY_TEXT_BYTES_MAX];
@@ -273,8 +273,8 @@ grpc_byte_buffer *frontend_copy_to_buffer(struct nk_bytes bytes)
 
 grpc_byte_buffer *frontend_move_to_buffer(struct nk_buf *bytes)
 {
-    grpc_slice slice =
-        bytes->data != NULL ? grpc_slice_new(bytes->data, bytes->size, nk_free) : grpc_empty_slice();
+    grpc_slice slice = bytes->data != NULL ? grpc_slice_new(bytes->data, bytes->size, nk_free)
+                                           : grpc_empty_slice();
     nk_buf_init(bytes);
     grpc_byte_buffer *buffer = grpc_raw_byte_buffer_create(&slice, 1);
     grpc_slice_unref(slice);
@@ -349,7 +349,7 @@ void frontend_call_reply(struct frontend_call *call, grpc_byte_buffer *message, 
 bool frontend_call_authorize(struct frontend_call *call)
 {
     struct gateway *gateway = call->worker->frontend->gateway;
-    if (gateway_must_wait(gateway, &call->caller)) {
+    if (gateway_must_wait(gateway, &call->caller, GATEWAY_PERMISSION_VIEW)) {
         return true;
     }
     char memory[GATEWAY_TEXT_BYTES_MAX];

@@ -45,7 +45,7 @@ static bool authorize_server_route(void *gateway, struct nk_http_exchange *excha
     enum gateway_permission permission = strcmp(exchange->path, "/settings") == 0
                                              ? GATEWAY_PERMISSION_OPERATE
                                              : GATEWAY_PERMISSION_VIEW;
-    return !gateway_must_wait(gateway, &caller) &&
+    return !gateway_must_wait(gateway, &caller, permission) &&
            http_call_authorize(gateway, exchange, permission, (struct nk_bytes){0});
 }
 
@@ -166,7 +166,7 @@ static bool authorize_before_body(struct gateway *gateway, struct nk_http_exchan
 {
     struct gateway_caller caller;
     http_call_read_caller(exchange, &caller);
-    return gateway_must_wait(gateway, &caller) ||
+    return gateway_must_wait(gateway, &caller, permission) ||
            http_call_authorize(gateway, exchange, permission, key);
 }
 

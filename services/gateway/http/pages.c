@@ -186,7 +186,8 @@ void http_page_serve(struct gateway *gateway, struct nk_http_exchange *exchange,
 
     /* Authorize on this thread if possible, so that the console remains available while the
      * event loop is stalled or shutting down. */
-    if (page->op == GATEWAY_OP_AUTHORIZE_VIEW && !gateway_must_wait(gateway, &request->caller)) {
+    if (page->op == GATEWAY_OP_AUTHORIZE_VIEW &&
+        !gateway_must_wait(gateway, &request->caller, GATEWAY_PERMISSION_VIEW)) {
         struct nk_text text;
         nk_text_init(&text, request->text, sizeof request->text);
         request->err = gateway_authorize(gateway, &request->caller, GATEWAY_PERMISSION_VIEW,

@@ -35,6 +35,16 @@ enum gateway_permission {
     GATEWAY_PERMISSION_MANAGE_USERS,
 };
 
+static inline bool gateway_permission_is_for_keyspace(enum gateway_permission permission)
+{
+    return permission >= GATEWAY_PERMISSION_KEYSPACE && permission <= GATEWAY_PERMISSION_LEASE;
+}
+
+static inline bool gateway_permission_is_for_native_keys(enum gateway_permission permission)
+{
+    return permission >= GATEWAY_PERMISSION_READ && permission <= GATEWAY_PERMISSION_READ_WRITE;
+}
+
 /* Whether a request may be sent again when the outcome of an attempt is unknown. */
 enum gateway_retry_class {
     /* Repeating the request has no additional effect. */

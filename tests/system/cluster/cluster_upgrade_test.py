@@ -46,7 +46,7 @@ class Fixture(unittest.TestCase):
         shift_s = self.manifest["captured_at"] + HOUR_MS // 1000 - int(time.time())
         node.shift_clock(shift_s)
 
-    def start_recorded_nodes(self):
+    def start_recorded_nodes(self, while_held=lambda cluster: None):
         cluster = Cluster(self, *self.flags, shards=self.manifest["total_shards"],
                           network=network.Network(self))
         for node in cluster.nodes:
@@ -55,6 +55,7 @@ class Fixture(unittest.TestCase):
         cluster.start().wait_healthy()
         status = cluster.json("status")
         self.assertEqual((status["version"], status["version_held"]), (self.version, True))
+        while_held(cluster)
         self.ctl(cluster, "cluster-version", "release", "--yes")
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
         return cluster
@@ -216,6 +217,26 @@ class RecordedReleases(Fixture):
     def test_all_state_survives(self):
         # unsupported_version_test.py checks that the other data directories are rejected.
         self.for_each_release(self.check_recorded_nodes, excluded=["0.9.0", "0.10.0"])
+
+    def test_anonymous_keeps_the_default_keyspace_only_if_it_has_data(self):
+        self.unpack("0.11.0")
+        node = self.start_recorded_nodes().nodes[0]
+        harness.wait_for(lambda: b"keyspace" not in node.http("gateway", "GET", "/meta/user").body,
+                         "anonymous to lose the empty keyspace")
+        self.doCleanups()
+
+        def call(cluster, method):
+            return etcd.Client(self, cluster.nodes[0].rpc_address).call(method, key=b"k")
+        self.unpack("0.11.0")
+        cluster = self.start_recorded_nodes(lambda held: clients.retry(lambda: call(held, "Put")))
+        harness.wait_for(lambda: "keyspace" in self.ctl(cluster, "user", "list")["users"][0],
+                         "the grant")
+        self.assertIn("anonymous keeps the keyspace default",
+                      "".join(node.log_path.read_text("utf-8") for node in cluster.nodes))
+
+        # This command waits until the gateways have loaded the list.
+        self.ctl(cluster, "user", "remove", "reader")
+        self.assertEqual(call(cluster, "Range").count, 1)
 
     def test_the_backup_is_restored_into_a_new_cluster(self):
         self.for_each_release(lambda: self.check_backup(self.manifest["backup_id"]))

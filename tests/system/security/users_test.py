@@ -331,18 +331,6 @@ class Commands(UsersTest):
                           if "insecure_listener" in line],
                          ["plaintext", "anonymous"])
 
-    def test_users_without_a_secret_are_reported_on_loopback(self):
-        node = self.start(*self.keys.secret)
-        self.keys.user(node, "add", "shop", "--read", "a")
-        self.assertEqual(node.stop(), 0)
-        node.flags = SHARDS
-        node.start()
-        harness.wait_for(lambda: re.search(rb'reason="users_ignored".*} 1',
-                                           node.http("gateway", "GET", "/metrics").body),
-                         "the warning")
-        self.assertIn("the cluster has users, but cluster.secret_file is not set",
-                      node.log_path.read_text("utf-8"))
-
 
 class Leaks(UsersTest):
     def test_secrets_do_not_leak_and_users_are_restored_from_a_backup(self):

@@ -11,7 +11,7 @@ const SECURITY_WARNINGS = {
   bus: ["Peers are not authenticated, so any process can join. Set", "cluster.secret_file"],
   plaintext: ["Client traffic is not encrypted. Set", "tls.cert_file"],
   anonymous: ["Clients without credentials have full access. Run", "norikvctl user remove anonymous"],
-  users_ignored: ["The users are ignored, so all clients have full access. Set", "cluster.secret_file"],
+  users_ignored: ["The cluster has users, so this node serves no data. Set", "cluster.secret_file"],
 };
 
 /* A node has details only while its shardhost responds to this gateway. */

@@ -14,6 +14,14 @@ static const uint8_t alphabet[] = {0x00, 'a', 'b', 0xFF, 0x01, 'c'};
 #define SYMBOLS   4
 #define KEY_BYTES 2
 
+static void build_table(Norikv__V1__User *user, struct nk_buf *out)
+{
+    Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = &user;
+    list.n_users = 1;
+    gateway_users_build(&list, true, out);
+}
+
 static ProtobufCBinaryData random_key(struct nk_prng *prng, uint8_t *storage)
 {
     size_t size = nk_prng_below(prng, 8) == 0 ? 0 : (size_t)nk_prng_between(prng, 1, KEY_BYTES);
@@ -56,7 +64,7 @@ Test(gateway_users, a_range_is_allowed_if_and_only_if_each_of_its_keys_is)
         message.read = &keys[3];
         message.n_read = round % 6;
         struct nk_buf table = {0};
-        gateway_users_build((Norikv__V1__User *[]){&message}, 1, true, &table);
+        build_table(&message, &table);
         const struct gateway_user *user = gateway_users_find(
             nk_buf_bytes(&table), &(struct gateway_caller){.certificate_name = "u"});
         struct nk_key_range range = {nk_bytes_of(keys[0].data, keys[0].len),
@@ -89,7 +97,7 @@ Test(gateway_users, a_token_is_expiring_for_a_quarter_of_its_lifetime_and_at_mos
         user.previous_tokens = (Norikv__V1__PreviousToken *[]){&previous};
         user.n_previous_tokens = 1;
         struct nk_buf table = {0};
-        gateway_users_build((Norikv__V1__User *[]){&user}, 1, true, &table);
+        build_table(&user, &table);
         uint64_t from_ms = user.token_expires_ms - cases[i].expiring_days * day_ms;
         const uint64_t times_ms[] = {from_ms - 1, from_ms, user.token_expires_ms - 1,
                                      user.token_expires_ms};
@@ -98,6 +106,25 @@ Test(gateway_users, a_token_is_expiring_for_a_quarter_of_its_lifetime_and_at_mos
                 gateway_users_count_tokens(nk_buf_bytes(&table), times_ms[k]);
             cr_expect_eq(counts.expiring, (size_t)(k == 1 || k == 2), "case %zu, time %zu", i, k);
             cr_expect_eq(counts.expired, (size_t)(k == 3), "case %zu, time %zu", i, k);
+        }
+        nk_buf_deinit(&table);
+    }
+}
+
+Test(gateway_users, an_unknown_certificate_gets_no_keyspace_once_there_has_been_a_tenant)
+{
+    Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    for (; list.has_had_tenants <= 1; list.has_had_tenants++) {
+        struct nk_buf table = {0};
+        gateway_users_build(&list, false, &table);
+        const struct gateway_user *user = gateway_users_find(
+            nk_buf_bytes(&table), &(struct gateway_caller){.certificate_name = "removed"});
+        cr_expect(user->admin);
+        cr_expect_str_eq(gateway_user_keyspace(user), list.has_had_tenants ? "" : "default");
+        for (enum gateway_permission permission = GATEWAY_PERMISSION_KEYSPACE;
+             permission <= GATEWAY_PERMISSION_LEASE; permission++) {
+            cr_expect_eq(gateway_user_has_permission(user, permission, (struct nk_bytes){0}),
+                         !list.has_had_tenants);
         }
         nk_buf_deinit(&table);
     }
