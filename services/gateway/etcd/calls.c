@@ -33,6 +33,11 @@ struct call {
     size_t received_bytes;
     struct etcd_txn txn;
 
+    /* The put whose lease is being authorized before a transaction is sent, or NULL, and the index
+     * of the next operation. */
+    const Etcdserverpb__PutRequest *leased_put;
+    size_t next_op;
+
     /* Set once a revocation has deleted a part of its keys. */
     bool is_revoking;
 
@@ -225,6 +230,18 @@ static void read_status(struct call *call)
     send_read(call, &(keyspace_read)KEYSPACE_PB(READ__INIT));
 }
 
+static void read_lease(struct call *call, int64_t id, bool with_keys, ProtobufCBinaryData start_key)
+{
+    Norikv__Internal__V1__KeyspaceLeaseQuery query = KEYSPACE_PB(LEASE_QUERY__INIT);
+    query.id = id;
+    query.keys = with_keys;
+    query.start_key = start_key;
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.query_case = KEYSPACE_PB(READ__QUERY_LEASE);
+    read.lease = &query;
+    send_read(call, &read);
+}
+
 static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase command)
 {
     keyspace_write write = KEYSPACE_PB(WRITE__INIT);
@@ -254,6 +271,46 @@ static void read_txn(struct call *call, keyspace_txn *txn)
     send_read(call, &read);
 }
 
+/* Sends a transaction that writes. A restricted user may attach a key only to a lease that it could
+ * revoke, because the holder could not revoke the lease afterward. The keys of those leases are
+ * therefore read first. */
+static void write_txn(struct call *call)
+{
+    keyspace_txn txn = etcd_txn_message(&call->txn);
+    int64_t authorized_lease = call->leased_put != NULL ? call->leased_put->lease : 0;
+    while (call->tenant.is_restricted && call->next_op < txn.n_ops) {
+        const keyspace_op *op = txn.ops[call->next_op++];
+        if (op->op_case == KEYSPACE_PB(OP__OP_PUT) && op->put->lease != 0 &&
+            op->put->lease != authorized_lease) {
+            call->leased_put = op->put;
+            read_lease(call, op->put->lease, true, (ProtobufCBinaryData){0});
+            return;
+        }
+    }
+    call->leased_put = NULL;
+    keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_TXN));
+    write.txn = &txn;
+    send_write(call, &write);
+}
+
+/* `lease` is NULL if the lease does not exist, which fails the put only if it is executed. */
+static void authorize_leased_put(struct call *call,
+                                 const Norikv__Internal__V1__KeyspaceLease *lease)
+{
+    /* Nothing has been written yet. */
+    call->first = NULL;
+    if ((lease != NULL && !authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, lease)) ||
+        !reserve_memory(call, 0)) {
+        return;
+    }
+    if (lease != NULL && lease->next_key.len > 0) {
+        read_lease(call, call->leased_put->lease, true, lease->next_key);
+    } else {
+        call->received_bytes = 0;
+        write_txn(call);
+    }
+}
+
 static void start_txn(struct call *call)
 {
     struct etcd_error error =
@@ -274,9 +331,7 @@ static void start_txn(struct call *call)
         }
     }
     if (call->txn.has_writes) {
-        keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_TXN));
-        write.txn = &txn;
-        send_write(call, &write);
+        write_txn(call);
     } else {
         read_txn(call, &txn);
     }
@@ -295,6 +350,10 @@ static void pack_txn_slice(struct call *call)
 
 static void continue_txn(struct call *call, const keyspace_response *response)
 {
+    if (call->leased_put != NULL) {
+        authorize_leased_put(call, response->lease);
+        return;
+    }
     if (response == call->first ? !etcd_txn_add_results(&call->txn, response)
                                 : !etcd_txn_add_page(&call->txn, response)) {
         fail_with_invalid_response(call);
@@ -377,18 +436,6 @@ static void finish_grant(struct call *call, const keyspace_response *unused)
     response.id = request->id;
     response.ttl = request->ttl;
     respond(call, &response.base);
-}
-
-static void read_lease(struct call *call, int64_t id, bool with_keys, ProtobufCBinaryData start_key)
-{
-    Norikv__Internal__V1__KeyspaceLeaseQuery query = KEYSPACE_PB(LEASE_QUERY__INIT);
-    query.id = id;
-    query.keys = with_keys;
-    query.start_key = start_key;
-    keyspace_read read = KEYSPACE_PB(READ__INIT);
-    read.query_case = KEYSPACE_PB(READ__QUERY_LEASE);
-    read.lease = &query;
-    send_read(call, &read);
 }
 
 static void send_revocation(struct call *call)
@@ -666,7 +713,8 @@ static void handle_shard_response(struct keyspace_call *shard, const keyspace_re
 
     /* A revocation in progress accepts a missing lease, because the leader may complete it before
      * the gateway does. */
-    bool accepts_missing_lease = method->accepts_missing_lease || call->is_revoking;
+    bool accepts_missing_lease =
+        method->accepts_missing_lease || call->is_revoking || call->leased_put != NULL;
     if (error.err != NK_OK && !(error.err == NK_NOT_FOUND && accepts_missing_lease)) {
         fail_call(call, error);
         return;

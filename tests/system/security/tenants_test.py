@@ -106,9 +106,14 @@ class Tenants(clients.Assertions):
                 ("Txn", {"failure": [{"request_put": {"key": b"other"}}]}),
                 ("Txn", {"success": [{"request_txn": nested.SerializeToString()}]}),
                 ("Compact", {"revision": 1}), ("LeaseRevoke", {"ID": foreign}),
+                ("Put", {"key": b"a/1", "lease": foreign}),
+                ("Txn", {"failure": [{"request_put": {"key": b"a/%d" % lease, "lease": lease}}
+                                     for lease in (1, foreign)]}),
                 ("LeaseTimeToLive", {"ID": foreign, "keys": True})):
             self.assertEqual(outcome(client, method, fields), DENIED, (method, fields))
         self.assertEqual(owner.call("Status").header.revision, 2)
+        self.expect_status("NOT_FOUND", "etcdserver: requested lease not found", client.call,
+                           method="Put", key=b"a/1", lease=1)
 
         stream, refused = self.watch(client, **ALL_KEYS)
         self.assertTrue(refused.canceled and DENIED[1] in refused.cancel_reason, refused)
