@@ -19,6 +19,7 @@
 #include <stdint.h>
 
 #include "common/base/text.h"
+#include "services/shardhost/transport/peers.h"
 
 struct host;
 struct replica;
@@ -42,7 +43,7 @@ enum {
     /* The log is stalled. This is worse than a full disk, which still accepts deletes. */
     PENALTY_STALLED = 100000,
     /* The host is shutting down. */
-    PENALTY_STOPPING = 1000000,
+    PENALTY_STOPPING = PEERS_PENALTY_STOPPING,
 };
 
 /* Updates the penalty and starts leader transfers. Call it in every tick, before heartbeats are

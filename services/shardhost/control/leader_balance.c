@@ -56,17 +56,21 @@ static bool leader_counts_settled(struct host *host, const struct store_list *st
            3 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
 }
 
-/* Excludes the stores that are not eligible for leadership, and returns the number of leadership
+/* Excludes the stores that are not eligible for leadership, and sets the number of leadership
  * transfers that this host may start now. The limit is the number of shards that the host leads in
  * excess of the mean, so that several hosts together do not overload the same store. One transfer
  * is always allowed, because an underloaded store may share no shard with the busiest store. Load
  * can then reach it only through an intermediate store, which may itself be below the mean. */
-static size_t plan_transfers(const struct host *host, struct store_list *stores)
+static void plan_transfers(const struct host *host, struct leader_balance_pass *pass)
 {
+    struct store_list *stores = pass->stores;
     size_t total = 0;
     size_t eligible = 0;
     for (size_t i = 0; i < stores->count; i++) {
-        if (evacuation_is_eligible(host, stores->loads[i].store)) {
+        /* Each crash of a leader interrupts its shards, and restarts the TTLs of their leases. */
+        bool keeps_failing = peers_keeps_failing(host->peers, stores->loads[i].store);
+        pass->postponed |= keeps_failing;
+        if (!keeps_failing && evacuation_is_eligible(host, stores->loads[i].store)) {
             total += stores->loads[i].leader_count;
             eligible++;
         } else {
@@ -76,13 +80,14 @@ static size_t plan_transfers(const struct host *host, struct store_list *stores)
     }
     const struct placement_load *own = store_list_find_load(stores, host->identity.store);
     if (own == NULL || membership_registry(host) == NULL) {
-        return 0;
+        return;
     }
 
     /* This host is always eligible. */
     NK_ASSERT(eligible > 0);
     size_t mean = total / eligible;
-    return own->leader_count > mean ? nk_min_size(own->leader_count - mean, TRANSFERS_MAX) : 1;
+    pass->transfers_max =
+        own->leader_count > mean ? nk_min_size(own->leader_count - mean, TRANSFERS_MAX) : 1;
 }
 
 struct leader_balance_pass leader_balance_begin(struct host *host, struct store_list *stores)
@@ -93,11 +98,11 @@ struct leader_balance_pass leader_balance_begin(struct host *host, struct store_
     if (due) {
         balance->due_us = host_now_us(host) + INTERVAL_US;
     }
-    return (struct leader_balance_pass){
-        .stores = stores,
-        .transfers_max = due && settled ? plan_transfers(host, stores) : 0,
-        .postponed = !due || !settled,
-    };
+    struct leader_balance_pass pass = {.stores = stores, .postponed = !due || !settled};
+    if (!pass.postponed) {
+        plan_transfers(host, &pass);
+    }
+    return pass;
 }
 
 /* Transfers leadership if that evens out the load. Returns true if another store should lead. */

@@ -16,8 +16,8 @@ struct leader_balance_pass {
     size_t transfer_count;
     size_t transfers_max;
 
-    /* Set if this review cannot balance leaders, because the last attempt is too recent or the
-     * leader counts are still changing. */
+    /* Set if this review cannot balance leaders, because the last attempt is too recent, the
+     * leader counts are still changing, or a store keeps failing. */
     bool postponed;
 };
 

@@ -59,6 +59,9 @@ uint64_t peers_store_at(const struct peers *peers, size_t position);
 
 /* ---- Host state, which is carried in every heartbeat ---- */
 
+/* A host that is shutting down reports at least this penalty. */
+#define PEERS_PENALTY_STOPPING 1000000
+
 struct peers_state {
     /* A value of enum disk_state. */
     uint32_t disk_state;
@@ -126,6 +129,10 @@ bool peers_any_disk_restricted(const struct peers *peers);
  * the peer, the link or this host. */
 uint32_t peers_slow_count(const struct peers *peers);
 bool peers_is_slow(const struct peers *peers, uint64_t store);
+
+/* Returns whether the peer has restarted twice in a short time without announcing a shutdown, and
+ * has since been running for less than twice the time between those restarts. */
+bool peers_keeps_failing(const struct peers *peers, uint64_t store);
 
 /* ---- Link probes ----
  *

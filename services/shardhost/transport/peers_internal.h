@@ -91,6 +91,10 @@ struct peer {
     /* The incarnation that sent the last frame. */
     uint64_t incarnation;
 
+    /* The times of the last two restarts that did not follow a graceful shutdown, or 0. */
+    uint64_t crashed_ms;
+    uint64_t crashed_before_ms;
+
     /* Active while the peer's acknowledgments are slow. */
     struct condition slow;
 

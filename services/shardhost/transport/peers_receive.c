@@ -40,6 +40,10 @@ bool peers_receive(struct peers *peers, nk_peer link, const struct nk_frame_iden
         return true;
     }
     if (peer->incarnation != frame->from_incarnation) {
+        if (peer->state_known && peer->state.penalty < PEERS_PENALTY_STOPPING) {
+            peer->crashed_before_ms = peer->crashed_ms;
+            peer->crashed_ms = peers_now_ms(peers);
+        }
         peer->incarnation = frame->from_incarnation;
         peer->probed_us = 0;
         peer->probe_pending = true;

@@ -1366,6 +1366,32 @@ Test(shardhost_replication, leaders_are_balanced_again_after_a_partition)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_replication, leaders_do_not_return_to_a_host_that_keeps_crashing)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct host *first = cluster.hosts[0].role;
+    struct raft_configuration members =
+        *raft_current_configuration(first->by_shard[TEST_HOST_SHARD]->raft);
+    for (uint32_t id = 4; id < 15; id++) {
+        struct replica *replica;
+        cr_assert_eq(lifecycle_create_replica(first, id, 1, &members, &replica), NK_OK);
+        replica_campaign(replica);
+    }
+    test_cluster_run(&cluster, 3000);
+    for (size_t crashes = 1; crashes <= 3; crashes++) {
+        test_cluster_kill(&cluster, 2);
+        test_cluster_run(&cluster, 2000);
+        test_cluster_start(&cluster, 2);
+        test_cluster_run(&cluster, 38000);
+        const struct host *crashed = cluster.hosts[2].role;
+        cr_expect_eq(crashed->totals.leader_count, crashes == 1 ? 4 : 0, "after %zu", crashes);
+    }
+    test_cluster_run(&cluster, 45000);
+    cr_expect_eq(((struct host *)cluster.hosts[2].role)->totals.leader_count, 4);
+    test_cluster_close(&cluster);
+}
+
 /* The first connection cannot be opened, and the second one drops frames for a while. */
 Test(shardhost_replication, snapshot_fetch_survives_link_failures)
 {
