@@ -16,7 +16,7 @@ nk_library(shardhost LAYER 8
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
       api/comparison_ops.c api/load.c api/release_data.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
-      api/keyspace.c api/scan.c api/scan_shards.c api/txn_read.c api/write.c
+      api/keyspace.c api/leases.c api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     salvage/salvage.c
     control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c
       control/joins.c control/evacuation.c control/registry_leader.c control/registry_seed.c
@@ -25,6 +25,7 @@ nk_library(shardhost LAYER 8
       control/stalled_copies.c control/store_list.c
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
       maintenance/disk_space.c maintenance/expiration.c maintenance/keyspace_review.c
+      maintenance/lease_table.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/startup.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
       lifecycle/lost_data.c lifecycle/remains.c

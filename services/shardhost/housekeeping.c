@@ -8,7 +8,6 @@
 #include "services/shardhost/lifecycle/lost_data.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/maintenance/compaction.h"
-#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/maintenance/expiration.h"
 #include "services/shardhost/membership/clock_offsets.h"
@@ -120,7 +119,6 @@ static void update_size_metrics(struct host *host)
 static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
-        keyspace_review_observe_reads(replica);
         replica_expire_requests(replica, now_us);
         replica_report_missed_write(replica);
         snapshot_installer_review_copy(replica);

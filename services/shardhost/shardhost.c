@@ -64,6 +64,7 @@
 #include "services/shardhost/maintenance/scrub.h"
 #include "services/shardhost/maintenance/expiration.h"
 #include "services/shardhost/maintenance/keyspace_review.h"
+#include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/housekeeping.h"
 #include "services/shardhost/salvage/salvage.h"
 #include "services/shardhost/shutdown.h"
@@ -120,6 +121,7 @@ static void handle_registry_change(struct host *host)
 static void handle_replica_closing(struct replica *replica)
 {
     verification_forget(replica);
+    lease_table_forget(replica);
     scan_snapshots_release(replica);
 }
 
@@ -127,6 +129,7 @@ static void handle_applied_entries(struct replica *replica)
 {
     expiration_schedule(replica);
     keyspace_review_schedule(replica);
+    lease_table_schedule(replica);
     keyspace_api_observe(replica);
     verification_review(replica);
 }
@@ -141,6 +144,7 @@ static void handle_recorded_change(struct replica *replica, const struct kv_chan
 
 static const struct host_hooks hooks = {
     .leadership_changed = group_review_leadership_changed,
+    .leadership_transferred = lease_table_hand_over,
     .repair_needed = group_review_wake,
     .stopped_serving = compaction_clear_disk_full,
     .replica_closing = handle_replica_closing,
@@ -148,6 +152,7 @@ static const struct host_hooks hooks = {
     .entries_applied = handle_applied_entries,
     .data_hashed = verification_review,
     .change_recorded = handle_recorded_change,
+    .keyspace_changed = lease_table_observe,
     .store_activated = replica_repair_await_store,
     .registry_changed = handle_registry_change,
 };
@@ -377,7 +382,11 @@ static const struct module modules[] = {
     {.open = snapshot_installer_open, .close = snapshot_installer_close},
     {.tick = run_snapshots, .deadline = snapshots_next_us},
 
-    /* Verification can propose a command, so it precedes the group commit. */
+    /* These modules can propose a command, so they precede the group commit. */
+    {.open = lease_tables_open,
+     .tick = lease_tables_tick,
+     .deadline = lease_tables_next_us,
+     .close = lease_tables_close},
     {.open = verification_open, .tick = verification_tick, .close = verification_close},
     {.open = rebuild_open, .tick = rebuild_tick, .close = rebuild_close},
     {.open = set_aside_open, .tick = set_aside_tick, .close = set_aside_close},

@@ -56,7 +56,7 @@ static bool apply_request(struct shard *shard, enum kv_op op, struct nk_bytes re
 static void run_query(struct shard *shard, struct nk_bytes request)
 {
     struct kv_query *query;
-    if (kv_query_open(request, shard->stamp.time.log_ms, &query) != NK_OK) {
+    if (kv_query_open(request, &query) != NK_OK) {
         return;
     }
     struct kv_reader reader;
@@ -74,8 +74,7 @@ static void run_review(struct shard *shard, uint64_t elapsed_ms)
 {
     shard->stamp.time.log_ms += elapsed_ms;
     shard->stamp.time.wall_ms += elapsed_ms;
-    struct kv_keyspace_review review = {
-        .now_ms = shard->stamp.time.log_ms, .history_ms = 100000, .checks_leases = true};
+    struct kv_keyspace_review review = {.now_ms = shard->stamp.time.log_ms, .history_ms = 100000};
     struct kv_reader reader;
     kv_reader_acquire(shard->kv, &reader);
     enum nk_err err = kv_reader_review_keyspaces(&reader, &review);

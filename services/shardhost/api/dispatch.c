@@ -17,10 +17,10 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
+#include "services/shardhost/api/leases.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/operations.h"
 #include "services/shardhost/api/watch_poll.h"
-#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/replica/warming.h"
 
 static void dispatch_request(struct host *host, struct caller caller,
@@ -177,6 +177,15 @@ static void reject_fenced(struct host *host, struct caller caller, uint32_t shar
     }
 }
 
+/* Renewals have a limit of their own, so that other requests cannot cost a client its lease. They
+ * are small, and most of them never wait. */
+static bool is_overloaded(const struct host *host, const struct request *request)
+{
+    return (host->pending.count >= NK_SHARDHOST_REQUESTS_MAX ||
+            host_bytes(host) >= host->config->memory.pending_bytes) &&
+           (!leases_is_renewal(request) || host->pending.count >= 2 * NK_SHARDHOST_REQUESTS_MAX);
+}
+
 static void dispatch_request(struct host *host, struct caller caller,
                              const Norikv__Internal__V1__ShardRequest *request)
 {
@@ -212,11 +221,7 @@ static void dispatch_request(struct host *host, struct caller caller,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
         .replica = host->by_shard[shard],
     };
-    if (host->pending.count >= NK_SHARDHOST_REQUESTS_MAX ||
-        host_bytes(host) >= host->config->memory.pending_bytes) {
-        if (accepted.replica != NULL) {
-            keyspace_review_observe_rejection(&accepted);
-        }
+    if (is_overloaded(host, &accepted)) {
         replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending requests", NULL);
         return;
     }

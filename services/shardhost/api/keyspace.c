@@ -9,13 +9,13 @@
 #include "common/base/alloc.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
+#include "services/shardhost/api/leases.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/read.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
 #include "services/shardhost/replica/turns.h"
-#include "services/shardhost/replica/write_response.h"
 
 typedef Norikv__Internal__V1__KeyspaceWrite write_message;
 typedef Norikv__Internal__V1__KeyspaceRead read_message;
@@ -87,7 +87,7 @@ static void serve_without_puts(const struct request *write, enum nk_err err, con
 
 void keyspace_api_serve_write(const struct request *write)
 {
-    if (!admit_request(write)) {
+    if (!admit_request(write) || leases_intercept_write(write)) {
         return;
     }
     const char *message = NULL;
@@ -222,7 +222,7 @@ static void complete_query(const struct request *read, struct kv_query *query, r
     if (err != NK_OK) {
         read_fail(read, err);
     } else if (!hold_poll(read, query, index)) {
-        write_response_send_query(read, query);
+        leases_respond_to_query(read, query);
     }
 }
 
@@ -281,7 +281,7 @@ static void run_query(const struct request *read, struct kv_query **query)
 void keyspace_api_serve_read(const struct request *read)
 {
     struct kv_query *query;
-    if (kv_query_open(read->bytes, replica_time_ms(read->replica), &query) != NK_OK) {
+    if (kv_query_open(read->bytes, &query) != NK_OK) {
         read_reject(read, NK_INVALID, "malformed KeyspaceRead");
         return;
     }

@@ -20,6 +20,7 @@
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/control/joins.h"
 #include "services/shardhost/catchup/entry_cache.h"
+#include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/membership/membership.h"
@@ -85,6 +86,9 @@ static void receive_membership_message(struct host *host, uint64_t store,
         break;
     case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_RELEASE_CHECK_RESPONSE:
         release_check_receive(host, message->release_check_response);
+        break;
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_LEASE_HANDOVER:
+        valid = lease_table_receive_handover(host, message->lease_handover);
         break;
     default:
         /* Ignore unknown message types, which a newer release may send. */

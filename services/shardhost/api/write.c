@@ -17,7 +17,6 @@
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/retry_window.h"
-#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
 #include "services/shardhost/replica/turns.h"
@@ -86,7 +85,6 @@ static bool host_admits_new_write(const struct request *write)
 
 static void reject_write(const struct request *write, enum nk_err err, const char *message)
 {
-    keyspace_review_observe_rejection(write);
     replies_add(write->replica->host->replies, write->caller, err, message, NULL);
 }
 

@@ -15,12 +15,17 @@
 
 struct host;
 struct kv_change;
+struct kv_lease_report;
 
 /* Notifications from lower layers to the modules above them. The `hooks` table in shardhost.c
  * names the function behind each hook. */
 struct host_hooks {
     /* A replica has gained or lost the leadership, or its term has changed. */
     void (*leadership_changed)(struct replica *replica, bool new_term);
+
+    /* A leader has resigned in favor of the replica on `store`. Its status has not been updated
+     * yet, and Raft must not be stepped. */
+    void (*leadership_transferred)(struct replica *replica, uint64_t store);
 
     /* The groups must be checked for repairs or leadership transfers, because a replica is corrupt
      * or a host's penalty has changed. */
@@ -43,6 +48,9 @@ struct host_hooks {
 
     /* A change of a data shard was recorded in the change history. */
     void (*change_recorded)(struct replica *replica, const struct kv_change *change);
+
+    /* A replica has applied a command of a keyspace (struct kv_observer). */
+    void (*keyspace_changed)(void *replica, const struct kv_lease_report *report);
 
     /* The cluster registry lists a new active store. */
     void (*store_activated)(struct host *host);
@@ -165,6 +173,7 @@ struct host {
     struct evacuation *evacuation;
     struct leader_balance *leader_balance;
     struct leader_events *leader_events;
+    struct lease_tables *lease_tables;
     struct load *load;
     struct log_truncation *log_truncation;
     struct log_sender *log_sender;

@@ -1,5 +1,5 @@
-/* A *review* reads a snapshot on a worker, and yields the commands that are due and the times at
- * which the next ones will be. A host runs one review at a time, in round-robin order, and reviews
+/* A *review* reads a snapshot on a worker, and yields the commands that are due and the time at
+ * which the next one will be. A host runs one review at a time, in round-robin order, and reviews
  * a shard again only after its commands have been applied.
  *
  * Nothing here is persisted. A new leader starts with a review. */
@@ -8,27 +8,14 @@
 
 #include "common/base/alloc.h"
 #include "common/service/version.h"
-#include "proto/wire.h"
 #include "services/shardhost/maintenance/expiration.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/disk_pressure.h"
 
-/* A shard revokes only abandoned leases for this long after it has become available, so that the
- * clients can renew the leases that have run out during an outage. It also applies after a leader
- * transfer, because the election that ends an outage is often followed by one. */
-#define LEASE_GRACE_US    (10 * NK_US_PER_SEC)
-
-/* A shard does not count as available for this long after it has rejected a renewal, so a client
- * that keeps retrying keeps its lease. etcd's clients retry twice per second. */
-#define RETRY_PERIOD_US   (LEASE_GRACE_US / 5)
-
-#define INTERVAL_US       (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
+#define INTERVAL_US  (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
 
 /* Later times are clamped to this delay, so that they do not overflow. */
-#define DELAY_MS_MAX      ((uint64_t)3600000)
-
-/* The field number of KeyspaceWrite.renew_lease. */
-#define RENEW_LEASE_FIELD 8
+#define DELAY_MS_MAX ((uint64_t)3600000)
 
 struct keyspace_review {
     struct nk_job job;
@@ -52,23 +39,6 @@ static bool is_scheduled(const struct replica *replica)
     return replica->is_leader && replica->keyspaces.term == replica->term;
 }
 
-/* Converts a log time into a monotonic time that is not before `now_us`. */
-static uint64_t monotonic_time_us(const struct replica *replica, uint64_t due_ms, uint64_t now_us)
-{
-    uint64_t log_ms = log_clock_now_ms(&replica->clock, now_us);
-    return now_us + nk_min_u64(due_ms - nk_min_u64(due_ms, log_ms), DELAY_MS_MAX) * NK_US_PER_MS;
-}
-
-static uint64_t lease_review_us(const struct replica *replica, uint64_t now_us)
-{
-    const struct replica_keyspaces *state = &replica->keyspaces;
-    uint64_t due_us = state->lease_due_ms < state->abandoned_before_ms
-                          ? now_us
-                          : nk_max_u64(monotonic_time_us(replica, state->lease_due_ms, now_us),
-                                       state->grace_until_us);
-    return nk_max_u64(due_us, state->lease_not_before_us);
-}
-
 /* Returns the monotonic time of the next review, or UINT64_MAX while commands are in progress. */
 static uint64_t review_time_us(const struct replica *replica, uint64_t now_us)
 {
@@ -76,31 +46,9 @@ static uint64_t review_time_us(const struct replica *replica, uint64_t now_us)
     if (replica_applied(replica).index < state->proposed_index) {
         return UINT64_MAX;
     }
-    uint64_t due_us = nk_min_u64(lease_review_us(replica, now_us),
-                                 monotonic_time_us(replica, state->history_due_ms, now_us));
-    return nk_max_u64(due_us, state->retry_us);
-}
-
-/* Adds up the intervals that end with an applied entry and contain no rejected renewal. The time
- * since the arrival of a deferred write is not counted yet, because that write may be a renewal
- * that will be rejected.
- *
- * A lease is abandoned once a whole grace period that began after its deadline has been counted.
- * Without this rule, one rejection every few seconds would keep every lease forever. */
-static void record_availability(struct replica *replica, uint64_t now_us)
-{
-    struct replica_keyspaces *state = &replica->keyspaces;
-    uint64_t until_us = nk_min_u64(now_us, replica_deferred_since_us(replica));
-    if (until_us > state->counted_until_us) {
-        state->available_us += until_us - state->counted_until_us;
-        state->counted_until_us = until_us;
-    }
-    if (state->available_us >= LEASE_GRACE_US) {
-        state->abandoned_before_ms = state->available_since_ms;
-        state->available_since_ms = replica_time_ms(replica);
-        state->available_us = 0;
-        state->counted_until_us = now_us;
-    }
+    uint64_t log_ms = log_clock_now_ms(&replica->clock, now_us);
+    uint64_t delay_ms = state->history_due_ms - nk_min_u64(state->history_due_ms, log_ms);
+    return nk_max_u64(now_us + nk_min_u64(delay_ms, DELAY_MS_MAX) * NK_US_PER_MS, state->retry_us);
 }
 
 void keyspace_review_schedule(struct replica *replica)
@@ -122,15 +70,10 @@ void keyspace_review_schedule(struct replica *replica)
         state->term = 0;
         return;
     }
-    uint64_t now_us = host_now_us(host);
     if (state->term != replica->term) {
-        *state = (struct replica_keyspaces){.term = replica->term,
-                                            .grace_until_us = now_us + LEASE_GRACE_US,
-                                            .available_since_ms = replica_time_ms(replica),
-                                            .counted_until_us = now_us};
+        *state = (struct replica_keyspaces){.term = replica->term};
         work_queue_add(replica, WORK_KEYSPACES);
     }
-    record_availability(replica, now_us);
 
     /* The history is reviewed again after the shorter of the two delays, because the entries may
      * have added events or compacted. */
@@ -138,62 +81,8 @@ void keyspace_review_schedule(struct replica *replica)
     uint64_t delay_ms =
         nk_min_u64(history_ms != 0 ? history_ms : UINT64_MAX, KV_COLLECTION_DELAY_MS);
     state->history_due_ms = nk_min_u64(state->history_due_ms, replica_time_ms(replica) + delay_ms);
-    state->lease_due_ms = nk_min_u64(state->lease_due_ms, kv_take_lease_deadline_ms(replica->kv));
     host->keyspace_review->due_us =
-        nk_min_u64(host->keyspace_review->due_us, review_time_us(replica, now_us));
-}
-
-static bool is_renewal(const struct request *write)
-{
-    size_t position = 0;
-    struct wire_field field = {.number = 0};
-    while (write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE &&
-           field.number != RENEW_LEASE_FIELD &&
-           wire_next(write->bytes, &position, &field) == NK_OK) {
-    }
-    return field.number == RENEW_LEASE_FIELD;
-}
-
-static bool has_stalled_renewal(struct nk_list *requests, uint64_t now_us)
-{
-    NK_LIST_FOR_EACH (struct pending, write, requests, link) {
-        if (write->request.received_us + INTERVAL_US <= now_us && is_renewal(&write->request)) {
-            return true;
-        }
-    }
-    return false;
-}
-
-static void restart_grace_period(struct replica *replica)
-{
-    uint64_t now_us = host_now_us(replica->host);
-    replica->keyspaces.grace_until_us = now_us + LEASE_GRACE_US;
-    replica->keyspaces.counted_until_us = now_us + RETRY_PERIOD_US;
-}
-
-void keyspace_review_observe_rejection(const struct request *write)
-{
-    if (is_renewal(write)) {
-        restart_grace_period(write->replica);
-    }
-}
-
-void keyspace_review_observe_reads(struct replica *replica)
-{
-    if (has_stalled_renewal(&replica->requests.awaiting_tables, host_now_us(replica->host))) {
-        restart_grace_period(replica);
-    }
-}
-
-/* Returns whether clients have been able to renew their leases. A revocation that is proposed
- * during an outage would be applied before their next renewals. */
-static bool may_revoke_leases(struct replica *replica, const struct kv_keyspace_review *review)
-{
-    uint64_t now_us = host_now_us(replica->host);
-    return !has_stalled_renewal(&replica->requests.deferred, now_us) &&
-           !has_stalled_renewal(&replica->requests.awaiting_tables, now_us) &&
-           (now_us >= replica->keyspaces.grace_until_us || review->lease_limit_ms != 0) &&
-           (replica->log.proposed_at_us == 0 || now_us < replica->log.proposed_at_us + INTERVAL_US);
+        nk_min_u64(host->keyspace_review->due_us, review_time_us(replica, host_now_us(host)));
 }
 
 static void review_keyspaces_run(struct nk_job *job)
@@ -207,27 +96,11 @@ static void review_keyspaces_run(struct nk_job *job)
  * that another review follows. */
 static bool follow_review(struct replica *replica, const struct kv_keyspace_review *review)
 {
-    NK_ASSERT(review->lease_command_count <= review->command_count);
-    if (!review->checks_leases) {
-        NK_ASSERT(review->lease_command_count == 0);
-    }
     struct replica_keyspaces *state = &replica->keyspaces;
-    size_t first = review->lease_command_count == 0 || may_revoke_leases(replica, review)
-                       ? 0
-                       : review->lease_command_count;
     state->count = review->keyspace_count;
     state->bytes = review->keyspace_bytes;
     state->history_due_ms = nk_min_u64(state->history_due_ms, review->history_due_ms);
-    if (review->checks_leases) {
-        state->lease_due_ms = nk_min_u64(state->lease_due_ms, review->lease_due_ms);
-
-        /* Reviews of leases are paced unless the revocations fall behind, because reading all
-         * leases is expensive. */
-        bool is_behind = first == 0 && review->lease_due_ms < review->now_ms &&
-                         review->now_ms - review->lease_due_ms > 2 * EXPIRATION_INTERVAL_MS;
-        state->lease_not_before_us = host_now_us(replica->host) + (is_behind ? 0 : INTERVAL_US);
-    }
-    for (size_t i = first; i < review->command_count; i++) {
+    for (size_t i = 0; i < review->command_count; i++) {
         if (!expiration_may_propose(replica) ||
             replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&review->commands[i]),
                                      &state->proposed_index) != NK_OK) {
@@ -244,7 +117,6 @@ static void end_review(struct keyspace_review *current)
     if (is_scheduled(replica) && replica->term == current->term &&
         (current->err != NK_OK || !follow_review(replica, review))) {
         replica->keyspaces.history_due_ms = 0;
-        replica->keyspaces.lease_due_ms = 0;
         replica->keyspaces.retry_us = host_now_us(replica->host) + INTERVAL_US;
     }
     for (size_t i = 0; i < review->command_count; i++) {
@@ -322,13 +194,10 @@ static void start_review(struct replica *replica)
         .now_ms = replica_time_ms(replica),
         .history_ms = host->config->etcd.history_ms,
         .early_bytes_min = early_bytes_min(replica),
-        .checks_leases = lease_review_us(replica, host->tick_us) <= host->tick_us,
-        .lease_limit_ms = host->tick_us < state->grace_until_us ? state->abandoned_before_ms : 0,
     };
 
-    /* From now on, the due times only reflect the entries that the snapshot lacks. */
+    /* From now on, the due time only reflects the entries that the snapshot lacks. */
     state->history_due_ms = UINT64_MAX;
-    state->lease_due_ms = current->review.checks_leases ? UINT64_MAX : state->lease_due_ms;
     work_queue_remove(replica, WORK_KEYSPACES);
     work_queue_add(replica, WORK_KEYSPACES);
     kv_reader_acquire(replica->kv, &current->reader);

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Revokes the expired leases of the keyspaces that this host leads, and compacts and collects their
- * history. A shard without keyspaces costs nothing. All functions must be called on the event loop
- * thread. */
+/* Compacts and collects the history of the keyspaces that this host leads, and purges discarded
+ * keyspaces. A shard without keyspaces costs nothing. All functions must be called on the event
+ * loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
@@ -14,14 +14,6 @@ void keyspace_review_close(struct host *host);
 /* Schedules the next review of a replica, if it is the leader. Must be called whenever the replica
  * has applied entries. */
 void keyspace_review_schedule(struct replica *replica);
-
-/* Must be called for a write that is rejected because the shard is unavailable or overloaded. If it
- * is a renewal, this restarts the grace period of the shard's leases. */
-void keyspace_review_observe_rejection(const struct request *write);
-
-/* Restarts the grace period of the shard's leases if a renewal is stalled by a disk read. Must be
- * called periodically, because such a renewal times out without being rejected. */
-void keyspace_review_observe_reads(struct replica *replica);
 
 /* Returns whether a local replica may have compacted history that has not been collected. */
 bool keyspace_review_awaits_collection(const struct host *host);

@@ -319,6 +319,10 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                       "Size of the etcd keyspaces in the shards that this process leads, including "
                       "their history. The value lags by up to a minute.",
                       &metrics->keyspace_bytes);
+    nk_registry_gauge(registry, "kv_leader_lease_memory_bytes",
+                      "Memory in bytes for the etcd leases in the shards that this process leads. "
+                      "It is deducted from the block cache.",
+                      &metrics->lease_bytes);
     nk_registry_gauge(
         registry, "kv_leader_data_bytes",
         "Total size in bytes of the tables and memtables in the shards that this process leads.",

@@ -57,6 +57,9 @@ struct metrics {
     struct nk_gauge keyspaces;
     struct nk_gauge keyspace_bytes;
 
+    /* The memory of the tables of leases. */
+    struct nk_gauge lease_bytes;
+
     /* The part of `keys` and `data_bytes` that belongs to the data shards that this host leads. */
     struct nk_gauge idempotency_window;
     struct nk_gauge idempotency_records;

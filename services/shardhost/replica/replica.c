@@ -125,7 +125,10 @@ void replica_attach_state_machine(struct replica *replica, struct kv *kv)
         /* The keys of the system shard cannot be watched. */
         return;
     }
-    kv_set_observer(kv, (struct kv_observer){.changed = record_change, .ctx = replica});
+    kv_set_observer(kv,
+                    (struct kv_observer){.changed = record_change,
+                                         .keyspace_changed = replica->host->hooks->keyspace_changed,
+                                         .ctx = replica});
     if (kv_has_keyspaces(kv)) {
         /* The tables may contain a compaction that this process has not applied. */
         replica_expect_collection(replica);

@@ -37,7 +37,7 @@ struct replica_requests {
     struct nk_list awaiting_space;
 
     /* Requests of any type that are waiting for an election, and reads that are waiting for the end
-     * of a leader transfer, in order of arrival. */
+     * of a leader transfer or for the table of leases, in order of arrival. */
     struct nk_list awaiting_leader;
 
     /* Writes and reads, ordered by log index. */
@@ -153,26 +153,11 @@ struct replica_scan_snapshots {
 struct replica_keyspaces {
     raft_term term;
 
-    /* Lower bounds on the log times at which leases and history need a command. */
-    uint64_t lease_due_ms;
+    /* A lower bound on the log time at which the history needs a command. */
     uint64_t history_due_ms;
 
-    /* The earliest monotonic times of the next review of the leases, and of any review. Log time is
-     * unsuitable, because it may jump forward after an outage. */
-    uint64_t lease_not_before_us;
+    /* The earliest monotonic time of the next review. */
     uint64_t retry_us;
-
-    /* Until the monotonic time `grace_until_us`, only the leases whose deadlines precede the log
-     * time `abandoned_before_ms` are revoked. */
-    uint64_t grace_until_us;
-    uint64_t abandoned_before_ms;
-
-    /* Since the log time `available_since_ms`, the shard has applied entries without rejecting a
-     * renewal for a total of `available_us`. The next interval to be counted begins at the
-     * monotonic time `counted_until_us`. */
-    uint64_t available_since_ms;
-    uint64_t available_us;
-    uint64_t counted_until_us;
 
     /* The last command that a review has proposed. */
     raft_index proposed_index;
@@ -180,6 +165,18 @@ struct replica_keyspaces {
     /* The number and the total size of the keyspaces at the last review. */
     uint64_t count;
     uint64_t bytes;
+};
+
+/* The state of lease_table.c. */
+struct replica_leases {
+    /* The table of a leader whose shard has keyspaces, or NULL. */
+    struct lease_table *table;
+
+    /* The last term in which this replica has discarded a table. */
+    raft_term discarded_term;
+
+    /* The times that the previous leader has handed over and that the table lacks, or NULL. */
+    struct lease_handover *handover;
 };
 
 /* The state of turns.c. */
@@ -534,6 +531,7 @@ struct replica {
     struct replica_readers readers;
     struct replica_scan_snapshots scan_snapshots;
     struct replica_keyspaces keyspaces;
+    struct replica_leases leases;
     struct replica_turns turns;
     struct replica_retention retention;
     struct replica_backup backup;
@@ -762,10 +760,6 @@ void replica_defer_write(const struct request *write, uint64_t reject_us);
 
 /* Queues a write like replica_defer_write, but in `awaiting_space` and WORK_SPACE. */
 void replica_await_space(const struct request *write, uint64_t reject_us);
-
-/* Returns a lower bound on the monotonic times at which the waiting writes were deferred, or
- * UINT64_MAX if no write is deferred. */
-uint64_t replica_deferred_since_us(struct replica *replica);
 
 /* Queues a copy of the request until the current or imminent election, or the current leader
  * transfer, has finished. */

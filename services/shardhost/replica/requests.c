@@ -43,19 +43,6 @@ void replica_await_space(const struct request *write, uint64_t reject_us)
     work_queue_add(write->replica, WORK_SPACE);
 }
 
-uint64_t replica_deferred_since_us(struct replica *replica)
-{
-    /* Behind the prefetched writes, the list is in arrival order. */
-    uint64_t since_us = UINT64_MAX;
-    NK_LIST_FOR_EACH (struct pending, write, &replica->requests.deferred, link) {
-        since_us = nk_min_u64(since_us, write->request.received_us);
-        if (!write->request.blocks_prefetched) {
-            break;
-        }
-    }
-    return since_us;
-}
-
 void replica_await_leader(const struct request *request)
 {
     struct pending_table *table = &request->replica->host->pending;

@@ -44,6 +44,9 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
         }
         peers_send(host->peers, replica->shard_id, &message,
                    log_time_for_message(replica, message.type, now_us));
+        if (message.type == RAFT_MESSAGE_RESIGN && message.successor == message.to) {
+            host->hooks->leadership_transferred(replica, message.to_store);
+        }
     }
     if (ready.persist_id != 0) {
         stage_records(replica, &ready);

@@ -49,6 +49,9 @@ enum work_queue {
     /* Leaders of shards that have keyspaces (keyspace_review_tick). */
     WORK_KEYSPACES,
 
+    /* Replicas that have a table of leases or a handover (lease_tables_tick). */
+    WORK_LEASES,
+
     WORK_QUEUE_COUNT,
 };
 

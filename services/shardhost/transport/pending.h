@@ -27,6 +27,9 @@ struct request {
 
     /* Set for a write once the blocks needed to apply it have been prefetched. */
     bool blocks_prefetched;
+
+    /* Set for the renewal of a lease while it waits like a read, without a log entry. */
+    bool is_memory_renewal;
 };
 
 static inline bool request_is_write(const struct request *request)
@@ -36,7 +39,8 @@ static inline bool request_is_write(const struct request *request)
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_INCREMENT ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TXN ||
-           request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE ||
+           (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE &&
+            !request->is_memory_renewal) ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ACCEPT ||
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
 }

@@ -73,7 +73,6 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     kv->replica = options->replica;
     kv->independent = true;
     kv->digest.first = 1;
-    kv->lease_deadline_ms = UINT64_MAX;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);
     struct lsm_sequence applied;

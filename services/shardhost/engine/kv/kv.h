@@ -117,11 +117,14 @@ struct kv_change {
     uint64_t ttl_ms;
 };
 
-/* Receives the changes during kv_apply, once the entry can no longer fail. `changed` borrows the
- * change and must not call the state machine. */
+/* Receives the changes during kv_apply, once the entry can no longer fail. The functions borrow
+ * their arguments and must not call the state machine. Either may be NULL. */
 struct kv_observer {
     void (*changed)(void *ctx, const struct kv_change *change);
     void *ctx;
+
+    /* Called for every command of a keyspace, and again for each lease that it changes. */
+    kv_lease_function *keyspace_changed;
 };
 
 struct kv_options {

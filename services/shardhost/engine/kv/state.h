@@ -40,10 +40,9 @@ struct kv {
     struct kv_divergence divergence;
     struct kv_keyspaces keyspaces;
 
-    /* See kv_keyspace_change_index, kv_take_changed_keyspaces and kv_take_lease_deadline_ms. */
+    /* See kv_keyspace_change_index and kv_take_changed_keyspaces. */
     uint64_t keyspace_change_index;
     uint64_t changed_keyspaces;
-    uint64_t lease_deadline_ms;
 
     /* See kv_take_compaction and kv_take_discard. */
     bool has_compacted;

@@ -77,6 +77,9 @@ struct lsm_cache {
     _Atomic size_t reserved_bytes;
     size_t reserved_max;
 
+    /* See lsm_cache_lend. It is deducted in the same way, and is at most `reserved_max`. */
+    _Atomic size_t lent_bytes;
+
     /* Always a power of two. */
     size_t shard_count;
     struct cache_shard shards[];
@@ -240,7 +243,8 @@ static bool evict_to_fit(struct lsm_cache *cache, struct cache_shard *shard, siz
     size_t reserved = atomic_load_explicit(&cache->reserved_bytes, memory_order_relaxed);
 
     /* A failing lsm_cache_reserve briefly pushes the counter above the maximum. */
-    reserved = nk_min_size(reserved, cache->reserved_max);
+    reserved = nk_min_size(reserved, cache->reserved_max) +
+               atomic_load_explicit(&cache->lent_bytes, memory_order_relaxed);
     size_t capacity = shard->capacity_bytes - reserved / cache->shard_count;
     while (shard->small_bytes + shard->main_bytes + charge > capacity) {
         if (shard->count == 0 || steps_left-- == 0) {
@@ -384,6 +388,13 @@ void lsm_cache_unreserve(struct lsm_cache *cache, size_t bytes)
     size_t before = atomic_fetch_sub_explicit(&cache->reserved_bytes, bytes, memory_order_relaxed);
     NK_ASSERT(before >= bytes);
     nk_gauge_add(&cache->stats->cache_bytes, -(int64_t)bytes);
+}
+
+bool lsm_cache_lend(struct lsm_cache *cache, size_t bytes)
+{
+    atomic_store_explicit(&cache->lent_bytes, nk_min_size(bytes, cache->reserved_max),
+                          memory_order_relaxed);
+    return bytes <= cache->reserved_max;
 }
 
 void lsm_cache_erase(struct lsm_cache *cache, uint64_t table, uint64_t offset)

@@ -89,6 +89,9 @@ void lsm_cache_insert(struct lsm_cache *cache, uint64_t table, uint64_t offset,
 bool lsm_cache_reserve(struct lsm_cache *cache, size_t bytes);
 void lsm_cache_unreserve(struct lsm_cache *cache, size_t bytes);
 
+/* Implements lsm_engine_lend_cache. */
+bool lsm_cache_lend(struct lsm_cache *cache, size_t bytes);
+
 /* Removes a block from the cache. Does nothing if the block is absent or its shard is contended. */
 void lsm_cache_erase(struct lsm_cache *cache, uint64_t table, uint64_t offset);
 

@@ -156,6 +156,11 @@ bool lsm_engine_can_reclaim(struct lsm_engine *engine, uint64_t bytes)
     return found_bytes >= bytes;
 }
 
+bool lsm_engine_lend_cache(struct lsm_engine *engine, size_t bytes)
+{
+    return lsm_cache_lend(engine->io.cache, bytes);
+}
+
 void lsm_engine_set_idle(struct lsm_engine *engine, bool is_idle)
 {
     engine->idle = is_idle;

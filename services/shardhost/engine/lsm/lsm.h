@@ -370,6 +370,11 @@ void lsm_work_ended(struct lsm_db *db, uint64_t now_us);
  * that would otherwise cost too many writes, with one flush or compaction at a time. */
 void lsm_engine_set_idle(struct lsm_engine *engine, bool is_idle);
 
+/* Sets the part of the block cache's capacity that the caller uses for its own data. The cache
+ * shrinks with its next insertions. It gives up at most half of its capacity, and the function
+ * returns false if that is less than `bytes`. */
+bool lsm_engine_lend_cache(struct lsm_engine *engine, size_t bytes);
+
 /* Describes the disk, which is assumed to be unlimited before the first call.
  *
  * `free_bytes` limits the size and the number of new compactions. A compaction that runs out of

@@ -30,6 +30,10 @@ NK_MUST_CHECK enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, i
 NK_MUST_CHECK enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids,
                                                    size_t count);
 
+/* Reports an applied command, and the leases in its batch, to the observer. */
+void keyspace_report_leases(const struct kv *kv, struct lsm_sequence version,
+                            const struct keyspace_outcome *outcome, struct nk_bytes batch);
+
 /* ---- History (history.c) ---- */
 
 /* A collection or a purge stops after this many records, or after records of this total size. */

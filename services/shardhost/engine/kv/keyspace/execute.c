@@ -197,13 +197,8 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     kv->has_compacted |= request->command_case == KEYSPACE_COMMAND(COMPACT) &&
                          outcome->error == KEYSPACE_ERROR(NONE);
     kv->has_discarded |= outcome->has_discarded;
-    if (outcome->is_replaced) {
-        kv->lease_deadline_ms = 0;
-    }
-    if (outcome->lease.id != 0) {
-        kv->lease_deadline_ms = nk_min_u64(kv->lease_deadline_ms, outcome->lease.deadline_ms);
-        kv->expire_max_ms = nk_max_u64(kv->expire_max_ms, outcome->lease.deadline_ms);
-    }
+    kv->expire_max_ms = nk_max_u64(kv->expire_max_ms, outcome->lease.deadline_ms);
+    keyspace_report_leases(kv, version, outcome, batch);
     result->keyspace = outcome;
     result->rewritten_bytes = batch.size;
     return NK_OK;
@@ -276,9 +271,7 @@ bool kv_take_discard(struct kv *kv)
     return has_discarded;
 }
 
-uint64_t kv_take_lease_deadline_ms(struct kv *kv)
+int64_t kv_revision_floor(const struct kv *kv)
 {
-    uint64_t deadline_ms = kv->lease_deadline_ms;
-    kv->lease_deadline_ms = UINT64_MAX;
-    return deadline_ms;
+    return kv->keyspaces.floor;
 }

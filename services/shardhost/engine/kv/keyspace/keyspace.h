@@ -5,6 +5,7 @@
 
 #include "common/base/buf.h"
 #include "common/base/err.h"
+#include "common/base/limits.h"
 #include "common/base/text.h"
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/shardhost/engine/lsm/lsm.h"
@@ -65,9 +66,45 @@ bool kv_take_compaction(struct kv *kv);
 /* Returns whether a keyspace or a copy has been discarded since the previous call. */
 bool kv_take_discard(struct kv *kv);
 
-/* Returns the earliest deadline of the leases that have been written since the previous call, or
- * UINT64_MAX. */
-uint64_t kv_take_lease_deadline_ms(struct kv *kv);
+/* Returns the revision floor (struct kv_keyspaces), which rises with every restore and recovery. */
+int64_t kv_revision_floor(const struct kv *kv);
+
+/* ---- Leases (lease.c) ---- */
+
+/* The maximum number of leases in a command that revokes expired leases. */
+#define KV_EXPIRED_LEASES_MAX ((size_t)1024)
+
+/* The state of a keyspace after a command, and optionally of one of its leases. */
+struct kv_lease_report {
+    uint8_t name[NK_KEYSPACE_NAME_BYTES_MAX];
+    size_t name_size;
+
+    /* The ID changes whenever the keyspace is deleted or replaced. `is_replaced` is set if the
+     * command has published a copy, whose leases are not reported. */
+    uint64_t keyspace_id;
+    bool is_replaced;
+
+    /* These are the fields of a KeyspaceResponse. */
+    int64_t revision;
+    int64_t compacted_revision;
+    uint64_t bytes;
+
+    /* The lease, or 0. The TTL is 0 while the lease is being revoked, and -1 afterward. */
+    int64_t id;
+    int64_t ttl_s;
+
+    /* The log time before which no expiration revokes the lease, and the index of the entry that
+     * has written the lease. */
+    uint64_t deadline_ms;
+    uint64_t index;
+};
+
+typedef void kv_lease_function(void *ctx, const struct kv_lease_report *report);
+
+/* Reports each keyspace of a snapshot, followed by its leases in ascending order as unsigned
+ * numbers. Blocks on disk I/O, and may be called on any thread. */
+NK_MUST_CHECK enum nk_err kv_reader_report_leases(const struct kv_reader *reader,
+                                                  kv_lease_function *function, void *ctx);
 
 /* ---- Queries (query.c) ----
  *
@@ -75,10 +112,8 @@ uint64_t kv_take_lease_deadline_ms(struct kv *kv);
 
 struct kv_query;
 
-/* Decodes a packed KeyspaceRead. Returns NK_INVALID if it is malformed or exceeds a limit. `now_ms`
- * is the log time from which the remaining TTL of a lease is measured. */
-NK_MUST_CHECK enum nk_err kv_query_open(struct nk_bytes request, uint64_t now_ms,
-                                        struct kv_query **out_query);
+/* Decodes a packed KeyspaceRead. Returns NK_INVALID if it is malformed or exceeds a limit. */
+NK_MUST_CHECK enum nk_err kv_query_open(struct nk_bytes request, struct kv_query **out_query);
 
 /* Frees the query and sets *query to NULL. Does nothing if *query is NULL. */
 void kv_query_close(struct kv_query **query);
@@ -101,7 +136,8 @@ NK_MUST_CHECK enum nk_err kv_query_run(struct kv_query *query, const struct kv_r
  * response has only the pages that could be read from memory. */
 struct kv_query *kv_query_of_write(struct kv *kv, const struct keyspace_outcome *outcome);
 
-/* Returns the response of a complete query, to which the caller adds the Raft term. */
+/* Returns the response of a complete query, to which the caller adds the Raft term, the list of
+ * leases and the remaining time of a lease. */
 Norikv__Internal__V1__KeyspaceResponse *kv_query_response(struct kv_query *query);
 
 /* ---- Maintenance (maintenance.c) ---- */
@@ -109,33 +145,24 @@ Norikv__Internal__V1__KeyspaceResponse *kv_query_response(struct kv_query *query
 /* The maximum number of commands that one review proposes. */
 #define KV_REVIEW_COMMANDS_MAX ((size_t)8)
 
-/* A search for expired leases, for history that is due to be compacted or collected, and for the
- * records of discarded keyspaces. All times are log times. */
+/* A search for history that is due to be compacted or collected, and for the records of discarded
+ * keyspaces. All times are log times. */
 struct kv_keyspace_review {
     /* The caller sets these fields and zeroes the others. History is not compacted if `history_ms`
-     * is 0, and leases are ignored unless `checks_leases` is set. */
+     * is 0. */
     uint64_t now_ms;
     uint64_t history_ms;
-    bool checks_leases;
 
     /* If this is not 0, the keyspaces of at least this size are collected after
      * KV_EARLY_COLLECTION_DELAY_MS. Replicas of version 0.11.0 would ignore such a collection. */
     uint64_t early_bytes_min;
-
-    /* If this is not 0, only the leases with earlier deadlines are revoked. */
-    uint64_t lease_limit_ms;
 
     /* The requests of the KV_OP_KEYSPACE commands to propose, which the caller frees. Each command
      * checks its own conditions, so it is safe to propose it late or more than once. */
     struct nk_buf commands[KV_REVIEW_COMMANDS_MAX];
     size_t command_count;
 
-    /* The number of commands at the start of the list that revoke leases. */
-    size_t lease_command_count;
-
-    /* The earliest deadline of any lease, including the expired leases, and the earliest time at
-     * which history needs a command. Each is UINT64_MAX if there is none. */
-    uint64_t lease_due_ms;
+    /* The earliest time at which history needs a command, or UINT64_MAX. */
     uint64_t history_due_ms;
 
     /* The number of keyspaces, and the sum of their sizes. */

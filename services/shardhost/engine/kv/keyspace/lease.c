@@ -1,5 +1,6 @@
-/* Grants, renews and revokes leases. A renewal succeeds even after the deadline, because a lease
- * exists until a command revokes it. */
+/* Grants, renews and revokes leases. The leader decides when a lease has expired, and renews leases
+ * in its memory. The stored deadline is therefore only a lower bound, which protects a lease from
+ * an expiration that was meant for an earlier lease with the same ID. */
 
 #include "commands.h"
 
@@ -105,7 +106,7 @@ enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id)
 enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids, size_t count)
 {
     for (size_t i = 0; i < count && plan->read_keys < EXPIRED_KEYS_SOFT; i++) {
-        /* Each lease is checked again, because it may have been renewed or revoked since the leader
+        /* Each lease is checked again, because it may have been written or revoked since the leader
          * found it. */
         struct keyspace_lease lease;
         enum nk_err err = keyspace_get_lease(&plan->view, ids[i], &lease);
@@ -117,4 +118,93 @@ enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *
         }
     }
     return NK_OK;
+}
+
+/* ---- Reports ---- */
+
+static struct kv_lease_report describe_keyspace(struct nk_bytes name,
+                                                const struct keyspace_meta *meta)
+{
+    struct kv_lease_report report = {.name_size = name.size,
+                                     .keyspace_id = meta->id,
+                                     .revision = meta->revision,
+                                     .compacted_revision = meta->compacted,
+                                     .bytes = meta->bytes};
+    NK_ASSERT(name.size <= sizeof report.name);
+    memcpy(report.name, name.data, name.size);
+    return report;
+}
+
+static void describe_lease(struct kv_lease_report *report, const struct keyspace_lease *lease,
+                           uint64_t index)
+{
+    report->id = lease->id;
+    report->ttl_s = lease->ttl_s;
+    report->deadline_ms = lease->deadline_ms;
+    report->index = index;
+}
+
+void keyspace_report_leases(const struct kv *kv, struct lsm_sequence version,
+                            const struct keyspace_outcome *outcome, struct nk_bytes batch)
+{
+    if (kv->observer.keyspace_changed == NULL) {
+        return;
+    }
+    const write_message *request = outcome->request;
+    struct kv_lease_report report =
+        describe_keyspace(nk_bytes_of_binary(request->keyspace), &outcome->meta);
+    report.is_replaced = outcome->is_replaced;
+    kv->observer.keyspace_changed(kv->observer.ctx, &report);
+    if (request->command_case == KEYSPACE_COMMAND(TXN)) {
+        return;
+    }
+    struct kv_key table;
+    keyspace_table_key(&table, outcome->meta.id, KEYSPACE_LEASES);
+    for (struct nk_reader reader = nk_reader_of(batch); nk_reader_remaining(&reader) > 0;) {
+        struct lsm_record record = keyspace_batch_next(&reader);
+        if (record.key.size != table.size + 8 ||
+            memcmp(record.key.data, table.bytes, table.size) != 0) {
+            continue;
+        }
+        struct nk_bytes suffix = nk_bytes_of(record.key.data + table.size, 8);
+        struct keyspace_lease lease = {(int64_t)kv_get_ordered_u64(suffix.data), .ttl_s = -1};
+        enum nk_err err =
+            record.tombstone ? NK_OK : keyspace_lease_decode(suffix, record.value, &lease);
+        NK_ASSERT(err == NK_OK);
+        describe_lease(&report, &lease, version.index);
+        kv->observer.keyspace_changed(kv->observer.ctx, &report);
+    }
+}
+
+static enum nk_err report_keyspace(struct keyspace_view *view, struct nk_bytes name,
+                                   kv_lease_function *function, void *ctx)
+{
+    struct kv_lease_report report = describe_keyspace(name, &view->meta);
+    function(ctx, &report);
+    struct keyspace_cursor cursor;
+    keyspace_open_table(&cursor, view, KEYSPACE_LEASES);
+    struct keyspace_lease lease;
+    enum nk_err err = NK_OK;
+    for (uint64_t i = 0;
+         i < view->meta.lease_count && (err = keyspace_next_lease(&cursor, &lease)) == NK_OK; i++) {
+        describe_lease(&report, &lease, cursor.entry.sequence.index);
+        function(ctx, &report);
+    }
+    return keyspace_cursor_finish(&cursor, err);
+}
+
+enum nk_err kv_reader_report_leases(const struct kv_reader *reader, kv_lease_function *function,
+                                    void *ctx)
+{
+    struct keyspace_view view = {.reader = reader, .reach = LSM_DISK};
+    struct keyspace_cursor names;
+    keyspace_open_space(&names, &view, KV_SPACE_KEYSPACE_NAME);
+    struct nk_bytes name;
+    enum nk_err err = NK_OK;
+    while (err == NK_OK && (err = keyspace_select_next(&names, &name)) == NK_OK) {
+        err = report_keyspace(&view, name, function, ctx);
+    }
+    err = keyspace_cursor_finish(&names, err);
+    keyspace_view_deinit(&view);
+    return err;
 }

@@ -5,9 +5,6 @@
 #include "proto/frame.h"
 #include "services/shardhost/engine/kv/expire.h"
 
-typedef enum nk_err review_function(struct kv_keyspace_review *review, struct keyspace_view *view,
-                                    struct nk_bytes name);
-
 /* Adds a command unless the review is full. The next review finds an omitted command again, because
  * its due time has passed. */
 static void add_command(struct kv_keyspace_review *review, struct nk_bytes name,
@@ -17,36 +14,6 @@ static void add_command(struct kv_keyspace_review *review, struct nk_bytes name,
         command->keyspace = nk_binary_of(name);
         nk_pack(&command->base, &review->commands[review->command_count++]);
     }
-}
-
-static enum nk_err review_leases(struct kv_keyspace_review *review, struct keyspace_view *view,
-                                 struct nk_bytes name)
-{
-    if (view->meta.lease_count == 0) {
-        return NK_OK;
-    }
-    int64_t ids[KEYSPACE_EXPIRED_LEASES_MAX];
-    Norikv__Internal__V1__KeyspaceLeaseIds expired = NORIKV__INTERNAL__V1__KEYSPACE_LEASE_IDS__INIT;
-    expired.ids = ids;
-    struct keyspace_cursor cursor;
-    keyspace_open_table(&cursor, view, KEYSPACE_LEASES);
-    struct keyspace_lease lease;
-    enum nk_err err = NK_OK;
-    while (expired.n_ids < NK_COUNT_OF(ids) &&
-           (err = keyspace_next_lease(&cursor, &lease)) == NK_OK) {
-        review->lease_due_ms = nk_min_u64(review->lease_due_ms, lease.deadline_ms);
-        bool is_spared = review->lease_limit_ms != 0 && lease.deadline_ms >= review->lease_limit_ms;
-        if (lease.deadline_ms <= review->now_ms && !is_spared) {
-            ids[expired.n_ids++] = lease.id;
-        }
-    }
-    if (expired.n_ids > 0) {
-        write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
-        command.command_case = KEYSPACE_COMMAND(EXPIRE_LEASES);
-        command.expire_leases = &expired;
-        add_command(review, name, &command);
-    }
-    return keyspace_cursor_finish(&cursor, err);
 }
 
 /* Finds the time at which a revision after the compacted one becomes older than `history_ms`. */
@@ -124,15 +91,14 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
     return NK_OK;
 }
 
-static enum nk_err review_each_keyspace(struct kv_keyspace_review *review,
-                                        struct keyspace_view *view, review_function *function)
+static enum nk_err review_keyspaces(struct kv_keyspace_review *review, struct keyspace_view *view)
 {
     struct keyspace_cursor names;
     keyspace_open_space(&names, view, KV_SPACE_KEYSPACE_NAME);
     struct nk_bytes name;
     enum nk_err err = NK_OK;
     while (err == NK_OK && (err = keyspace_select_next(&names, &name)) == NK_OK) {
-        err = function(review, view, name);
+        err = review_history(review, view, name);
     }
     return keyspace_cursor_finish(&names, err);
 }
@@ -182,13 +148,9 @@ enum nk_err kv_reader_review_keyspaces(const struct kv_reader *reader,
                                        struct kv_keyspace_review *review)
 {
     NK_ASSERT(review->command_count == 0);
-    review->lease_due_ms = UINT64_MAX;
     review->history_due_ms = UINT64_MAX;
     struct keyspace_view view = {.reader = reader, .reach = LSM_DISK};
-    enum nk_err err =
-        review->checks_leases ? review_each_keyspace(review, &view, review_leases) : NK_OK;
-    review->lease_command_count = review->command_count;
-    err = err == NK_OK ? review_each_keyspace(review, &view, review_history) : err;
+    enum nk_err err = review_keyspaces(review, &view);
     err = err == NK_OK ? review_copies(review, &view) : err;
     err = err == NK_OK ? review_garbage(review, &view) : err;
     keyspace_view_deinit(&view);

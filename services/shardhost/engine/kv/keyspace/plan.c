@@ -87,17 +87,23 @@ int64_t keyspace_unused_revision(int64_t known, uint64_t wall_ms)
     return by_clock > known + 1 ? by_clock : known + REVISION_STEP;
 }
 
+struct lsm_record keyspace_batch_next(struct nk_reader *batch)
+{
+    size_t key_size = nk_read_u16(batch);
+    uint32_t value_size = nk_read_u32(batch);
+    struct lsm_record record = {.tombstone = (value_size & TOMBSTONE_BIT) != 0};
+    record.shadowed_bytes = record.tombstone ? value_size & ~TOMBSTONE_BIT : 0;
+    record.key = nk_read_bytes(batch, key_size);
+    record.value = nk_read_bytes(batch, record.tombstone ? 0 : value_size);
+    NK_ASSERT(!batch->failed);
+    return record;
+}
+
 void keyspace_batch_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes batch)
 {
     for (struct nk_reader reader = nk_reader_of(batch); nk_reader_remaining(&reader) > 0;) {
-        size_t key_size = nk_read_u16(&reader);
-        uint32_t value_size = nk_read_u32(&reader);
-        struct lsm_record record = {.sequence = version,
-                                    .tombstone = (value_size & TOMBSTONE_BIT) != 0};
-        record.shadowed_bytes = record.tombstone ? value_size & ~TOMBSTONE_BIT : 0;
-        record.key = nk_read_bytes(&reader, key_size);
-        record.value = nk_read_bytes(&reader, record.tombstone ? 0 : value_size);
-        NK_ASSERT(!reader.failed);
+        struct lsm_record record = keyspace_batch_next(&reader);
+        record.sequence = version;
         kv_write(kv, &record);
     }
 }

@@ -35,7 +35,7 @@ struct keyspace_outcome {
     /* The last lease that was written, or zeros. */
     struct keyspace_lease lease;
 
-    /* Set if the keyspace has been replaced, so that the deadlines of its leases are unknown. */
+    /* Set if the keyspace has been replaced, so that its leases are not in the batch. */
     bool is_replaced;
 
     /* The work of planning (see struct keyspace_view), which differs among the replicas. */
@@ -135,6 +135,9 @@ void keyspace_plan_end_revision(struct keyspace_plan *plan);
 /* Returns a revision above all those that a keyspace may have issued, including any that it has
  * lost. `known` is its highest known revision (README.md, "Revisions are never reused"). */
 int64_t keyspace_unused_revision(int64_t known, uint64_t wall_ms);
+
+/* Reads the next record of a batch, which must not be at its end. The sequence is not set. */
+struct lsm_record keyspace_batch_next(struct nk_reader *batch);
 
 /* Writes the records of a batch to the tree. */
 void keyspace_batch_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes batch);

@@ -1,8 +1,6 @@
 /* Builds responses. A read-only transaction is planned like a write, and in both cases the pages
  * are then read at the positions of the results. The other queries take a single slice. */
 
-#include <stdlib.h>
-
 #include "common/base/alloc.h"
 #include "proto/frame.h"
 #include "services/shardhost/engine/kv/command.h"
@@ -14,7 +12,6 @@ struct kv_query {
     /* `request` is NULL for the response to a write. */
     struct nk_arena request_arena;
     const read_message *request;
-    uint64_t now_ms;
 
     /* The plan provides the view, and never writes. */
     struct keyspace_plan plan;
@@ -37,12 +34,11 @@ static struct kv_query *new_query(void)
     return query;
 }
 
-enum nk_err kv_query_open(struct nk_bytes request, uint64_t now_ms, struct kv_query **out_query)
+enum nk_err kv_query_open(struct nk_bytes request, struct kv_query **out_query)
 {
     struct kv_query *query = new_query();
     query->request = (const read_message *)nk_unpack(
         &norikv__internal__v1__keyspace_read__descriptor, request, &query->request_arena);
-    query->now_ms = now_ms;
     if (query->request == NULL || !keyspace_read_is_valid(query->request, request.size)) {
         kv_query_close(&query);
         return NK_INVALID;
@@ -251,13 +247,11 @@ static enum nk_err read_events(struct kv_query *query)
 
 /* ---- Leases ---- */
 
-static void describe_lease(struct kv_query *query, const struct keyspace_lease *lease,
-                           uint64_t now_ms)
+static void describe_lease(struct kv_query *query, const struct keyspace_lease *lease)
 {
     Norikv__Internal__V1__KeyspaceLease *message =
         keyspace_output_new(&query->output, &norikv__internal__v1__keyspace_lease__descriptor);
     message->granted_ttl_s = lease->ttl_s;
-    message->remaining_ms = lease->deadline_ms - nk_min_u64(lease->deadline_ms, now_ms);
     query->response.lease = message;
 }
 
@@ -269,7 +263,7 @@ static enum nk_err read_lease(struct kv_query *query)
     if (err != NK_OK) {
         return err;
     }
-    describe_lease(query, &lease, query->now_ms);
+    describe_lease(query, &lease);
     if (!request->keys) {
         return NK_OK;
     }
@@ -291,53 +285,6 @@ static enum nk_err read_lease(struct kv_query *query)
     if (message->next_key.len > 0) {
         NK_ASSERT(message->n_keys > 0);
     }
-    return keyspace_cursor_finish(&cursor, err);
-}
-
-struct listed_lease {
-    int64_t id;
-    uint64_t deadline_ms;
-
-    /* The log index of the last grant or renewal, which orders the leases of one millisecond. */
-    uint64_t index;
-};
-
-static int compare_by_deadline(const void *a, const void *b)
-{
-    const struct listed_lease *left = a;
-    const struct listed_lease *right = b;
-    if (left->deadline_ms != right->deadline_ms) {
-        return left->deadline_ms < right->deadline_ms ? -1 : 1;
-    }
-    if (left->index != right->index) {
-        return left->index < right->index ? -1 : 1;
-    }
-    return (left->id > right->id) - (left->id < right->id);
-}
-
-static enum nk_err list_leases(struct kv_query *query)
-{
-    struct keyspace_output *output = &query->output;
-    struct keyspace_cursor cursor;
-    keyspace_open_table(&cursor, &query->plan.view, KEYSPACE_LEASES);
-    struct keyspace_lease lease;
-    enum nk_err err;
-    while ((err = keyspace_next_lease(&cursor, &lease)) == NK_OK) {
-        struct listed_lease listed = {lease.id, lease.deadline_ms, cursor.entry.sequence.index};
-        if (lease.ttl_s != 0) {
-            nk_buf_append(&output->list, nk_bytes_of(&listed, sizeof listed));
-        }
-    }
-    size_t count;
-    struct listed_lease *leases = keyspace_output_take_list(output, sizeof *leases, &count);
-    if (count > 0) {
-        qsort(leases, count, sizeof *leases, compare_by_deadline);
-    }
-    for (size_t i = 0; i < count; i++) {
-        nk_buf_append(&output->list, nk_bytes_of(&leases[i].id, sizeof leases[i].id));
-    }
-    query->response.lease_ids =
-        keyspace_output_take_list(output, sizeof(int64_t), &query->response.n_lease_ids);
     return keyspace_cursor_finish(&cursor, err);
 }
 
@@ -404,7 +351,7 @@ static enum nk_err evaluate_request(struct kv_query *query)
     case KEYSPACE_QUERY(LEASE):
         return read_lease(query);
     case KEYSPACE_QUERY(LIST_LEASES):
-        return list_leases(query);
+        return NK_OK;
     default:
         describe_status(query);
         return NK_OK;
@@ -426,7 +373,7 @@ enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
     const read_message *request = query->request;
     start_query(query, request->page_bytes != 0 ? request->page_bytes : SIZE_MAX, true);
     keyspace_plan_init(plan, reader, reach, nk_bytes_of_binary(request->keyspace),
-                       (struct kv_time){.log_ms = query->now_ms});
+                       (struct kv_time){0});
     enum nk_err err = evaluate_request(query);
     set_header(query, plan->outcome.error, &plan->view.meta);
     err = err == NK_OK ? read_pages(query) : err == NK_CONFLICT ? NK_OK : err;
@@ -457,7 +404,7 @@ struct kv_query *kv_query_of_write(struct kv *kv, const struct keyspace_outcome 
     start_query(query, request->page_bytes, false);
     set_header(query, outcome->error, &outcome->meta);
     if (outcome->lease.ttl_s != 0) {
-        describe_lease(query, &outcome->lease, kv->time.log_ms);
+        describe_lease(query, &outcome->lease);
     }
     query->response.lease_has_keys = outcome->lease.id != 0 && outcome->lease.ttl_s == 0;
     if (outcome->result_count > 0) {

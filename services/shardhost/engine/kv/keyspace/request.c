@@ -99,7 +99,7 @@ static bool expired_leases_are_valid(const Norikv__Internal__V1__KeyspaceLeaseId
             return false;
         }
     }
-    return leases->n_ids <= KEYSPACE_EXPIRED_LEASES_MAX;
+    return leases->n_ids <= KV_EXPIRED_LEASES_MAX;
 }
 
 bool keyspace_request_is_valid(const write_message *request, size_t packed_size, bool in_restore)

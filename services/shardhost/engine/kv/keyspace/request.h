@@ -7,11 +7,8 @@
 
 #include "messages.h"
 
-/* The maximum number of leases in a command that revokes expired leases. */
-#define KEYSPACE_EXPIRED_LEASES_MAX ((size_t)1024)
-
 /* A packed chunk exceeds the size of one key and its value by less than this. */
-#define KEYSPACE_CHUNK_BYTES        ((size_t)(192 * NK_KIB))
+#define KEYSPACE_CHUNK_BYTES ((size_t)(192 * NK_KIB))
 
 /* Decodes a KeyspaceWrite into the arena. Returns NULL if it is malformed. */
 const write_message *keyspace_request_decode(struct nk_bytes packed, struct nk_arena *arena);

@@ -128,8 +128,7 @@ static response_message *apply_write(const write_message *request)
 static response_message *run_read(const read_message *request)
 {
     struct kv_query *query;
-    cr_assert_eq(kv_query_open(test_keyspace_pack(request), store.stamp.time.log_ms, &query),
-                 NK_OK);
+    cr_assert_eq(kv_query_open(test_keyspace_pack(request), &query), NK_OK);
     struct kv_reader reader;
     kv_reader_acquire(follower.kv, &reader);
     enum nk_err err = kv_query_run(query, &reader, LSM_MEMORY);
@@ -166,14 +165,14 @@ static size_t maintain(uint64_t elapsed_ms, uint64_t history_ms)
 {
     store.stamp.time.log_ms += elapsed_ms;
     for (size_t count = 0;;) {
-        struct kv_keyspace_review review = {
-            .now_ms = store.stamp.time.log_ms, .history_ms = history_ms, .checks_leases = true};
+        struct kv_keyspace_review review = {.now_ms = store.stamp.time.log_ms,
+                                            .history_ms = history_ms};
         struct kv_reader reader;
         kv_reader_acquire(store.kv, &reader);
         cr_assert_eq(kv_reader_review_keyspaces(&reader, &review), NK_OK);
         kv_reader_release(&reader);
         if (review.command_count == 0) {
-            cr_assert(review.lease_due_ms > review.now_ms && review.history_due_ms > review.now_ms);
+            cr_assert(review.history_due_ms > review.now_ms);
             return count;
         }
         for (size_t i = 0; i < review.command_count; i++, count++) {
@@ -262,7 +261,7 @@ KEYSPACE_TEST(invalid_requests_are_not_proposed)
                      NK_INVALID, "request %zu", i);
     }
     struct kv_query *query;
-    cr_expect_eq(kv_query_open(test_keyspace_pack(READ({.remove = "a"})), 0, &query), NK_INVALID);
+    cr_expect_eq(kv_query_open(test_keyspace_pack(READ({.remove = "a"})), &query), NK_INVALID);
 }
 
 KEYSPACE_TEST(bounds_may_be_longer_than_any_key)
@@ -405,6 +404,37 @@ KEYSPACE_TEST(old_history_is_compacted_automatically)
 
 /* ---- Leases ---- */
 
+/* Advances log time, and applies an expiration of the leases -1 and 1 to 3. */
+static void expire_leases(uint64_t elapsed_ms)
+{
+    store.stamp.time.log_ms += elapsed_ms;
+    Norikv__Internal__V1__KeyspaceLeaseIds ids = NORIKV__INTERNAL__V1__KEYSPACE_LEASE_IDS__INIT;
+    ids.ids = (int64_t[]){1, 2, 3, -1};
+    ids.n_ids = 4;
+    write_message *expiration = COMMAND(EXPIRE_LEASES, 0);
+    expiration->expire_leases = &ids;
+    cr_assert_eq(apply_write(expiration)->error, 0);
+}
+
+static void find_lease(void *ctx, const struct kv_lease_report *report)
+{
+    struct kv_lease_report *wanted = ctx;
+    if (report->id == wanted->id) {
+        *wanted = *report;
+    }
+}
+
+/* Returns the time until the stored deadline of a lease. */
+static uint64_t stored_remaining_ms(int64_t id)
+{
+    struct kv_lease_report report = {.id = id};
+    struct kv_reader reader;
+    kv_reader_acquire(store.kv, &reader);
+    cr_assert_eq(kv_reader_report_leases(&reader, find_lease, &report), NK_OK);
+    kv_reader_release(&reader);
+    return report.deadline_ms - store.stamp.time.log_ms;
+}
+
 KEYSPACE_TEST(a_lease_deletes_its_keys_in_one_revision)
 {
     EXPECT_WRITE(test_write_grant(-1, 5), "1:");
@@ -414,10 +444,10 @@ KEYSPACE_TEST(a_lease_deletes_its_keys_in_one_revision)
                             {.put = "a", .value = "1", .lease = -1}));
     (void)put("b", "detached");
     flush_follower();
-    (void)maintain(4999, 0);
+    expire_leases(4999);
     const response_message *response = run_read(test_read_lease(-1));
-    cr_expect(response->lease->n_keys == 2 && response->lease->remaining_ms == 1);
-    (void)maintain(1, 0);
+    cr_expect(response->lease->n_keys == 2 && stored_remaining_ms(-1) == 1);
+    expire_leases(1);
     EXPECT_READ(test_read_events(4, 0), "4: a@4<a=1@2 c@4<c=3@2");
     EXPECT_READ(test_read_lease(-1), "LEASE_NOT_FOUND");
     EXPECT_WRITE(COMMAND(RENEW_LEASE, -1), "LEASE_NOT_FOUND");
@@ -430,19 +460,9 @@ KEYSPACE_TEST(a_renewal_overrides_an_expiration_that_was_planned_earlier)
     (void)apply_write(test_write_grant(2, 5));
     store.stamp.time.log_ms += 6000;
     cr_expect_eq(apply_write(COMMAND(RENEW_LEASE, 1))->lease->granted_ttl_s, 5);
-    read_message *list = test_read_status();
-    list->query_case = KEYSPACE_QUERY(LIST_LEASES);
-    const response_message *response = run_read(list);
-    cr_assert(response->n_lease_ids == 2 && response->lease_ids[0] == 2);
-
-    Norikv__Internal__V1__KeyspaceLeaseIds ids = NORIKV__INTERNAL__V1__KEYSPACE_LEASE_IDS__INIT;
-    ids.ids = (int64_t[]){1, 2, 3};
-    ids.n_ids = 3;
-    write_message *expiration = COMMAND(EXPIRE_LEASES, 0);
-    expiration->expire_leases = &ids;
-    EXPECT_WRITE(expiration, "1:");
-    response = run_read(list);
-    cr_assert(response->n_lease_ids == 1 && response->lease_ids[0] == 1);
+    expire_leases(0);
+    cr_expect_eq(stored_remaining_ms(1), 5000);
+    EXPECT_READ(test_read_lease(2), "LEASE_NOT_FOUND");
 }
 
 KEYSPACE_TEST(the_leader_finishes_the_revocation_of_a_large_lease)
@@ -453,7 +473,7 @@ KEYSPACE_TEST(the_leader_finishes_the_revocation_of_a_large_lease)
     EXPECT_READ(READ_ALL(0), "13: [n10000=v@12]");
     EXPECT_WRITE(WRITE({.put = "a", .value = "1", .lease = 1}), "LEASE_NOT_FOUND");
     expect_invariants();
-    cr_expect_eq(maintain(0, 0), 1);
+    expire_leases(0);
     EXPECT_READ(READ_ALL(0), "14: []");
     cr_expect_eq(run_read(test_read_status())->status->leases, 0);
 }
@@ -537,8 +557,9 @@ KEYSPACE_TEST(a_restore_copies_keys_and_leases_without_history)
     cr_expect_eq(run_read(READ({.get = "a"}))->results[0]->page->kvs[0]->version, 2);
     cr_expect_eq(run_read(test_read_status())->status->keys, 1501);
     cr_expect_eq(run_read(test_read_lease(1))->lease->n_keys, 1499);
-    cr_expect_eq(run_read(test_read_lease(2))->lease->remaining_ms, 20000);
-    (void)maintain(10000, 0);
+    cr_expect_eq(stored_remaining_ms(2), 20000);
+    expire_leases(10000);
+    expire_leases(0);
     cr_expect_eq(run_read(test_read_status())->status->keys, 2);
 }
 
@@ -709,16 +730,17 @@ KEYSPACE_TEST(a_copy_replaces_the_keyspace_in_one_command)
     EXPECT_WRITE(FINISH(7, true, 1), "22216320000000:");
     EXPECT_READ(READ_ALL(0), "22216320000000: [a=old@2]");
     EXPECT_READ(test_read_events(6, 0), "COMPACTED");
-    cr_expect_eq(run_read(test_read_lease(1))->lease->remaining_ms, 10000);
+    cr_expect_eq(stored_remaining_ms(1), 10000);
 
     /* Late duplicates change nothing. */
     (void)put("b", "1");
     (void)apply_write(START(7, true));
     cr_expect_eq(fill_copy(&backup, 7), 0);
     EXPECT_WRITE(FINISH(7, true, 1), "22216320000001:");
-    (void)maintain(9999, 0);
+    expire_leases(9999);
+    (void)maintain(0, 0);
     cr_expect_eq(store.kv->keyspaces.record_count, 7);
-    (void)maintain(1, 0);
+    expire_leases(1);
     cr_expect_eq(run_read(test_read_status())->status->keys, 1);
 }
 

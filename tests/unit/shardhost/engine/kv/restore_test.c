@@ -336,7 +336,7 @@ Test(kv_restore, range_restore_reports_puts_and_full_restore_reports_resets)
     struct store store;
     char types[16] = "";
     store_start(&store);
-    kv_set_observer(store.kv, (struct kv_observer){append_change_type, types});
+    kv_set_observer(store.kv, (struct kv_observer){.changed = append_change_type, .ctx = types});
     cr_expect_eq(import_key(&store, 0, "a").written, 1);
     cr_expect_eq(import_key(&store, 0, "a").written, 0);
     cr_expect_str_eq(types, "P");

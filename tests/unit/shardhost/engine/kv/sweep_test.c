@@ -27,7 +27,8 @@ static void describe_change(void *ctx, const struct kv_change *change)
 
 static void observe(struct observed *observed)
 {
-    kv_set_observer(observed->store.kv, (struct kv_observer){describe_change, observed});
+    kv_set_observer(observed->store.kv,
+                    (struct kv_observer){.changed = describe_change, .ctx = observed});
 }
 
 static struct store *start_observed(struct observed *observed)

@@ -1,0 +1,204 @@
+/* A renewal requires the same proof of leadership as a lease read, because every later leader then
+ * starts the TTL after the renewal was sent. Unlike a read, it does not wait for the committed
+ * entries to be applied, because a slow command of another keyspace would delay it. No client can
+ * have seen the effects of those entries yet, since only the leader serves keyspaces. */
+
+#include "services/shardhost/api/leases.h"
+
+#include <stdlib.h>
+
+#include "proto/binary.h"
+#include "proto/wire.h"
+#include "services/shardhost/api/read.h"
+#include "services/shardhost/api/write.h"
+#include "services/shardhost/maintenance/lease_table.h"
+#include "services/shardhost/replica/write_response.h"
+
+#define COMMAND(name)  NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_##name
+#define QUERY(name)    NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_##name
+
+/* The field number of KeyspaceWrite.keyspace. That of a command is its case in the oneof. */
+#define KEYSPACE_FIELD 1
+
+typedef Norikv__Internal__V1__KeyspaceResponse response_message;
+
+/* The fields of a KeyspaceWrite that grants or renews a lease. */
+struct lease_write {
+    struct nk_bytes keyspace;
+    bool is_grant;
+    bool is_renewal;
+    int64_t renewed_id;
+};
+
+/* Reads the fields without decoding the message, which may be a large transaction. */
+static struct lease_write parse_write(const struct request *write)
+{
+    struct lease_write parsed = {0};
+    struct wire_field field;
+    for (size_t position = 0; wire_next(write->bytes, &position, &field) == NK_OK;) {
+        if (field.number == KEYSPACE_FIELD && field.type == WIRE_BYTES) {
+            parsed.keyspace = field.bytes;
+        } else if (field.number == COMMAND(RENEW_LEASE) && field.type == WIRE_VARINT) {
+            parsed.is_renewal = true;
+            parsed.renewed_id = (int64_t)field.value;
+        }
+        parsed.is_grant |= field.number == COMMAND(GRANT_LEASE);
+    }
+    return parsed;
+}
+
+bool leases_is_renewal(const struct request *request)
+{
+    return request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE &&
+           parse_write(request).is_renewal;
+}
+
+/* Finds the keyspace of a request, or sets *out_keyspace to NULL if it does not exist. Returns
+ * false if the request has been rejected, or waits for the table. */
+static bool find_keyspace(const struct request *request, struct nk_bytes name,
+                          const struct lease_keyspace **out_keyspace)
+{
+    struct replica *replica = request->replica;
+    *out_keyspace = NULL;
+    if (!replica->is_leader) {
+        replies_not_leader(replica->host->replies, request->caller, replica_leader_node(replica));
+        return false;
+    }
+    if (!read_ensure_open(request)) {
+        return false;
+    }
+    if (lease_table_find(replica, name, out_keyspace) == NK_WOULD_BLOCK) {
+        replica_await_leader(request);
+        return false;
+    }
+    return true;
+}
+
+/* ---- Writes ---- */
+
+/* `lease` is NULL if the lease does not exist. */
+static void respond_to_renewal(const struct request *renewal, const struct lease_keyspace *keyspace,
+                               const struct lease *lease)
+{
+    Norikv__Internal__V1__KeyspaceLease renewed = NORIKV__INTERNAL__V1__KEYSPACE_LEASE__INIT;
+    response_message response = NORIKV__INTERNAL__V1__KEYSPACE_RESPONSE__INIT;
+    response.revision = keyspace->state.revision;
+    response.compacted_revision = keyspace->state.compacted_revision;
+    response.bytes = keyspace->state.bytes;
+    response.raft_term = renewal->replica->term;
+    if (lease != NULL) {
+        renewed.granted_ttl_s = lease->ttl_s;
+        response.lease = &renewed;
+    } else {
+        response.error = NORIKV__INTERNAL__V1__KEYSPACE_ERROR__KEYSPACE_ERROR_LEASE_NOT_FOUND;
+    }
+    replies_add(renewal->replica->host->replies, renewal->caller, NK_OK, NULL, &response.base);
+}
+
+static void serve_renewal(struct request renewal, const struct lease_write *parsed)
+{
+    struct replica *replica = renewal.replica;
+    renewal.is_memory_renewal = true;
+    bool lacks_lease = read_wait_of(replica, NK_CONSISTENCY_LEASE, host_now_us(replica->host)) ==
+                       READ_WAIT_READ_INDEX;
+    const struct lease_keyspace *keyspace;
+    if ((lacks_lease && !read_ensure_consistent(&renewal, NK_CONSISTENCY_LEASE)) ||
+        !find_keyspace(&renewal, parsed->keyspace, &keyspace)) {
+        return;
+    }
+    struct lease *lease =
+        keyspace != NULL ? lease_table_find_lease(keyspace, parsed->renewed_id) : NULL;
+    raft_index applied = replica_applied(replica).index;
+    if (lease != NULL && (lease->deadline_us == 0 || applied < keyspace->barrier_index)) {
+        /* The lease is reported as missing only after its revocation has been applied, because the
+         * next leader would otherwise restart its TTL if the entry were lost. */
+        replica_await_applied(&renewal, nk_max_u64(keyspace->expiration_index, applied + 1));
+        return;
+    }
+    if (lease != NULL) {
+        lease_table_renew(replica, lease);
+    }
+
+    /* The table does not know the revision of a keyspace that does not exist. */
+    if (keyspace == NULL || (lease != NULL && lease_table_commits_renewals(replica->host))) {
+        renewal.is_memory_renewal = false;
+        renewal.read_index_applied = false;
+        write_serve(&renewal);
+    } else {
+        respond_to_renewal(&renewal, keyspace, lease);
+    }
+}
+
+bool leases_intercept_write(const struct request *write)
+{
+    struct lease_write parsed = parse_write(write);
+    const struct lease_keyspace *keyspace;
+    if (parsed.is_renewal) {
+        serve_renewal(*write, &parsed);
+    } else if (parsed.is_grant &&
+               lease_table_find(write->replica, parsed.keyspace, &keyspace) == NK_OK &&
+               lease_table_is_full(write->replica->host, keyspace)) {
+        read_reject(write, NK_BUSY,
+                    "OVERLOADED: the node has too many leases; raise memory.limit_bytes");
+        return true;
+    }
+    return parsed.is_renewal;
+}
+
+/* ---- Queries ---- */
+
+static int compare_by_deadline(const void *a, const void *b)
+{
+    const struct lease *left = a;
+    const struct lease *right = b;
+    if (left->deadline_us != right->deadline_us) {
+        return left->deadline_us < right->deadline_us ? -1 : 1;
+    }
+    if (left->index != right->index) {
+        return left->index < right->index ? -1 : 1;
+    }
+    return (left->id > right->id) - (left->id < right->id);
+}
+
+/* Appends the IDs of the keyspace's leases in the order of their deadlines. */
+static void list_leases(const struct lease_keyspace *keyspace, struct nk_buf *out_ids)
+{
+    struct nk_buf copy = {0};
+    nk_buf_append(&copy, nk_buf_bytes(&keyspace->leases));
+    struct lease *leases = (struct lease *)copy.data;
+    size_t count = copy.size / sizeof *leases;
+    if (count > 0) {
+        qsort(leases, count, sizeof *leases, compare_by_deadline);
+    }
+    for (size_t i = 0; i < count; i++) {
+        if (leases[i].ttl_s > 0) {
+            nk_buf_append(out_ids, nk_bytes_of(&leases[i].id, sizeof leases[i].id));
+        }
+    }
+    nk_buf_deinit(&copy);
+}
+
+void leases_respond_to_query(const struct request *read, struct kv_query *query)
+{
+    const Norikv__Internal__V1__KeyspaceRead *request = kv_query_request(query);
+    response_message *response = kv_query_response(query);
+    const struct lease_keyspace *keyspace = NULL;
+    if ((response->lease != NULL || request->query_case == QUERY(LIST_LEASES)) &&
+        !find_keyspace(read, nk_bytes_of_binary(request->keyspace), &keyspace)) {
+        return;
+    }
+    struct nk_buf ids = {0};
+    if (keyspace != NULL && response->lease != NULL) {
+        const struct lease *lease = lease_table_find_lease(keyspace, request->lease->id);
+        uint64_t now_us = host_now_us(read->replica->host);
+        if (lease != NULL && lease->deadline_us > now_us) {
+            response->lease->remaining_ms = (lease->deadline_us - now_us) / NK_US_PER_MS;
+        }
+    } else if (keyspace != NULL) {
+        list_leases(keyspace, &ids);
+    }
+    response->lease_ids = (int64_t *)ids.data;
+    response->n_lease_ids = ids.size / sizeof *response->lease_ids;
+    write_response_send_query(read, query);
+    nk_buf_deinit(&ids);
+}

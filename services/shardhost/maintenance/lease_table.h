@@ -1,0 +1,90 @@
+#pragma once
+
+/* Keeps the deadlines of the etcd leases in the memory of a shard's leader, and revokes the leases
+ * that have expired. api/leases.c renews them, and "Lease expiration" in
+ * engine/kv/keyspace/README.md states the rules. All functions must be called on the event loop
+ * thread. */
+
+#include "services/shardhost/replica/replica.h"
+
+struct lease {
+    int64_t id;
+
+    /* 0 while the lease is being revoked, and -1 afterward until the entry is removed. */
+    int64_t ttl_s;
+
+    /* A monotonic time, or 0 once the leader has decided to revoke the lease. */
+    uint64_t deadline_us;
+
+    /* The applied index at the last grant or renewal. */
+    raft_index index;
+};
+
+/* Only lease_table.c writes the fields. */
+struct lease_keyspace {
+    /* The state after the keyspace's last command. The fields of the lease are meaningless. */
+    struct kv_lease_report state;
+
+    /* An array of struct lease, in ascending order of the IDs as unsigned numbers. It is empty
+     * until `is_loaded` is set. */
+    struct nk_buf leases;
+    bool is_loaded;
+
+    /* No lease has to be revoked or removed from the array before this monotonic time. */
+    uint64_t due_us;
+
+    /* The index and the log time of the last expiration that was proposed, and whether another one
+     * should follow as soon as it has taken effect. */
+    raft_index expiration_index;
+    uint64_t expiration_ms;
+    bool has_backlog;
+
+    /* No lease may be renewed until this entry has been applied, because it is an expiration that
+     * could revoke a lease that was written after the decision. */
+    raft_index barrier_index;
+};
+
+void lease_tables_open(struct host *host);
+void lease_tables_close(struct host *host);
+
+/* Loads the tables, restarts the TTLs after an outage, and proposes expirations. */
+uint64_t lease_tables_tick(struct host *host);
+
+/* Returns the monotonic time at which lease_tables_tick must be called, or UINT64_MAX. */
+uint64_t lease_tables_next_us(const struct host *host);
+
+/* Creates or discards the replica's table. Must be called whenever it has applied entries. */
+void lease_table_schedule(struct replica *replica);
+
+/* Records a command that the replica has applied. */
+void lease_table_observe(void *replica, const struct kv_lease_report *report);
+
+/* Frees the state of a replica that is being closed. */
+void lease_table_forget(struct replica *replica);
+
+/* Finds a keyspace of an open shard that this replica leads. Returns NK_NOT_FOUND if the keyspace
+ * does not exist, or NK_WOULD_BLOCK until its leases have been loaded. The replica then resumes the
+ * requests that await a leader. The result is valid until the next tick or applied entry. */
+NK_MUST_CHECK enum nk_err lease_table_find(const struct replica *replica, struct nk_bytes name,
+                                           const struct lease_keyspace **out_keyspace);
+
+/* Returns the lease, or NULL if it does not exist or its revocation has begun. */
+struct lease *lease_table_find_lease(const struct lease_keyspace *keyspace, int64_t id);
+
+/* Restarts the TTL of a lease whose deadline is not 0. */
+void lease_table_renew(const struct replica *replica, struct lease *lease);
+
+/* Returns whether renewals must also be committed, because the next leader may run version 0.11.0,
+ * which relies on the stored deadlines. */
+bool lease_table_commits_renewals(const struct host *host);
+
+/* Returns whether the keyspace must not receive more leases, because the host's tables exceed their
+ * part of the block cache, and the keyspace has at least an equal share of them. */
+bool lease_table_is_full(const struct host *host, const struct lease_keyspace *keyspace);
+
+/* Sends the remaining times to the successor on `store`. The replica must have just resigned. */
+void lease_table_hand_over(struct replica *replica, uint64_t store);
+
+/* Accepts the times that a leader has handed over. Returns false if the message is malformed. */
+bool lease_table_receive_handover(struct host *host,
+                                  const Norikv__Internal__V1__LeaseHandover *message);
