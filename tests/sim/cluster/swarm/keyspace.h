@@ -46,7 +46,8 @@ struct keyspace_client {
     struct keyspace_changes puts;
 
     /* The client's lease or 0, and the times at which its grant and its last successful grant or
-     * renewal were sent. The client lets an abandoned lease expire. */
+     * renewal were sent. The end of an outage counts as a renewal. The client lets an abandoned
+     * lease expire. */
     int64_t lease;
     uint64_t granted_us;
     uint64_t renewed_us;
@@ -92,6 +93,13 @@ struct keyspace {
     uint64_t started_us;
     uint64_t unstable_us;
     size_t expired_count;
+
+    /* The last times at which the shard had a leader with a lease, at which it had none or a new
+     * one, and at which it had lacked one for longer than a transfer takes. */
+    uint64_t led_us;
+    uint64_t leaderless_until_us;
+    uint64_t interrupted_us;
+    raft_term term;
 
     /* Set if the last client also deletes and replaces the keyspace. Its current import has taken
      * `import_step` as its last step. */

@@ -16,8 +16,15 @@
 #define LEASE_LIFETIME_US   (1800 * NK_US_PER_MS)
 #define COLLECTION_DELAY_US (54 * NK_US_PER_SEC)
 
-/* The TTL, the grace period of a new leader, and the time for a few leader transfers. */
-#define EXPIRATION_MS_MAX   ((uint64_t)40000)
+/* The TTL, and the time for a few elections. */
+#define EXPIRATION_MS_MAX   ((uint64_t)15000)
+
+/* A shard without a leader for this long must restart its TTLs. The manual states one second, and
+ * the rest allows for the drift of the clocks. */
+#define OUTAGE_US           (1200 * NK_US_PER_MS)
+
+/* A change of the leader that takes this long may be an election instead of a transfer. */
+#define TRANSFER_US_MAX     (300 * NK_US_PER_MS)
 
 /* The lowest revision that a floor can have. */
 #define FLOOR_MIN           1000000000
@@ -268,7 +275,7 @@ static void handle_response(struct keyspace *keyspace, struct keyspace_client *c
         const Etcdserverpb__LeaseKeepAliveResponse *renewal =
             call_unpack(call, &etcdserverpb__lease_keep_alive_response__descriptor, arena);
         if (renewal->ttl > 0) {
-            client->renewed_us = client->sent.time_us;
+            client->renewed_us = nk_max_u64(client->renewed_us, client->sent.time_us);
         } else {
             handle_missing_lease(keyspace, client);
         }
@@ -299,6 +306,32 @@ static void step_client(struct keyspace *keyspace, struct keyspace_client *clien
     }
 }
 
+/* An outage restarts the TTLs of the leases that had not expired before it. */
+static void observe_leader(struct keyspace *keyspace)
+{
+    uint64_t now_us = world_of(keyspace)->now_us;
+    const struct machine *leader = replicas_leader(keyspace->swarm, keyspace->shard);
+    if (leader == NULL) {
+        keyspace->leaderless_until_us = now_us;
+        if (now_us > keyspace->led_us + TRANSFER_US_MAX) {
+            keyspace->interrupted_us = now_us;
+        }
+        return;
+    }
+    for (size_t i = 0; i < KEYSPACE_CLIENTS; i++) {
+        struct keyspace_client *client = &keyspace->clients[i];
+        if (keyspace->leaderless_until_us > keyspace->led_us + OUTAGE_US &&
+            client->renewed_us + LEASE_LIFETIME_US > keyspace->led_us + SCENARIO_STEP_US) {
+            client->renewed_us = nk_max_u64(client->renewed_us, keyspace->leaderless_until_us);
+        }
+    }
+    raft_term term =
+        keyspace->swarm->shards[keyspace->shard].replicas[leader->node->number].last.term;
+    keyspace->leaderless_until_us = term != keyspace->term ? now_us : keyspace->leaderless_until_us;
+    keyspace->term = term;
+    keyspace->led_us = now_us;
+}
+
 void keyspace_clients_step(struct swarm *swarm)
 {
     struct keyspace *keyspace = swarm->keyspace;
@@ -309,6 +342,7 @@ void keyspace_clients_step(struct swarm *swarm)
         writers_is_being_restored(swarm, keyspace->shard)) {
         keyspace->unstable_us = world_of(keyspace)->now_us;
     }
+    observe_leader(keyspace);
     for (size_t i = 0; i < KEYSPACE_CLIENTS; i++) {
         step_client(keyspace, &keyspace->clients[i]);
     }

@@ -73,7 +73,8 @@ static uint64_t hash_replicas(const struct swarm *swarm, uint32_t shard)
     return hash;
 }
 
-/* Notes whether a link has failed, or a process has started, stopped or paused. */
+/* Notes whether a link has failed, a disk has stalled, or a process has started, stopped or
+ * paused. */
 static void observe_faults(struct lister *lister, struct sim_world *world)
 {
     bool is_faulty = false;
@@ -84,6 +85,7 @@ static void observe_faults(struct lister *lister, struct sim_world *world)
         is_faulty |= sim_process_paused(process);
     }
     for (size_t from = 0; from < world->node_count; from++) {
+        is_faulty |= world->now_us < world->nodes[from].last_slow_disk_end_us;
         for (size_t to = 0; to < world->node_count; to++) {
             is_faulty |= world->partitioned[from][to] || world->drops_large[from][to];
         }

@@ -48,6 +48,8 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_KEYSPACE_WATCH_COMPACTED] = "keyspace: watch canceled by a compaction",
     [EVENT_KEYSPACE_FLOOR_RAISED] = "keyspace: revision floor raised",
     [EVENT_LEASE_EXPIRED] = "keyspace: lease expired",
+    [EVENT_LEASE_SURVIVED] = "keyspace: lease ended on time after an outage or a stall",
+    [EVENT_LEASE_HANDED_OVER] = "keyspace: lease ended on time despite leader transfers",
     [EVENT_FAILOVER_VERIFIED] = "failover verified after slow applying",
     [EVENT_STALE_READ_VERIFIED] = "stale read verified after a restart without a quorum",
     [EVENT_VERSION_HELD] = "previous cluster version held",
@@ -163,7 +165,8 @@ void *swarm_call(struct swarm *swarm, enum gateway_op op, const ProtobufCMessage
                  const ProtobufCMessageDescriptor *response_type)
 {
     struct scenario *scenario = &swarm->scenario;
-    sim_trace(scenario->world, "call", gateway_operation_of(op)->name, 0);
+    const char *name = gateway_operation_of(op)->name;
+    sim_trace(scenario->world, "call", name != NULL ? name : "", 0);
     uint64_t deadline_us = scenario->world->now_us + CALL_TIMEOUT_US;
     struct call *call = call_submit(machines_draw_running(scenario), op, request);
     while (call_result(call) == CALL_PENDING && scenario->world->now_us < deadline_us &&
@@ -402,6 +405,9 @@ static void run_rounds(struct swarm *swarm)
             mutators_verify(swarm);
             keyspace_clients_verify(swarm);
         }
+    }
+    if (!world->failed) {
+        leases_check(swarm);
     }
     if (!world->failed && swarm_has(swarm, FEATURE_SLOW_APPLY)) {
         applied_check_failover(swarm);

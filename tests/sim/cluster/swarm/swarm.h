@@ -95,6 +95,8 @@ enum swarm_event {
     EVENT_KEYSPACE_WATCH_COMPACTED,
     EVENT_KEYSPACE_FLOOR_RAISED,
     EVENT_LEASE_EXPIRED,
+    EVENT_LEASE_SURVIVED,
+    EVENT_LEASE_HANDED_OVER,
     EVENT_FAILOVER_VERIFIED,
     EVENT_STALE_READ_VERIFIED,
     EVENT_VERSION_HELD,
@@ -825,6 +827,11 @@ void keyspace_clients_step(struct swarm *swarm);
 /* Waits until the clients of a healthy cluster are served and its watches have caught up, and
  * checks the invariants of every replica. Sometimes also waits for a lease to expire. */
 void keyspace_clients_verify(struct swarm *swarm);
+
+/* ---- leases.c ---- */
+
+/* Disturbs a healthy cluster, and checks when a lease ends. Ends with a healthy cluster. */
+void leases_check(struct swarm *swarm);
 
 /* ---- applied.c ---- */
 
