@@ -19,6 +19,7 @@ void nk_config_defaults(struct nk_config *out_config)
         config_value_default(config_key_at(i), out_config);
     }
     config_memory_defaults(out_config);
+    out_config->limits.time_slice_us = 5 * NK_US_PER_MS;
 }
 
 /* Raises the default size of a log segment to half of the write buffer. Memtables are half full on

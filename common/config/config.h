@@ -170,6 +170,10 @@ struct nk_config {
         bool adaptive_window;
         uint32_t inflight_max;
         uint32_t user_requests_per_s;
+
+        /* How long a shardhost serves requests, or applies entries, before its event loop processes
+         * frames and timers again. It has no configuration key, and only tests change it. */
+        uint64_t time_slice_us;
     } limits;
     struct {
         uint64_t history_bytes;

@@ -44,8 +44,9 @@ struct nk_worker {
     const struct nk_worker_ops *ops;
     void *ctx;
 
-    /* The number of threads in the background lane, or 0 if it is unknown. */
+    /* The numbers of threads in the background lane and in the read lane, or 0 if unknown. */
     unsigned background_threads;
+    unsigned read_threads;
 };
 
 NK_MUST_CHECK static inline enum nk_err nk_worker_submit(const struct nk_worker *worker,

@@ -173,8 +173,8 @@ static void wake_loop(void *ctx)
 struct nk_worker env_posix_worker(struct env_posix_worker *worker)
 {
     static const struct nk_worker_ops ops = {submit_job, wake_loop};
-    unsigned threads = worker->lanes[NK_LANE_BACKGROUND].thread_count;
-    return (struct nk_worker){&ops, worker, threads};
+    return (struct nk_worker){&ops, worker, worker->lanes[NK_LANE_BACKGROUND].thread_count,
+                              worker->lanes[NK_LANE_READ].thread_count};
 }
 
 /* ---- Event loop interface ---- */

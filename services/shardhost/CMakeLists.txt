@@ -39,7 +39,7 @@ nk_library(shardhost LAYER 8
       replica/log_clock.c replica/missed_writes.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c
       replica/scan_snapshots.c replica/shard_condition.c replica/status.c replica/step.c
-      replica/table_read.c replica/turns.c replica/warming.c replica/work_queues.c
+      replica/scheduler.c replica/table_read.c replica/warming.c replica/work_queues.c
       replica/write_response.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/membership.c membership/peer_addresses.c

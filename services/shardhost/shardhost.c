@@ -74,6 +74,7 @@
 #include "services/shardhost/repair/rebuild.h"
 #include "services/shardhost/repair/release_check.h"
 #include "services/shardhost/replica/scan_snapshots.h"
+#include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/repair/set_aside.h"
 #include "services/shardhost/replica/warming.h"
 
@@ -202,6 +203,14 @@ static uint64_t run_snapshots(struct host *host)
     return UINT64_MAX;
 }
 
+/* Returns whether any waiting request was served. The queues of the tenants come first, because
+ * they leave the capacity for writes to a native backlog that has used less. */
+static bool resume_requests(struct host *host)
+{
+    bool resumed = dispatch_resume_tenants(host);
+    return write_resume(host, operation_serve) || resumed;
+}
+
 /* Processes the results of the last group commit, and starts the next one with the records that are
  * staged as a result. Returns the time at which it must be called again. */
 static uint64_t advance_replicas(struct host *host)
@@ -213,12 +222,12 @@ static uint64_t advance_replicas(struct host *host)
         next_us = registry_leader_tick(host);
         dispatch_resume(host);
         scan_resume(host);
-        (void)write_resume(host, operation_serve);
+        (void)resume_requests(host);
         commit_records_tick(host);
         group_commit_begin(host->group_commit);
 
         /* Starting a group commit frees capacity for deferred writes. */
-    } while (notify_durable_replicas(host) || write_resume(host, operation_serve));
+    } while (notify_durable_replicas(host) || resume_requests(host));
     return next_us;
 }
 
@@ -400,6 +409,10 @@ static const struct module modules[] = {
      .close = commit_records_close},
     {.open = registry_leader_open, .close = registry_leader_close},
     {.open = scan_open, .deadline = scan_next_us, .close = scan_close},
+    {.open = scheduler_open,
+     .tick = scheduler_tick,
+     .deadline = dispatch_next_us,
+     .close = scheduler_close},
     {.open = write_open, .deadline = write_next_us, .close = write_close},
     {.open = keyspace_api_open,
      .tick = keyspace_api_tick,

@@ -179,7 +179,7 @@ void backup_ops_respond_read_point(const struct request *request)
     const Norikv__Internal__V1__ReadPointRequest *query = unpack_query(request);
     if (query == NULL || !query->find_keys || !replica_is_written(request->replica)) {
         reply_read_point(request, false);
-    } else if (table_read_begin(request, (struct nk_bytes){0}, find_keys_run, find_keys_done) !=
+    } else if (table_read_begin(request, (struct nk_bytes){0}, 1, find_keys_run, find_keys_done) !=
                NK_OK) {
         replies_add(host->replies, request->caller, NK_BUSY, "OVERLOADED", NULL);
     }

@@ -219,7 +219,7 @@ void comparison_ops_list_records(const struct request *request)
     nk_buf_clear(&host->scratch);
     nk_buf_append(&host->scratch, nk_bytes_of(&options, sizeof options));
     nk_buf_append(&host->scratch, nk_bytes_of_binary(list->start));
-    if (table_read_begin(request, nk_buf_bytes(&host->scratch), list_records_run,
+    if (table_read_begin(request, nk_buf_bytes(&host->scratch), 1, list_records_run,
                          list_records_done) != NK_OK) {
         replies_add(host->replies, request->caller, NK_BUSY, "OVERLOADED", NULL);
     }

@@ -21,13 +21,15 @@
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/operations.h"
 #include "services/shardhost/api/watch_poll.h"
+#include "services/shardhost/api/write.h"
+#include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/replica/warming.h"
 
 static void dispatch_request(struct host *host, struct caller caller,
                              const Norikv__Internal__V1__ShardRequest *request);
 static const char *gossiped_leader(const struct host *host, uint32_t id);
 static bool has_other_replicas(const struct host *host, uint32_t id);
-static void dispatch_to_replica(const struct request *request);
+static void schedule_request(const struct request *request);
 static void await_leader(const struct request *request);
 
 /* Returns the batch that the fragment in `frame` completes, allocated in `arena`. Returns NULL if
@@ -238,7 +240,7 @@ static void dispatch_request(struct host *host, struct caller caller,
         if (caller.is_client) {
             load_count_request(&accepted);
         }
-        dispatch_to_replica(&accepted);
+        schedule_request(&accepted);
     } else {
         replies_not_leader(host->replies, caller, leader);
     }
@@ -277,6 +279,18 @@ static void dispatch_to_replica(const struct request *request)
     }
 }
 
+/* The requests of operators and of other processes belong to no tenant, and do not wait. Neither do
+ * renewals, so that a busy tenant keeps its own leases. */
+static void schedule_request(const struct request *request)
+{
+    if ((request->caller.is_client || request_is_for_keyspace(request)) &&
+        !leases_is_renewal(request)) {
+        scheduler_serve(request, dispatch_to_replica);
+    } else {
+        dispatch_to_replica(request);
+    }
+}
+
 /* Queues a request until the replica's current or imminent election has finished. */
 static void await_leader(const struct request *request)
 {
@@ -303,8 +317,18 @@ void dispatch_resume(struct host *host)
     while ((pending = work_queues_first_resumable(host)) != NULL) {
         pending_resume(pending);
         if (pending->request.deadline_us > host_now_us(host)) {
-            dispatch_to_replica(&pending->request);
+            schedule_request(&pending->request);
         }
         pending_free(&host->pending, &pending);
     }
+}
+
+bool dispatch_resume_tenants(struct host *host)
+{
+    return scheduler_resume(host, write_can_proceed, dispatch_to_replica);
+}
+
+uint64_t dispatch_next_us(const struct host *host)
+{
+    return scheduler_has_work(host, write_can_proceed) ? 0 : UINT64_MAX;
 }

@@ -96,7 +96,7 @@ static void look_up_value(const struct request *get, struct nk_bytes key)
     enum nk_err err = kv_get(replica->kv, key, LSM_MEMORY, &value, &host->value);
     if (err != NK_WOULD_BLOCK) {
         complete_get(get, err, &value, nk_buf_bytes(&host->value));
-    } else if (table_read_begin(get, key, read_value_run, read_value_done) != NK_OK) {
+    } else if (table_read_begin(get, key, 1, read_value_run, read_value_done) != NK_OK) {
         read_reject(get, NK_BUSY, "OVERLOADED: too many pending disk reads");
     }
 }

@@ -15,13 +15,12 @@
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
-#include "services/shardhost/replica/turns.h"
 
 typedef Norikv__Internal__V1__KeyspaceWrite write_message;
 typedef Norikv__Internal__V1__KeyspaceRead read_message;
 
 struct keyspace_api {
-    /* No held poll or waiting request has to be resumed before this monotonic time. */
+    /* No held poll has to be resumed before this monotonic time. */
     uint64_t resume_us;
 };
 
@@ -57,9 +56,9 @@ static bool remove_values(write_message *request)
     return has_put;
 }
 
-/* Serves a write while the disks accept no puts, for the reason `err`. A transaction is proposed
- * with a flag that makes its puts fail, because only applying it shows whether it selects a put.
- * The values are removed, because they would only take up space in the log. */
+/* Serves a write while the disks or the quota allow no puts, for the reason `err`. A transaction is
+ * proposed with a flag that makes its puts fail, because only applying it shows whether it selects
+ * a put. The values are removed, because they would only take up space in the log. */
 static void serve_without_puts(const struct request *write, enum nk_err err, const char *message)
 {
     struct nk_arena *arena = &write->replica->host->decode;
@@ -85,52 +84,28 @@ static void serve_without_puts(const struct request *write, enum nk_err err, con
     }
 }
 
+/* Returns whether the puts of a transaction are known to fail. A new leader does not know that
+ * until it has applied the entries of earlier terms, which may have deleted the keyspace. */
+static bool is_above_quota(const struct request *write)
+{
+    struct replica *replica = write->replica;
+    return replica_applied(replica).term == replica->term &&
+           kv_txn_exceeds_quota(replica->kv, write->bytes);
+}
+
 void keyspace_api_serve_write(const struct request *write)
 {
     if (!admit_request(write) || leases_intercept_write(write)) {
         return;
     }
     const char *message = NULL;
-    enum nk_err err = disk_pressure_check_write(write->replica, true, &message);
+    enum nk_err err = is_above_quota(write)
+                          ? NK_NO_SPACE
+                          : disk_pressure_check_write(write->replica, true, &message);
     if (err == NK_OK) {
         write_serve(write);
     } else {
         serve_without_puts(write, err, message);
-    }
-}
-
-/* ---- Turns ---- */
-
-/* Must be called when a turn of the replica may have ended. */
-static void schedule_turns(struct replica *replica)
-{
-    if (!nk_list_empty(&replica->requests.awaiting_turn)) {
-        replica->host->keyspace_api->resume_us = 0;
-    }
-}
-
-static struct pending *find_free_turn(struct replica *replica)
-{
-    NK_LIST_FOR_EACH (struct pending, pending, &replica->requests.awaiting_turn, link) {
-        if (turn_is_free(&pending->request, pending->keyspace_bit)) {
-            return pending;
-        }
-    }
-    return NULL;
-}
-
-/* Serves the waiting requests whose turn is free. A keyspace can have several such requests,
- * because a request that fails does not take its turn. */
-static void serve_turns(struct replica *replica)
-{
-    struct pending *pending;
-    while ((pending = find_free_turn(replica)) != NULL) {
-        pending_resume(pending);
-        if (pending->request.deadline_us > host_now_us(replica->host)) {
-            (request_is_write(&pending->request) ? write_serve
-                                                 : keyspace_api_serve_read)(&pending->request);
-        }
-        pending_free(&replica->host->pending, &pending);
     }
 }
 
@@ -168,7 +143,6 @@ static bool hold_poll(const struct request *poll, struct kv_query *query, raft_i
  * the list. */
 void keyspace_api_observe(struct replica *replica)
 {
-    schedule_turns(replica);
     uint64_t changed = kv_take_changed_keyspaces(replica->kv);
     if (changed == 0) {
         return;
@@ -192,7 +166,6 @@ uint64_t keyspace_api_tick(struct host *host)
     }
     api->resume_us = UINT64_MAX;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_POLLS) {
-        serve_turns(replica);
         NK_LIST_FOR_EACH_SAFE (struct pending, poll, &replica->requests.awaiting_events, link) {
             if (poll->resume_us <= host->tick_us || host->stopping) {
                 replica_resume_read(replica, poll);
@@ -200,9 +173,7 @@ uint64_t keyspace_api_tick(struct host *host)
                 api->resume_us = nk_min_u64(api->resume_us, poll->resume_us);
             }
         }
-        work_queue_set(replica, WORK_POLLS,
-                       !nk_list_empty(&replica->requests.awaiting_events) ||
-                           !nk_list_empty(&replica->requests.awaiting_turn));
+        work_queue_set(replica, WORK_POLLS, !nk_list_empty(&replica->requests.awaiting_events));
     }
     return UINT64_MAX;
 }
@@ -226,28 +197,39 @@ static void complete_query(const struct request *read, struct kv_query *query, r
     }
 }
 
+/* Lookups hold no slot, so their completed responses must not exceed the caller's limit. */
 static void query_slice_run(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     read->err = kv_query_run(read->query, &read->reader, LSM_DISK);
+    if (read->err == NK_OK && read->response_bytes_max != 0 && kv_query_is_lookup(read->query)) {
+        size_t bytes = protobuf_c_message_get_packed_size(&kv_query_response(read->query)->base);
+        if (bytes > read->response_bytes_max) {
+            read->discarded_bytes = bytes;
+            kv_query_close(&read->query);
+        }
+    }
 }
 
-/* A query that has been canceled or has expired gets no further slice. */
+/* A query that has been canceled or has expired gets no further slice. Neither does a query whose
+ * shard has been closed for a restore, which may have deleted its records. */
 static void query_slice_done(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
-    const struct nk_worker *worker = &read->replica->host->env->worker;
-    if (read->err == NK_WOULD_BLOCK && read->pending != NULL &&
-        nk_worker_submit(worker, NK_LANE_READ, job) == NK_OK) {
-        return;
+    struct host *host = read->replica->host;
+    const char *message = too_many_reads_text;
+    enum nk_err err = NK_OK;
+    if (read->err == NK_WOULD_BLOCK && read->pending != NULL) {
+        err = replica_check_open(read->replica, &message);
+        if (err == NK_OK && (err = table_read_continue(read)) == NK_OK) {
+            return;
+        }
     }
-    uint64_t costly_bit = kv_query_costly_bit(read->query);
-    NK_ASSERT((read->replica->turns.reading & costly_bit) == costly_bit);
-    read->replica->turns.reading &= ~costly_bit;
-    schedule_turns(read->replica);
     const struct request *request = table_read_request(read);
-    if (request != NULL && read->err == NK_WOULD_BLOCK) {
-        read_reject(request, NK_BUSY, too_many_reads_text);
+    if (request != NULL && err != NK_OK) {
+        read_reject(request, err, message);
+    } else if (request != NULL && read->discarded_bytes > 0) {
+        replies_withhold(host->replies, request->caller, read->discarded_bytes);
     } else if (request != NULL) {
         complete_query(request, read->query, lsm_snapshot_index(read->reader.snapshot), read->err);
     }
@@ -257,23 +239,19 @@ static void query_slice_done(struct nk_job *job)
 /* Sets *query to NULL if a worker takes it over. */
 static void run_query(const struct request *read, struct kv_query **query)
 {
-    struct kv_reader reader;
-    kv_reader_acquire(read->replica->kv, &reader);
-    raft_index index = lsm_snapshot_index(reader.snapshot);
-    enum nk_err err = kv_query_run(*query, &reader, LSM_MEMORY);
-    kv_reader_release(&reader);
-    if (err != NK_WOULD_BLOCK) {
-        complete_query(read, *query, index, err);
-        return;
+    /* A query that has waited for a slot has already failed on the event loop. */
+    if (!request_has_awaited(read, SCHEDULER_SLOT)) {
+        struct kv_reader reader;
+        kv_reader_acquire(read->replica->kv, &reader);
+        raft_index index = lsm_snapshot_index(reader.snapshot);
+        enum nk_err err = kv_query_run(*query, &reader, LSM_MEMORY);
+        kv_reader_release(&reader);
+        if (err != NK_WOULD_BLOCK) {
+            complete_query(read, *query, index, err);
+            return;
+        }
     }
-    uint64_t costly_bit = kv_query_costly_bit(*query);
-    if (!turn_await(read, costly_bit)) {
-        return;
-    }
-    if (table_read_begin_query(read, query, query_slice_run, query_slice_done) == NK_OK) {
-        NK_ASSERT((read->replica->turns.reading & costly_bit) == 0);
-        read->replica->turns.reading |= costly_bit;
-    } else {
+    if (table_read_begin_query(read, query, query_slice_run, query_slice_done) != NK_OK) {
         read_reject(read, NK_BUSY, too_many_reads_text);
     }
 }

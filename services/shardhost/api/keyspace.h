@@ -18,8 +18,7 @@ void keyspace_api_serve_read(const struct request *read);
  * applied entries. */
 void keyspace_api_observe(struct replica *replica);
 
-/* Serves the requests whose turn has come. Resumes the polls that have waited long enough, and all
- * polls during a shutdown. */
+/* Resumes the polls that have waited long enough, and all polls during a shutdown. */
 uint64_t keyspace_api_tick(struct host *host);
 
 /* Returns the monotonic time at which keyspace_api_tick must be called, or UINT64_MAX. */

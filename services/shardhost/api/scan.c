@@ -16,15 +16,11 @@
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/scan_shards.h"
+#include "services/shardhost/replica/scheduler.h"
 
 /* The number of accepted scans, and the total number of shards that they may list. */
 #define SCANS_MAX          ((size_t)4096)
 #define SCAN_SHARDS_MAX    ((size_t)1 << 20)
-
-/* The scans that hold snapshots divide memory.scan_bytes among their iterators. As many scans run
- * as can have ITERATOR_BYTES_MAX each, but at least RUNNING_MIN. */
-#define RUNNING_MIN        ((size_t)4)
-#define ITERATOR_BYTES_MAX ((size_t)(16 * NK_MIB))
 
 /* The work of a slice and of a page, in the units of kv_scan_run. A slice takes about a millisecond
  * if its blocks are cached. */
@@ -66,12 +62,13 @@ struct scan {
     struct scan_shards *shards;
     size_t shard_count;
 
-    /* The remaining fields are valid while the scan is running. The worker uses only `merge` and
-     * `err`. */
+    /* The remaining fields are valid while the scan is running. The worker uses only `merge`,
+     * `err`, `slice_us` and the host's clock. */
     struct nk_job job;
     enum nk_lane lane;
     struct kv_scan *merge;
     enum nk_err err;
+    uint64_t slice_us;
 };
 
 struct scans {
@@ -85,8 +82,7 @@ struct scans {
     size_t count;
     size_t shard_count;
 
-    /* The number of running scans, and the number of those that read a later page. */
-    size_t running_count;
+    /* The number of running scans that read a later page. */
     size_t continued_count;
 
     /* Set while a slice is in the read lane. Scans use at most one thread of that lane. */
@@ -99,9 +95,9 @@ struct scans {
 
 static void submit_slice(struct scan *scan);
 
-static size_t running_max(const struct host *host)
+static struct tenant *native_tenant(struct host *host)
 {
-    return nk_max_size(host->config->memory.scan_bytes / ITERATOR_BYTES_MAX, RUNNING_MIN);
+    return scheduler_tenant(host, (struct nk_bytes){0});
 }
 
 static void free_scan(struct scan *scan)
@@ -174,7 +170,7 @@ static void respond_with_page(const struct scan *scan)
 static void finish_merge(struct scan *scan)
 {
     struct host *host = scan->host;
-    host->scans->running_count--;
+    scheduler_release_slot(host, native_tenant(host));
     host->scans->continued_count -= scan->options.continued;
     bool valid = scan_shards_release(scan->shards, scan->merge, scan->err);
     if (is_abandoned(scan, host_now_us(host)) ||
@@ -198,7 +194,9 @@ static void finish_merge(struct scan *scan)
 static void run_slice(struct nk_job *job)
 {
     struct scan *scan = NK_CONTAINER_OF(job, struct scan, job);
+    uint64_t started_us = host_now_us(scan->host);
     scan->err = kv_scan_run(scan->merge, SLICE_WORK);
+    scan->slice_us = host_now_us(scan->host) - started_us;
 }
 
 static void handle_slice_done(struct nk_job *job)
@@ -206,6 +204,7 @@ static void handle_slice_done(struct nk_job *job)
     struct scan *scan = NK_CONTAINER_OF(job, struct scan, job);
     struct host *host = scan->host;
     job_counter_end(&host->jobs);
+    tenant_charge(native_tenant(host), scan->slice_us);
     if (scan->lane == NK_LANE_READ) {
         host->scans->read_lane_in_use = false;
     }
@@ -233,7 +232,7 @@ static void start_merge(struct scan *scan)
 {
     struct scans *scans = scan->host->scans;
     nk_list_remove(&scan->link);
-    scans->running_count++;
+    scheduler_take_slot(scan->host, native_tenant(scan->host));
     scans->continued_count += scan->options.continued;
     kv_scan_open(&scan->options, scan->shard_count, &scan->merge);
     scan_shards_acquire(scan->shards, scan->merge);
@@ -254,10 +253,10 @@ static void start_merge(struct scan *scan)
  * every small listing. */
 static bool has_free_slot(const struct scan *scan)
 {
-    const struct scans *scans = scan->host->scans;
-    size_t slot_count = running_max(scan->host);
-    return scans->running_count < slot_count &&
-           (!scan->options.continued || scans->continued_count < slot_count - 1);
+    const struct host *host = scan->host;
+    return scheduler_has_free_slot(host) &&
+           (!scan->options.continued ||
+            host->scans->continued_count < scheduler_slot_count(host) - 1);
 }
 
 /* Starts or ends a waiting scan if possible, and adds a started scan to *started_shards. Returns
@@ -277,7 +276,8 @@ static uint64_t resume_scan(struct scan *scan, uint64_t now_us, size_t *started_
     if (!ready || !has_free_slot(scan)) {
         return request->deadline_us;
     }
-    if (*started_shards >= STARTED_SHARDS_MAX) {
+    if (*started_shards >= STARTED_SHARDS_MAX ||
+        scheduler_slot_is_wanted(scan->host, native_tenant(scan->host))) {
         return 0;
     }
     *started_shards += nk_max_size(scan->shard_count, START_SHARDS_MIN);
@@ -347,7 +347,7 @@ static void set_options(struct scan *scan, const scan_request *message)
         .items_max = nk_min_size(message->items_max, NK_SCAN_ITEMS_MAX),
         .bytes_max = nk_min_size(message->bytes_max, NK_SCAN_PAGE_BYTES),
         .work_max = PAGE_WORK,
-        .iterator_bytes_max = host->config->memory.scan_bytes / running_max(host),
+        .iterator_bytes_max = host->config->memory.scan_bytes / scheduler_slot_count(host),
         .probed_runs_max = message->continued ? 0 : PROBED_RUNS_MAX,
     };
 }

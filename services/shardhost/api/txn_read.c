@@ -230,7 +230,8 @@ static void read_keys(const struct request *txn, const Norikv__V1__TxnRequest *r
                                    txn->caller.response_bytes_max, &values, &discarded_bytes);
     if (err != NK_WOULD_BLOCK) {
         complete_txn_read(txn, err, nk_buf_bytes(&values), discarded_bytes);
-    } else if (table_read_begin(txn, nk_buf_bytes(&plan), txn_read_run, txn_read_done) != NK_OK) {
+    } else if (table_read_begin(txn, nk_buf_bytes(&plan), request->n_ops, txn_read_run,
+                                txn_read_done) != NK_OK) {
         read_reject(txn, NK_BUSY, "OVERLOADED: too many pending disk reads");
     }
     nk_buf_deinit(&values);

@@ -18,8 +18,8 @@
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/replica/disk_pressure.h"
+#include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/replica/table_read.h"
-#include "services/shardhost/replica/turns.h"
 #include "common/base/alloc.h"
 
 /* How far writes may run ahead of the LSM rate limit. Throttled writes resume at half of this
@@ -53,34 +53,57 @@ struct write {
     /* The size of the new writes that may still overtake the deferred ones. */
     size_t overtaking_bytes;
 
-    /* The time at which the LSM trees accept the next write, or UINT64_MAX if it is unknown. */
+    /* The time at which the LSM trees accept the next write. It is in the past if it is unknown. */
     uint64_t throttled_until_us;
 };
 
 static enum nk_err check_write_admission(const struct request *write, const char **out_message);
 static bool host_accepts_write(struct host *host);
 static bool shard_accepts_write(const struct replica *replica);
-static void defer_write(const struct request *write,
-                        void (*enqueue)(const struct request *write, uint64_t reject_us));
+static void defer_write(const struct request *write, void (*enqueue)(const struct request *write));
 static void reject_deferred_writes(struct host *host);
 static bool resume_writes_with_space(struct host *host, void (*serve)(const struct request *write));
 static void propose_write(const struct request *write);
 static void prefetch_blocks(const struct request *write, struct nk_bytes keys);
 
-/* Returns whether a new write need not wait for the host. Each resumed write lets new writes of
- * half its size overtake the deferred ones, so that small writes, such as lock renewals, do not
- * wait for the many large values of a bulk load. */
-static bool host_admits_new_write(const struct request *write)
+/* Returns whether a new write may overtake the deferred writes. Each resumed write lets new writes
+ * of half its size do so, so that small writes, such as lock renewals, do not wait for the many
+ * large values of a bulk load. */
+static bool overtake_backlog(const struct request *write)
 {
-    struct host *host = write->replica->host;
-    if (!host->write->backlogged) {
-        return nk_list_empty(&write->replica->requests.deferred) && host_accepts_write(host);
-    }
-    if (write->bytes.size > host->write->overtaking_bytes) {
+    struct write *state = write->replica->host->write;
+    if (!state->backlogged || write->bytes.size > state->overtaking_bytes) {
         return false;
     }
-    host->write->overtaking_bytes -= write->bytes.size;
+    state->overtaking_bytes -= write->bytes.size;
     return true;
+}
+
+/* Returns whether a write need not wait for the host. The deferred writes are those of the native
+ * tenant, so a keyspace that has used less goes ahead of them. */
+static bool host_admits_write(const struct request *write)
+{
+    struct host *host = write->replica->host;
+    bool is_next =
+        request_is_for_keyspace(write)
+            ? !host->write->backlogged ||
+                  tenant_precedes(scheduler_tenant_of(write),
+                                  scheduler_tenant(host, (struct nk_bytes){0}))
+            : !host->write->backlogged && nk_list_empty(&write->replica->requests.deferred);
+    return is_next && host_accepts_write(host);
+}
+
+static bool shard_admits_write(const struct request *write)
+{
+    return shard_accepts_write(write->replica) &&
+           (!request_is_for_keyspace(write) || scheduler_admits(write, SCHEDULER_LOG));
+}
+
+bool write_can_proceed(const struct request *write)
+{
+    const char *message;
+    return check_write_admission(write, &message) != NK_OK ||
+           (shard_admits_write(write) && host_admits_write(write));
 }
 
 static void reject_write(const struct request *write, enum nk_err err, const char *message)
@@ -96,8 +119,10 @@ void write_serve(const struct request *write)
         write_await_space(write);
     } else if (err != NK_OK) {
         reject_write(write, err, message);
-    } else if (shard_accepts_write(write->replica) && host_admits_new_write(write)) {
+    } else if (shard_admits_write(write) && (host_admits_write(write) || overtake_backlog(write))) {
         propose_write(write);
+    } else if (request_is_for_keyspace(write)) {
+        scheduler_enqueue(write, SCHEDULER_LOG);
     } else {
         defer_write(write, replica_defer_write);
     }
@@ -116,7 +141,6 @@ void write_await_space(const struct request *write)
 bool write_resume(struct host *host, void (*serve)(const struct request *write))
 {
     reject_deferred_writes(host);
-    host->write->throttled_until_us = UINT64_MAX;
     bool resumed = resume_writes_with_space(host, serve);
 
     /* The replicas up to and including `blocked` cannot accept writes now. */
@@ -147,7 +171,10 @@ bool write_resume(struct host *host, void (*serve)(const struct request *write))
 uint64_t write_next_us(const struct host *host)
 {
     const struct nk_heap_node *first = nk_heap_peek(&host->pending.deferred);
-    return first != NULL ? nk_min_u64(first->order, host->write->throttled_until_us) : UINT64_MAX;
+    uint64_t accept_us = host->write->throttled_until_us;
+    return first != NULL
+               ? nk_min_u64(first->order, accept_us > host->tick_us ? accept_us : UINT64_MAX)
+               : UINT64_MAX;
 }
 
 static enum kv_op op_of(const struct request *write)
@@ -253,8 +280,7 @@ static bool host_accepts_write(struct host *host)
     struct write *write = host->write;
     write->throttled = wait_us > (write->throttled ? WRITE_AHEAD_US / 2 : WRITE_AHEAD_US);
     if (write->throttled) {
-        write->throttled_until_us =
-            nk_min_u64(write->throttled_until_us, now_us + wait_us - WRITE_AHEAD_US / 2);
+        write->throttled_until_us = now_us + wait_us - WRITE_AHEAD_US / 2;
     }
     return !write->throttled;
 }
@@ -268,15 +294,17 @@ static bool shard_accepts_write(const struct replica *replica)
 
 /* ---- Deferred writes ---- */
 
-static void defer_write(const struct request *write,
-                        void (*enqueue)(const struct request *write, uint64_t reject_us))
+static void defer_write(const struct request *write, void (*enqueue)(const struct request *write))
 {
     struct host *host = write->replica->host;
-    if (host->pending.count >= NK_DEFER_REQUESTS_MAX ||
-        host_bytes(host) >= host->config->memory.pending_bytes / NK_DEFER_DIVISOR) {
+
+    /* The queues of the tenants have their own limit. */
+    struct scheduler_backlog queued = scheduler_backlog(host);
+    if (host->pending.count - queued.count >= NK_DEFER_REQUESTS_MAX ||
+        host_bytes(host) - queued.bytes >= host->config->memory.pending_bytes / NK_DEFER_DIVISOR) {
         reject_write(write, NK_BUSY, "OVERLOADED: too many pending writes");
     } else {
-        enqueue(write, write->deadline_us - (write->deadline_us - write->received_us) / 4);
+        enqueue(write);
     }
 }
 
@@ -327,7 +355,7 @@ static void reject_inadmissible_writes(struct replica *replica)
     }
 }
 
-/* Rejects the deferred writes that can no longer succeed in time. */
+/* Rejects the deferred writes and the queued requests that can no longer succeed in time. */
 static void reject_deferred_writes(struct host *host)
 {
     const char *message;
@@ -347,8 +375,9 @@ static void reject_deferred_writes(struct host *host)
                          "the shard's leadership is being transferred");
         } else {
             reject_write(&pending->request, NK_BUSY,
-                         pending->awaits_space
-                             ? DISK_PRESSURE_WAITING_TEXT
+                         pending->awaits_space ? DISK_PRESSURE_WAITING_TEXT
+                         : pending->queue != NULL
+                             ? "OVERLOADED: the shardhost cannot keep up with this tenant"
                              : "OVERLOADED: the disk cannot keep up with the write rate");
         }
         pending_free(&host->pending, &pending);
@@ -422,14 +451,14 @@ static void propose_write(const struct request *write)
         return;
     }
     if (!admit_touches(write, &decoded) ||
-        !retry_window_admit(write, decoded.retry_until_ms, &stamp) ||
-        !turn_await(write, decoded.costly_bit)) {
+        !retry_window_admit(write, decoded.retry_until_ms, &stamp)) {
         return;
     }
+    size_t record_count = kv_record_bound(replica->kv, &decoded);
     raft_index index;
     enum nk_err err = replica_propose(write, &decoded, &stamp, &index);
     if (err == NK_OK) {
-        turn_take_for_write(replica, decoded.costly_bit, index);
+        scheduler_add_entry(write, index, record_count);
     } else {
         /* The caller has already checked that the shard has capacity for the entry. */
         NK_ASSERT(err != NK_BUSY);
@@ -469,7 +498,8 @@ static void write_prefetch_done(struct nk_job *job)
 
 static void prefetch_blocks(const struct request *write, struct nk_bytes keys)
 {
-    enum nk_err err = table_read_begin(write, keys, write_prefetch_run, write_prefetch_done);
+    enum nk_err err = table_read_begin(write, keys, kv_key_list_count(keys), write_prefetch_run,
+                                       write_prefetch_done);
     if (err != NK_OK) {
         reject_write(write, err, "OVERLOADED: too many pending disk reads");
     }

@@ -13,7 +13,8 @@
  *
  * The deferred writes of a shard are proposed in arrival order. Shards are served round-robin, so a
  * slow shard does not delay the others. New writes can overtake the deferred writes if they are
- * much smaller. Gets are never deferred.
+ * much smaller. Gets are never deferred. A write to a keyspace waits in the queue of its tenant
+ * instead (scheduler.h), unless it waits for disk space.
  *
  * A deferred write has had no effect yet. It is rejected with NK_BUSY when only a quarter of its
  * timeout remains, because committing also takes time. It is rejected immediately if the host shuts
@@ -27,6 +28,9 @@
 
 /* Executes a write on the shard's leader. The response may be sent after the function returns. */
 void write_serve(const struct request *write);
+
+/* Returns whether write_serve would propose or reject a write, instead of deferring it. */
+bool write_can_proceed(const struct request *write);
 
 /* Defers a write for which disk_pressure_check_write has returned NK_BUSY. When that result
  * changes, write_resume serves the write again. */

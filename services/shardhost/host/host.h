@@ -190,6 +190,7 @@ struct host {
     struct replica_repair *replica_repair;
     struct scan_snapshots *scan_snapshots;
     struct scans *scans;
+    struct scheduler *scheduler;
     struct scrub *scrub;
     struct set_aside *set_aside;
     struct shutdown *shutdown;

@@ -299,6 +299,13 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_counter(registry, "shardhost_space_waits_total",
                         "Total number of writes that waited for disk space to be reclaimed.",
                         &metrics->space_waits);
+    nk_registry_counter(registry, "shardhost_tenant_waits_total",
+                        "Total number of times that a request waited in the queue of its tenant.",
+                        &metrics->tenant_waits);
+    nk_registry_counter(
+        registry, "shardhost_tenant_rejections_total",
+        "Total number of requests rejected because the queues of the tenants were full.",
+        &metrics->tenant_rejections);
     nk_registry_gauge(
         registry, "kv_keys_estimated",
         "Estimated number of keys in the replicas hosted by this process. The estimate may include "

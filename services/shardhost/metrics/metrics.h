@@ -44,6 +44,8 @@ struct metrics {
     struct nk_gauge disk_pinned_bytes;
     struct nk_counter space_yields;
     struct nk_counter space_waits;
+    struct nk_counter tenant_waits;
+    struct nk_counter tenant_rejections;
     struct nk_gauge disk_stalled;
     struct nk_gauge penalty;
     struct nk_gauge election_backoff_us;

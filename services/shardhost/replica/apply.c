@@ -11,6 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "services/shardhost/replica/commit_records.h"
+#include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/replica/warming.h"
 #include "services/shardhost/replica/write_response.h"
 
@@ -19,10 +20,6 @@
  * their entries are applied. */
 #define LOOKAHEAD_ENTRIES_MAX ((size_t)63)
 #define LOOKAHEAD_KEYS_MAX    ((size_t)256)
-
-/* The time after which apply_run returns, so that the event loop can process frames and timers. It
- * is checked between batches. */
-#define TIME_SLICE_US         (5 * NK_US_PER_MS)
 
 /* A batch ends early at this size, because one sweep, restore or transaction can change many
  * keys. The values that touches rewrite count toward it. */
@@ -44,16 +41,28 @@ struct apply {
 struct prefetch {
     struct nk_job job;
     struct replica *replica;
+    const struct nk_clock *clock;
     struct kv_reader reader;
     struct nk_buf needed_keys;
     struct nk_buf later_keys;
     struct nk_buf records;
     enum nk_err err;
+
+    /* The time that the worker has taken to copy the records. */
+    uint64_t duration_us;
+};
+
+/* The progress of apply_batch. */
+struct batch {
+    size_t rewritten_bytes;
+
+    /* The monotonic time at which the last entry was finished. */
+    uint64_t now_us;
 };
 
 static void apply_batch(struct replica *replica);
 static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry,
-                               size_t *rewritten_bytes);
+                               struct batch *batch);
 static void pause_applying(struct replica *replica, uint64_t retry_us);
 static void resume_applying(struct replica *replica);
 static void start_prefetch(struct replica *replica, const struct raft_entry *next, size_t count);
@@ -64,7 +73,7 @@ static void complete_waiting_requests(struct replica *replica, const struct raft
 void apply_run(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
-    uint64_t end_us = now_us + TIME_SLICE_US;
+    uint64_t end_us = now_us + host->config->limits.time_slice_us;
     if (now_us >= host->apply->retry_us) {
         host->apply->retry_us = UINT64_MAX;
         NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {
@@ -123,9 +132,10 @@ static void apply_batch(struct replica *replica)
     size_t done = 0;
     enum nk_err err = NK_OK;
     size_t bytes = 0;
-    size_t rewritten_bytes = 0;
-    while (done < count && bytes + rewritten_bytes < BATCH_BYTES_MAX &&
-           (err = apply_entry(replica, &entries[done], &rewritten_bytes)) == NK_OK) {
+    struct batch batch = {.now_us = started_us};
+    while (done < count && bytes + batch.rewritten_bytes < BATCH_BYTES_MAX &&
+           batch.now_us - started_us < host->config->limits.time_slice_us &&
+           (err = apply_entry(replica, &entries[done], &batch)) == NK_OK) {
         bytes += entries[done++].payload.size;
         if (kv_divergence(replica->kv).state == KV_DIVERGENCE_REBUILD &&
             replica->state == REPLICA_RUNNING) {
@@ -134,8 +144,9 @@ static void apply_batch(struct replica *replica)
         }
     }
     if (done > 0) {
-        replica->apply.rewrote_values = rewritten_bytes > BATCH_BYTES_MAX / 2;
-        replica->log.rewrite_bytes -= nk_min_size(replica->log.rewrite_bytes, rewritten_bytes);
+        replica->apply.rewrote_values = batch.rewritten_bytes > BATCH_BYTES_MAX / 2;
+        replica->log.rewrite_bytes -=
+            nk_min_size(replica->log.rewrite_bytes, batch.rewritten_bytes);
     }
     if (err == NK_WOULD_BLOCK) {
         start_prefetch(replica, &entries[done + 1],
@@ -158,7 +169,7 @@ static void apply_batch(struct replica *replica)
 }
 
 static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry,
-                               size_t *rewritten_bytes)
+                               struct batch *batch)
 {
     struct lsm_sequence version = {entry->term, entry->index};
     struct nk_bytes command =
@@ -170,13 +181,23 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     if (err == NK_OK && result.rewritten_bytes > 0) {
         /* The observer of the state machine sees neither touches nor writes to keyspaces. */
         replica->apply.last_write = version;
-        *rewritten_bytes += result.rewritten_bytes;
+        batch->rewritten_bytes += result.rewritten_bytes;
     }
     if (err == NK_OK) {
         log_configuration_change(replica, entry);
         commit_records_observe(replica, entry);
         complete_waiting_requests(replica, entry, &result);
         replica->host->hooks->entry_applied(replica, entry->index);
+    }
+    uint64_t started_us = batch->now_us;
+    batch->now_us = host_now_us(replica->host);
+    replica->apply.entry_us += batch->now_us - started_us;
+    if (err == NK_OK) {
+        if (replica->is_leader) {
+            tenant_charge_entry(scheduler_tenant(replica->host, result.keyspace_name),
+                                replica->apply.entry_us);
+        }
+        replica->apply.entry_us = 0;
     }
     return err;
 }
@@ -224,8 +245,10 @@ static void resume_applying(struct replica *replica)
 static void apply_prefetch_run(struct nk_job *job)
 {
     struct prefetch *prefetch = NK_CONTAINER_OF(job, struct prefetch, job);
+    uint64_t started_us = nk_mono_us(prefetch->clock);
     prefetch->err =
         kv_reader_copy(&prefetch->reader, nk_buf_bytes(&prefetch->needed_keys), &prefetch->records);
+    prefetch->duration_us = nk_mono_us(prefetch->clock) - started_us;
     if (prefetch->err == NK_OK) {
         prefetch->err = kv_reader_fetch(&prefetch->reader, nk_buf_bytes(&prefetch->later_keys));
     }
@@ -249,6 +272,7 @@ static void apply_prefetch_done(struct nk_job *job)
         /* The copies are current, because the replica has been paused since the job began. */
         kv_provide_records(replica->kv, &prefetch->records);
     }
+    replica->apply.entry_us += prefetch->duration_us;
     free_prefetch(prefetch);
     job_counter_end(&replica->host->jobs);
     replica->apply.fetching = false;
@@ -278,6 +302,7 @@ static void start_prefetch(struct replica *replica, const struct raft_entry *nex
     prefetch->job.run = apply_prefetch_run;
     prefetch->job.done = apply_prefetch_done;
     prefetch->replica = replica;
+    prefetch->clock = &host->env->clock;
     nk_buf_append(&prefetch->needed_keys, nk_buf_bytes(&host->prefetch_keys));
     kv_reader_acquire(replica->kv, &prefetch->reader);
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &prefetch->job) != NK_OK) {

@@ -10,6 +10,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/change_history.h"
+#include "services/shardhost/replica/scheduler.h"
 
 struct replica *replica_new(struct host *host, uint32_t shard)
 {
@@ -62,6 +63,7 @@ void replica_free(struct replica *replica)
     struct host *host = replica->host;
     host->hooks->replica_closing(replica);
     NK_ASSERT(replica->compaction.running_count == 0 && replica->readers.count == 0);
+    scheduler_take_requests(replica, &replica->requests.deferred);
     replica_expire_requests(replica, UINT64_MAX);
     work_queues_detach(replica);
     metrics_shard_close(&replica->metrics);

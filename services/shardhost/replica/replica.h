@@ -55,9 +55,6 @@ struct replica_requests {
 
     /* The polls that a leader holds until a keyspace changes. */
     struct nk_list awaiting_events;
-
-    /* The costly requests to keyspaces that are waiting (turns.h). */
-    struct nk_list awaiting_turn;
 };
 
 /* The follow-up work that the last Raft step requested. The pointers belong to Raft and are valid
@@ -130,6 +127,9 @@ struct replica_apply {
     bool paused;
     bool fetching;
 
+    /* The time that has been spent on the next entry so far, also by a worker. */
+    uint64_t entry_us;
+
     /* Whether the touches of the last batch have rewritten much data. */
     bool rewrote_values;
 
@@ -177,17 +177,6 @@ struct replica_leases {
 
     /* The times that the previous leader has handed over and that the table lacks, or NULL. */
     struct lease_handover *handover;
-};
-
-/* The state of turns.c. */
-struct replica_turns {
-    /* The bits of the keyspaces that have a costly read on a worker. */
-    uint64_t reading;
-
-    /* The bits of those that have proposed a costly write, and the entry of the latest one. */
-    uint64_t writing;
-    raft_term write_term;
-    raft_index write_index;
 };
 
 /* The state of peer_messages.c. */
@@ -532,7 +521,6 @@ struct replica {
     struct replica_scan_snapshots scan_snapshots;
     struct replica_keyspaces keyspaces;
     struct replica_leases leases;
-    struct replica_turns turns;
     struct replica_retention retention;
     struct replica_backup backup;
     struct replica_move_state move;
@@ -755,11 +743,11 @@ void replica_record_applied(struct replica *replica, raft_index index);
 /* ---- Waiting requests (requests.c) ---- */
 
 /* Queues a copy of a write that cannot be proposed yet, and adds the replica to WORK_PROPOSE. The
- * write is to be rejected if it is still waiting at the monotonic time `reject_us`. */
-void replica_defer_write(const struct request *write, uint64_t reject_us);
+ * write is to be rejected if it waits too long (pending_set_reject_time). */
+void replica_defer_write(const struct request *write);
 
 /* Queues a write like replica_defer_write, but in `awaiting_space` and WORK_SPACE. */
-void replica_await_space(const struct request *write, uint64_t reject_us);
+void replica_await_space(const struct request *write);
 
 /* Queues a copy of the request until the current or imminent election, or the current leader
  * transfer, has finished. */

@@ -3,6 +3,7 @@
 #include "services/shardhost/replica/replica_internal.h"
 
 #include "common/base/assert.h"
+#include "services/shardhost/replica/scheduler.h"
 
 static void fail_requests(struct replica *replica, struct nk_list *list);
 
@@ -15,12 +16,11 @@ void replica_init_requests(struct replica *replica)
     pending_queue_init(&replica->requests.awaiting_read_index);
     nk_list_init(&replica->requests.awaiting_tables);
     nk_list_init(&replica->requests.awaiting_events);
-    nk_list_init(&replica->requests.awaiting_turn);
 }
 
 /* ---- Waiting ---- */
 
-void replica_defer_write(const struct request *write, uint64_t reject_us)
+void replica_defer_write(const struct request *write)
 {
     struct replica *replica = write->replica;
     struct pending_table *table = &replica->host->pending;
@@ -29,17 +29,17 @@ void replica_defer_write(const struct request *write, uint64_t reject_us)
 
     /* A write that returns from prefetching has already waited, so it goes to the front. */
     pending_wait(table, write->blocks_prefetched ? deferred->next : deferred, pending);
-    pending_set_reject_time(table, pending, reject_us);
+    pending_set_reject_time(table, pending);
     work_queue_add(replica, WORK_PROPOSE);
 }
 
-void replica_await_space(const struct request *write, uint64_t reject_us)
+void replica_await_space(const struct request *write)
 {
     struct pending_table *table = &write->replica->host->pending;
     struct pending *pending = pending_new(table, write);
     pending->awaits_space = true;
     pending_wait(table, &write->replica->requests.awaiting_space, pending);
-    pending_set_reject_time(table, pending, reject_us);
+    pending_set_reject_time(table, pending);
     work_queue_add(write->replica, WORK_SPACE);
 }
 
@@ -127,8 +127,7 @@ void replica_reject_deferred_writes(struct replica *replica)
 {
     struct pending *pending;
     while ((pending = pending_first(&replica->requests.deferred)) != NULL ||
-           (pending = pending_first(&replica->requests.awaiting_space)) != NULL ||
-           (pending = pending_first(&replica->requests.awaiting_turn)) != NULL) {
+           (pending = pending_first(&replica->requests.awaiting_space)) != NULL) {
         replica_redirect_pending(replica, pending);
     }
 }
@@ -159,13 +158,13 @@ void replica_reject_request(const struct replica *replica, struct caller caller)
 
 void replica_fail_requests(struct replica *replica)
 {
+    scheduler_take_requests(replica, &replica->requests.deferred);
     fail_requests(replica, &replica->requests.deferred);
     fail_requests(replica, &replica->requests.awaiting_space);
     fail_requests(replica, &replica->requests.awaiting_leader);
     fail_requests(replica, &replica->requests.awaiting_read_index.list);
     fail_requests(replica, &replica->requests.awaiting_tables);
     fail_requests(replica, &replica->requests.awaiting_events);
-    fail_requests(replica, &replica->requests.awaiting_turn);
     fail_requests(replica, &replica->requests.awaiting_apply);
 }
 
@@ -205,7 +204,7 @@ void replica_expire_requests(struct replica *replica, uint64_t now_us)
         &replica->requests.deferred,        &replica->requests.awaiting_leader,
         &replica->requests.awaiting_apply,  &replica->requests.awaiting_read_index.list,
         &replica->requests.awaiting_tables, &replica->requests.awaiting_events,
-        &replica->requests.awaiting_turn,   &replica->requests.awaiting_space};
+        &replica->requests.awaiting_space};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);
     }

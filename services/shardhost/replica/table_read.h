@@ -1,9 +1,10 @@
 #pragma once
 
 /* Reads from a snapshot of the tables on a read worker, on behalf of one request. A copy of the
- * request waits in replica->requests.awaiting_tables, where it can expire or be canceled. */
+ * request waits in replica->requests.awaiting_tables, where it can expire or be canceled. The time
+ * on the worker is charged to the request's tenant. */
 
-#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/scheduler.h"
 
 struct table_read {
     struct nk_job job;
@@ -26,19 +27,33 @@ struct table_read {
 
     /* The query of a keyspace, or NULL. */
     struct kv_query *query;
+
+    /* The remaining fields are private. `key_count` is 0 if the read holds a slot. */
+    void (*run)(struct nk_job *job);
+    struct tenant *tenant;
+    size_t key_count;
+    const struct nk_clock *clock;
+    uint64_t duration_us;
 };
 
-/* Submits the read. `run` is called on the worker. `done` is then called on the event loop thread
- * and must call table_read_end. Returns NK_BUSY, with no effect, if the workers' queue is full. */
+/* Submits a read that looks up `key_count` keys. `run` is called on the worker. `done` is then
+ * called on the event loop thread and must call table_read_end. If the request's tenant has to wait
+ * for a worker, the request is queued instead (scheduler_enqueue). Returns NK_BUSY, with no effect,
+ * if the workers' queue is full. */
 NK_MUST_CHECK enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys,
-                                           void (*run)(struct nk_job *job),
+                                           size_t key_count, void (*run)(struct nk_job *job),
                                            void (*done)(struct nk_job *job));
 
-/* Works like table_read_begin, but takes ownership of *query and sets it to NULL. */
+/* Works like table_read_begin, but a query that is not a lookup needs a slot. Sets *query to NULL
+ * if it takes ownership of the query. */
 NK_MUST_CHECK enum nk_err table_read_begin_query(const struct request *request,
                                                  struct kv_query **query,
                                                  void (*run)(struct nk_job *job),
                                                  void (*done)(struct nk_job *job));
+
+/* Submits the next slice of a query from `done`, with a new snapshot. The replica must be running.
+ * Returns NK_BUSY if the workers' queue is full. */
+NK_MUST_CHECK enum nk_err table_read_continue(struct table_read *read);
 
 /* Removes the request from replica->requests.awaiting_tables and returns it, or returns NULL if it
  * has expired or was canceled. The request is valid until table_read_end. Must be called on the

@@ -42,8 +42,7 @@ enum work_queue {
     /* Replicas that have reserved disk space for a copy (copy_space_release_finished). */
     WORK_RESERVATION,
 
-    /* Replicas that may hold polls of keyspaces, or requests that await their turn
-     * (keyspace_api_tick). */
+    /* Replicas that may hold polls of keyspaces (keyspace_api_tick). */
     WORK_POLLS,
 
     /* Leaders of shards that have keyspaces (keyspace_review_tick). */

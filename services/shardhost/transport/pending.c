@@ -72,14 +72,28 @@ void pending_queue_init(struct pending_queue *queue)
 {
     nk_list_init(&queue->list);
     queue->count = 0;
+    queue->bytes = 0;
+}
+
+static void join_queue(struct pending_queue *queue, struct pending *pending)
+{
+    pending->queue = queue;
+    queue->count++;
+    queue->bytes += pending->request.bytes.size;
 }
 
 void pending_queue_append(struct pending_table *table, struct pending_queue *queue,
                           struct pending *pending)
 {
     pending_wait(table, &queue->list, pending);
-    pending->queue = queue;
-    queue->count++;
+    join_queue(queue, pending);
+}
+
+void pending_queue_prepend(struct pending_table *table, struct pending_queue *queue,
+                           struct pending *pending)
+{
+    pending_wait(table, queue->list.next, pending);
+    join_queue(queue, pending);
 }
 
 static void leave_wait_list(struct pending *pending)
@@ -87,6 +101,7 @@ static void leave_wait_list(struct pending *pending)
     nk_list_remove(&pending->link);
     if (pending->queue != NULL) {
         pending->queue->count--;
+        pending->queue->bytes -= pending->request.bytes.size;
         pending->queue = NULL;
     }
 }
@@ -108,10 +123,12 @@ void pending_clear_on_free(struct pending *pending, struct pending **reference)
     pending->reference = reference;
 }
 
-void pending_set_reject_time(struct pending_table *table, struct pending *write, uint64_t reject_us)
+void pending_set_reject_time(struct pending_table *table, struct pending *pending)
 {
-    write->defer.order = reject_us;
-    nk_heap_push(&table->deferred, &write->defer);
+    const struct request *request = &pending->request;
+    uint64_t timeout_us = request->deadline_us - request->received_us;
+    pending->defer.order = request->deadline_us - (request_is_write(request) ? timeout_us / 4 : 0);
+    nk_heap_push(&table->deferred, &pending->defer);
 }
 
 struct pending *pending_find(struct pending_table *table, struct caller caller)

@@ -30,7 +30,22 @@ struct request {
 
     /* Set for the renewal of a lease while it waits like a read, without a log entry. */
     bool is_memory_renewal;
+
+    /* Has bit i set if the request has waited for resource i of scheduler.h. */
+    unsigned awaited_resources;
 };
+
+static inline bool request_has_awaited(const struct request *request, unsigned resource)
+{
+    return (request->awaited_resources >> resource & 1) != 0;
+}
+
+static inline bool request_is_for_keyspace(const struct request *request)
+{
+    return request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE ||
+           request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_READ ||
+           request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_POLL;
+}
 
 static inline bool request_is_write(const struct request *request)
 {
@@ -45,11 +60,12 @@ static inline bool request_is_write(const struct request *request)
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
 }
 
-/* A wait list that counts its requests. Other modules may read the fields, but only pending.c
- * writes them. */
+/* A wait list that counts its requests and their bytes. Other modules may read the fields, but only
+ * pending.c writes them. */
 struct pending_queue {
     struct nk_list list;
     size_t count;
+    size_t bytes;
 };
 
 /* A waiting request. It is in at most one wait list at a time, through `link`. The replica sets the
@@ -73,8 +89,7 @@ struct pending {
     raft_term term;
 
     /* For a held poll, the monotonic time at which it is resumed, and kv_keyspace_bit of its
-     * keyspace. The bit is cleared when the keyspace changes. A request that awaits its turn also
-     * has a bit. */
+     * keyspace. The bit is cleared when the keyspace changes. */
     uint64_t resume_us;
     uint64_t keyspace_bit;
 
@@ -87,7 +102,7 @@ struct pending {
     /* The pointer that pending_free sets to NULL (pending_clear_on_free), or NULL. */
     struct pending **reference;
 
-    /* For a deferred write, its node in table->deferred, and whether it waits for disk space. */
+    /* The node in table->deferred, and whether the request waits for disk space. */
     struct nk_heap_node defer;
     bool awaits_space;
 
@@ -102,7 +117,8 @@ struct pending_table {
     size_t count;
     size_t bytes;
 
-    /* The deferred writes, ordered by the time at which they will be rejected. */
+    /* The deferred writes and the requests in the queues of the tenants, ordered by the time at
+     * which they will be rejected. */
     struct nk_heap deferred;
     struct nk_list buckets[PENDING_BUCKETS];
 };
@@ -123,9 +139,11 @@ void pending_resume(struct pending *pending);
 
 void pending_queue_init(struct pending_queue *queue);
 
-/* Appends a request to the queue and makes it cancelable, like pending_wait. */
+/* These functions add a request to the queue and make it cancelable, like pending_wait. */
 void pending_queue_append(struct pending_table *table, struct pending_queue *queue,
                           struct pending *pending);
+void pending_queue_prepend(struct pending_table *table, struct pending_queue *queue,
+                           struct pending *pending);
 
 /* Moves a request from its wait list, if any, to the position before `next`. This does not change
  * whether the request can be canceled. */
@@ -135,9 +153,9 @@ void pending_move(struct pending *pending, struct nk_list *next);
  * or was canceled. */
 void pending_clear_on_free(struct pending *pending, struct pending **reference);
 
-/* Sets the monotonic time at which a deferred write is to be rejected. */
-void pending_set_reject_time(struct pending_table *table, struct pending *write,
-                             uint64_t reject_us);
+/* Adds a request to table->deferred. A read is to be rejected at its deadline, and a write when
+ * only a quarter of its timeout remains, because committing also takes time. */
+void pending_set_reject_time(struct pending_table *table, struct pending *pending);
 
 /* Returns the cancelable request of `caller`, or NULL. */
 struct pending *pending_find(struct pending_table *table, struct caller caller);

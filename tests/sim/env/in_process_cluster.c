@@ -196,7 +196,7 @@ void sim_cluster_new(const struct sim_cluster_options *options, struct sim_clust
     nk_list_init(&cluster->frames);
     nk_mpsc_init(&cluster->jobs);
     if (cluster->options.worker.ops == NULL) {
-        cluster->options.worker = (struct nk_worker){&worker_ops, cluster, 1};
+        cluster->options.worker = (struct nk_worker){&worker_ops, cluster, 1, 1};
     }
     *out_cluster = cluster;
 }

@@ -110,7 +110,7 @@ static const struct nk_worker_ops worker_ops = {submit_job, request_tick};
 
 void sim_worker_attach(struct sim_process *process)
 {
-    process->env.worker = (struct nk_worker){&worker_ops, process, 2};
+    process->env.worker = (struct nk_worker){&worker_ops, process, 2, 2};
 }
 
 void sim_worker_drain(struct sim_process *process)

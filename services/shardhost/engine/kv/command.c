@@ -431,7 +431,6 @@ static void describe_request(const struct kv_command *command, struct kv_request
     out_request->has_touch = false;
     out_request->touch_ttl_ms = UINT64_MAX;
     out_request->retry_until_ms = command->retry_until_ms;
-    out_request->costly_bit = 0;
     out_request->command = command;
     out_request->key_count = command->op_count;
     NK_ASSERT(command->op_count <= NK_TXN_OPS_MAX);
@@ -449,9 +448,6 @@ static void describe_request(const struct kv_command *command, struct kv_request
     if (write != NULL) {
         out_request->key_count = 1;
         out_request->keys[0] = nk_bytes_of_binary(write->keyspace);
-        if (write->command_case == KEYSPACE_COMMAND(TXN) && keyspace_txn_is_costly(write->txn)) {
-            out_request->costly_bit = kv_keyspace_bit(out_request->keys[0]);
-        }
     }
 }
 

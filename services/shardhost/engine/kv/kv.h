@@ -182,10 +182,6 @@ struct kv_request {
      * leader enforces it and derives the stamp from it. */
     uint64_t retry_until_ms;
 
-    /* The keyspace's bit (kv_keyspace_bit) for a *costly* transaction, which can take far longer
-     * than its size suggests. Otherwise 0. */
-    uint64_t costly_bit;
-
     /* The decoded fields, which are private to the state machine. */
     const struct kv_command *command;
 
@@ -213,6 +209,10 @@ NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct 
  * apply. */
 NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, const struct kv_request *request,
                                       uint64_t time_ms, struct nk_buf *out_keys);
+
+/* Returns an approximate upper bound on the number of records that applying the request will read
+ * or write. Does not read from disk. */
+size_t kv_record_bound(struct kv *kv, const struct kv_request *request);
 
 /* Estimates the size of the values that the request's touches will rewrite, without reading from
  * disk. A value that is not in memory counts with the maximum size. Commands that have not been
@@ -314,6 +314,9 @@ struct kv_result {
     /* For a KV_OP_KEYSPACE command with NK_OK, the argument for kv_query_of_write. It is valid as
      * long as `ops`. */
     const struct keyspace_outcome *keyspace;
+
+    /* The name of that command's keyspace, which is valid equally long. Otherwise empty. */
+    struct nk_bytes keyspace_name;
 
     /* For an increment or a transaction that was evaluated, the result of each operation. `err` is
      * NK_CONFLICT if any operation failed. The array is valid until the next call to a state

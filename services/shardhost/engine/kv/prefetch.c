@@ -29,6 +29,13 @@ enum nk_err kv_prefetch(struct kv *kv, const struct kv_request *request, uint64_
     return out_keys->size > 0 ? NK_WOULD_BLOCK : NK_OK;
 }
 
+size_t kv_record_bound(struct kv *kv, const struct kv_request *request)
+{
+    const struct kv_command *command = request->command;
+    return command->keyspace != NULL ? keyspace_record_bound(kv, command->keyspace)
+                                     : command->op_count;
+}
+
 /* The total size of the values that a request touches, and the latest of their expiry times. */
 struct touched {
     size_t bytes;

@@ -202,6 +202,12 @@ static void configure_node(struct swarm *swarm, struct nk_config *config, uint64
     /* As on a real node, scans have much less memory than the write buffer. */
     config->memory.scan_bytes = config->lsm.write_buffer_total_bytes / 8;
 
+    /* A step takes one simulated microsecond, so only a tiny time slice makes requests wait in the
+     * queues of their tenants. */
+    if (swarm->scenario.world->seed % 2 == 0) {
+        config->limits.time_slice_us = 1;
+    }
+
     /* The corruption must find the counter in the tables. */
     if (swarm_has(swarm, FEATURE_DIVERGENCE)) {
         config->lsm.compression = NK_CONFIG_COMPRESSION_NONE;

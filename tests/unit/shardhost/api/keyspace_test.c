@@ -150,41 +150,6 @@ static const response_message *cluster_response(struct test_cluster *cluster, si
     return response_of(&cluster->hosts[at], id);
 }
 
-Test(shardhost_keyspace, costly_writes_take_turns_without_delaying_other_writes)
-{
-    struct test_cluster cluster;
-    test_cluster_open(&cluster);
-    struct test_host *leader = &cluster.hosts[0];
-    (void)cluster_response(&cluster, 0, send_write(leader, WRITE({.put = "a", .value = "1"})));
-    uint64_t ids[4];
-    for (size_t i = 0; i < 3; i++) {
-        ids[i] = send_write(leader, WRITE({.put = "a"}));
-    }
-    ids[3] = send_write(leader, WRITE({.put = "b", .value = "1"}));
-    test_cluster_run(&cluster, 500);
-    const char *results[] = {"3:", "5:", "6:", "4:"};
-    for (size_t i = 0; i < NK_COUNT_OF(ids); i++) {
-        cr_expect_str_eq(result_of(leader, ids[i]), results[i]);
-    }
-    test_cluster_close(&cluster);
-}
-
-Test(shardhost_keyspace, costly_reads_occupy_one_worker)
-{
-    struct test_host node;
-    open_cold_keyspace(&node);
-    uint64_t ids[3];
-    for (size_t i = 0; i < NK_COUNT_OF(ids); i++) {
-        ids[i] = send_read(&node, READ({.compare = "a", .end = "b", .value = "1"}));
-    }
-    test_host_tick(&node);
-    cr_expect_eq(fake_env_run_jobs(&node.fake), 1);
-    for (size_t i = 0; i < NK_COUNT_OF(ids); i++) {
-        cr_expect_str_eq(await_result(&node, ids[i]), "4: then");
-    }
-    test_host_close(&node);
-}
-
 Test(shardhost_keyspace, a_follower_redirects_the_stale_reads_of_version_0_11)
 {
     struct test_cluster cluster;

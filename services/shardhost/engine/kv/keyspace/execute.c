@@ -50,12 +50,7 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
 
     /* Any other command that changes something creates the keyspace. */
     meta->id = meta->id != 0 ? meta->id : plan->outcome.shard.last_id + 1;
-
-    /* The quota does not apply to a keyspace without keys whose history has been collected, because
-     * the deletions of its last revision can be collected only after another revision. */
-    bool can_shrink = meta->key_count > 0 || meta->collected < meta->revision;
-    plan->is_full = request->disk_full ||
-                    (request->quota_bytes != 0 && meta->bytes > request->quota_bytes && can_shrink);
+    plan->is_full = request->disk_full || keyspace_exceeds_quota(meta, request->quota_bytes);
     enum nk_err err = plan_update(plan, request);
     plan->changes_meta |= plan->batch.size > 0;
     return err;
@@ -200,6 +195,7 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     kv->expire_max_ms = nk_max_u64(kv->expire_max_ms, outcome->lease.deadline_ms);
     keyspace_report_leases(kv, version, outcome, batch);
     result->keyspace = outcome;
+    result->keyspace_name = nk_bytes_of_binary(request->keyspace);
     result->rewritten_bytes = batch.size;
     return NK_OK;
 }

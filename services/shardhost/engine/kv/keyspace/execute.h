@@ -22,6 +22,9 @@ uint64_t keyspace_outcome_hash(const struct keyspace_outcome *outcome);
 /* Appends the keys of the uncached records that a valid request will probably read. */
 void keyspace_prefetch(struct kv *kv, const write_message *request, struct nk_buf *out_keys);
 
+/* Implements kv_record_bound for a valid request. */
+size_t keyspace_record_bound(struct kv *kv, const write_message *request);
+
 /* Raises the revision floor above every revision that the shard may have issued, including those
  * that it has lost. `wall_ms` must come from the stamp of the command at `version`. The state
  * machine's wall clock time may be much earlier, because the state machine ignores a stamp whose

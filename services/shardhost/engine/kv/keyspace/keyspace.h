@@ -106,6 +106,10 @@ typedef void kv_lease_function(void *ctx, const struct kv_lease_report *report);
 NK_MUST_CHECK enum nk_err kv_reader_report_leases(const struct kv_reader *reader,
                                                   kv_lease_function *function, void *ctx);
 
+/* Returns whether a packed KeyspaceWrite is a transaction whose keyspace is above its quota.
+ * Returns false if that cannot be determined without reading from disk. */
+bool kv_txn_exceeds_quota(struct kv *kv, struct nk_bytes request);
+
 /* ---- Queries (query.c) ----
  *
  * A query builds the response to a request. It may be used by one thread at a time. */
@@ -120,17 +124,22 @@ void kv_query_close(struct kv_query **query);
 
 const Norikv__Internal__V1__KeyspaceRead *kv_query_request(const struct kv_query *query);
 
-/* Returns the keyspace's bit if the query has a step that cannot be sliced, and otherwise 0. */
-uint64_t kv_query_costly_bit(const struct kv_query *query);
+/* Returns whether the query reads the current value of a single key, which takes one call of
+ * kv_query_run with LSM_DISK. */
+bool kv_query_is_lookup(const struct kv_query *query);
 
 /* Performs a few milliseconds of work at most, unless a single step takes longer. Returns NK_OK if
  * the response is complete, or a read error. After NK_WOULD_BLOCK, the function must be called
- * again on a worker, with LSM_DISK.
+ * again on a worker, with LSM_DISK. An attempt with LSM_MEMORY then starts over.
  *
- * An attempt with LSM_MEMORY retains nothing of `reader`, and starts over if it fails. All calls
- * with LSM_DISK must have the same reader, which must outlive the query. */
+ * The query retains nothing of `reader`, so each call may have a newer snapshot of the shard. If
+ * the keyspace has been replaced or the history that the query needs has been collected, the
+ * response has the error COMPACTED. */
 NK_MUST_CHECK enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
                                        enum lsm_reach reach);
+
+/* Makes an unfinished query omit the pages of the ranges that it has not started. */
+void kv_query_end_early(struct kv_query *query);
 
 /* Returns a complete query with the response to the write that kv_apply has just applied. The
  * response has only the pages that could be read from memory. */

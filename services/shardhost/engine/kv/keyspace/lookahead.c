@@ -1,6 +1,10 @@
+/* Examines a request before it is proposed, without reading from disk. */
+
 #include "execute.h"
 
-#include "records.h"
+#include "proto/wire.h"
+
+#include "view.h"
 
 static void prefetch_head(struct kv *kv, uint64_t id, ProtobufCBinaryData key,
                           struct nk_buf *out_keys)
@@ -35,5 +39,104 @@ void keyspace_prefetch(struct kv *kv, const write_message *request, struct nk_bu
         } else if (op->op_case == KEYSPACE_OP(DELETE_RANGE)) {
             prefetch_head(kv, meta.id, op->delete_range->key, out_keys);
         }
+    }
+}
+
+/* ---- Quotas ---- */
+
+/* The field numbers of KeyspaceWrite. */
+enum { NAME_FIELD = 1, QUOTA_FIELD = 2, TXN_FIELD = 4 };
+
+bool kv_txn_exceeds_quota(struct kv *kv, struct nk_bytes request)
+{
+    struct nk_bytes name = {0};
+    uint64_t quota_bytes = 0;
+    bool is_txn = false;
+    struct wire_field field;
+    for (size_t position = 0; wire_next(request, &position, &field) == NK_OK;) {
+        name = field.number == NAME_FIELD && field.type == WIRE_BYTES ? field.bytes : name;
+        quota_bytes =
+            field.number == QUOTA_FIELD && field.type == WIRE_VARINT ? field.value : quota_bytes;
+        is_txn |= field.number == TXN_FIELD;
+    }
+    if (!is_txn || quota_bytes == 0) {
+        return false;
+    }
+    struct kv_reader reader;
+    kv_reader_acquire(kv, &reader);
+    struct keyspace_view view = {.reader = &reader, .reach = LSM_MEMORY};
+    bool exceeds = keyspace_view_select(&view, name) == NK_OK &&
+                   keyspace_exceeds_quota(&view.meta, quota_bytes);
+    keyspace_view_deinit(&view);
+    kv_reader_release(&reader);
+    return exceeds;
+}
+
+/* ---- Bounds on the work of a command ---- */
+
+/* Returns whether a comparison reads no more than its own size. A test for equality reads a value
+ * only if the operand has the same size. */
+static bool comparison_is_bounded(const Etcdserverpb__Compare *compare)
+{
+    return compare->range_end.len == 0 &&
+           (compare->target != ETCDSERVERPB__COMPARE__COMPARE_TARGET__VALUE ||
+            compare->result == ETCDSERVERPB__COMPARE__COMPARE_RESULT__EQUAL ||
+            compare->result == ETCDSERVERPB__COMPARE__COMPARE_RESULT__NOT_EQUAL);
+}
+
+/* Applying a transaction does not read its ranges, so they count like single keys. */
+static size_t bound_txn(const txn_message *txn)
+{
+    size_t count = txn->n_ops;
+    bool is_bounded = true;
+    for (size_t i = 0; i < txn->n_ops; i++) {
+        const op_message *op = txn->ops[i];
+        if (op->op_case == KEYSPACE_OP(CONDITION)) {
+            count += op->condition->n_compare;
+            for (size_t k = 0; k < op->condition->n_compare; k++) {
+                is_bounded &= comparison_is_bounded(op->condition->compare[k]);
+            }
+        } else if (op->op_case == KEYSPACE_OP(PUT)) {
+            is_bounded &= !op->put->ignore_value;
+        } else if (op->op_case == KEYSPACE_OP(DELETE_RANGE)) {
+            is_bounded &= op->delete_range->range_end.len == 0;
+        }
+    }
+    return is_bounded ? count : count + NK_KEYSPACE_READ_KEYS_MAX;
+}
+
+/* Counts the keys of the lease. The keys that unapplied entries attach to it have been counted with
+ * those entries, and can be deleted only once. */
+static size_t bound_revocation(struct kv *kv, const write_message *request)
+{
+    struct kv_reader reader;
+    kv_reader_acquire(kv, &reader);
+    struct keyspace_view view = {.reader = &reader, .reach = LSM_MEMORY};
+    enum nk_err err = keyspace_view_select(&view, nk_bytes_of_binary(request->keyspace));
+    struct keyspace_cursor cursor;
+    keyspace_open_attachments(&cursor, &view, request->revoke_lease, (struct nk_bytes){0});
+    while (err == NK_OK) {
+        err = keyspace_next_key(&cursor, &(struct nk_bytes){0});
+    }
+    err = keyspace_cursor_finish(&cursor, err);
+    keyspace_view_deinit(&view);
+    kv_reader_release(&reader);
+    return err == NK_OK ? view.work : NK_KEYSPACE_READ_KEYS_MAX;
+}
+
+size_t keyspace_record_bound(struct kv *kv, const write_message *request)
+{
+    switch (request->command_case) {
+    case KEYSPACE_COMMAND(TXN):
+        return bound_txn(request->txn);
+    case KEYSPACE_COMMAND(REVOKE_LEASE):
+        return bound_revocation(kv, request);
+    case KEYSPACE_COMMAND(CHUNK):
+        return request->chunk->n_kvs + request->chunk->n_lease_id;
+    case KEYSPACE_COMMAND(GRANT_LEASE):
+    case KEYSPACE_COMMAND(RENEW_LEASE):
+        return 1;
+    default:
+        return NK_KEYSPACE_READ_KEYS_MAX;
     }
 }

@@ -25,6 +25,7 @@ struct kv_query {
     size_t next_result;
     struct keyspace_range range;
     bool range_is_open;
+    bool ends_early;
 };
 
 static struct kv_query *new_query(void)
@@ -84,13 +85,20 @@ const read_message *kv_query_request(const struct kv_query *query)
     return query->request;
 }
 
-uint64_t kv_query_costly_bit(const struct kv_query *query)
+bool kv_query_is_lookup(const struct kv_query *query)
 {
     const read_message *request = query->request;
-    bool is_costly =
-        request->query_case == KEYSPACE_QUERY(LIST_LEASES) ||
-        (request->query_case == KEYSPACE_QUERY(TXN) && keyspace_txn_is_costly(request->txn));
-    return is_costly ? kv_keyspace_bit(nk_bytes_of_binary(request->keyspace)) : 0;
+    if (request->query_case != KEYSPACE_QUERY(TXN) || request->txn->n_ops != 1) {
+        return false;
+    }
+    const op_message *op = request->txn->ops[0];
+    return op->op_case == KEYSPACE_OP(RANGE) && op->position == NULL && op->range->revision <= 0 &&
+           op->range->range_end.len == 0;
+}
+
+void kv_query_end_early(struct kv_query *query)
+{
+    query->ends_early = query->has_started;
 }
 
 response_message *kv_query_response(struct kv_query *query)
@@ -139,7 +147,7 @@ static enum nk_err read_pages(struct kv_query *query)
         }
         query->range_is_open = false;
         result->page = query->range.page;
-        if (result->page->next_key.len > 0) {
+        if (result->page->next_key.len > 0 || query->ends_early) {
             break;
         }
     }
@@ -358,27 +366,55 @@ static enum nk_err evaluate_request(struct kv_query *query)
     }
 }
 
-enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
-                         enum lsm_reach reach)
+/* Continues to read the pages from another snapshot. A read at a position has the same result in
+ * every snapshot that still has the history of that position. */
+static enum nk_err resume_pages(struct kv_query *query, const struct kv_reader *reader)
+{
+    struct keyspace_view *view = &query->plan.view;
+    uint64_t id = view->meta.id;
+    view->reader = reader;
+    view->work = 0;
+    enum nk_err err = keyspace_view_select(view, query->plan.name);
+    if (err != NK_OK) {
+        return err;
+    }
+    bool is_readable = view->meta.id == id;
+    for (size_t i = query->next_result; i < query->response.n_results; i++) {
+        const result_message *result = query->response.results[i];
+        is_readable &= result->position->revision > keyspace_oldest_revision(view);
+    }
+    if (!is_readable) {
+        query->response.n_results = 0;
+        set_header(query, KEYSPACE_ERROR(COMPACTED), &view->meta);
+        return NK_OK;
+    }
+    keyspace_range_resume(&query->range);
+    return read_pages(query);
+}
+
+static enum nk_err start_reading(struct kv_query *query, const struct kv_reader *reader,
+                                 enum lsm_reach reach)
 {
     struct keyspace_plan *plan = &query->plan;
-    if (query->has_started) {
-        NK_ASSERT(reach == LSM_DISK);
-        NK_ASSERT(plan->view.reach == LSM_DISK);
-        NK_ASSERT(plan->view.reader == reader);
-        NK_ASSERT(query->range_is_open);
-        plan->view.work = 0;
-        return read_pages(query);
-    }
     const read_message *request = query->request;
     start_query(query, request->page_bytes != 0 ? request->page_bytes : SIZE_MAX, true);
     keyspace_plan_init(plan, reader, reach, nk_bytes_of_binary(request->keyspace),
                        (struct kv_time){0});
     enum nk_err err = evaluate_request(query);
     set_header(query, plan->outcome.error, &plan->view.meta);
-    err = err == NK_OK ? read_pages(query) : err == NK_CONFLICT ? NK_OK : err;
+    return err == NK_OK ? read_pages(query) : err == NK_CONFLICT ? NK_OK : err;
+}
+
+enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
+                         enum lsm_reach reach)
+{
+    NK_ASSERT(!query->has_started || (reach == LSM_DISK && query->range_is_open));
+    enum nk_err err =
+        query->has_started ? resume_pages(query, reader) : start_reading(query, reader, reach);
     if (err != NK_OK && reach == LSM_MEMORY) {
         stop_query(query);
+    } else if (err == NK_WOULD_BLOCK) {
+        keyspace_range_suspend(&query->range);
     }
     return err;
 }

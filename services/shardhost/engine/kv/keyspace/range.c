@@ -23,6 +23,7 @@ bool keyspace_range_open(struct keyspace_range *range, struct keyspace_view *vie
     range->output = output;
     range->page = keyspace_output_new(output, &norikv__internal__v1__keyspace_page__descriptor);
     range->match_count = 0;
+    range->key = (struct nk_bytes){0};
     range->is_rewinding = false;
     keyspace_open_heads(&range->cursor, view, nk_bytes_of_binary(request.key),
                         nk_bytes_of_binary(request.range_end));
@@ -32,6 +33,33 @@ bool keyspace_range_open(struct keyspace_range *range, struct keyspace_view *vie
 void keyspace_range_close(struct keyspace_range *range)
 {
     keyspace_cursor_close(&range->cursor);
+    nk_buf_deinit(&range->next_key);
+}
+
+/* A cursor without an iterator does not refer to the snapshot. */
+void keyspace_range_suspend(struct keyspace_range *range)
+{
+    range->is_suspended = range->cursor.iter != NULL;
+    if (range->is_suspended && range->key.size > 0) {
+        /* The current key may already be a prefix of the old buffer. */
+        struct nk_buf next_key = {0};
+        nk_buf_append(&next_key, range->key);
+        nk_buf_append_u8(&next_key, 0);
+        nk_buf_deinit(&range->next_key);
+        range->next_key = next_key;
+        range->key.data = next_key.data;
+    }
+    keyspace_cursor_close(&range->cursor);
+}
+
+void keyspace_range_resume(struct keyspace_range *range)
+{
+    if (range->is_suspended) {
+        keyspace_open_heads(&range->cursor, range->cursor.view,
+                            range->key.size > 0 ? nk_buf_bytes(&range->next_key)
+                                                : nk_bytes_of_binary(range->request.key),
+                            nk_bytes_of_binary(range->request.range_end));
+    }
 }
 
 /* Visits one event on the way from the key's head to its state at the position. */

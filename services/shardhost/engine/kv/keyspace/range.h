@@ -26,6 +26,10 @@ struct keyspace_range {
     struct nk_bytes key;
     struct keyspace_head head;
     bool is_rewinding;
+
+    /* Whether the range is suspended, and the key at which its cursor then continues. */
+    bool is_suspended;
+    struct nk_buf next_key;
 };
 
 /* Starts to read the keys that an operation returns. Returns false if it returns none, because it
@@ -40,3 +44,10 @@ void keyspace_range_close(struct keyspace_range *range);
 /* Returns NK_OK once range->page is finished, or NK_WOULD_BLOCK when the view's work has reached
  * KEYSPACE_SLICE_WORK. */
 NK_MUST_CHECK enum nk_err keyspace_range_run(struct keyspace_range *range);
+
+/* Releases the view's snapshot after NK_WOULD_BLOCK. */
+void keyspace_range_suspend(struct keyspace_range *range);
+
+/* Prepares a suspended range to run again. The view may have a later snapshot, in which the range's
+ * position must still be readable. */
+void keyspace_range_resume(struct keyspace_range *range);

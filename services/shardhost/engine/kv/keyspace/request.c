@@ -143,29 +143,3 @@ uint64_t kv_keyspace_bit(struct nk_bytes name)
     /* The seed differs from that of the routing hash, which is similar within one shard. */
     return (uint64_t)1 << (nk_xxh64(name, 1) % 64);
 }
-
-/* Returns whether a comparison scans a range or orders values. A test for equality is cheap,
- * because it reads a value only if the operand has the same size. */
-static bool comparison_is_costly(const Etcdserverpb__Compare *compare)
-{
-    return compare->range_end.len > 0 ||
-           (compare->target == ETCDSERVERPB__COMPARE__COMPARE_TARGET__VALUE &&
-            compare->result != ETCDSERVERPB__COMPARE__COMPARE_RESULT__EQUAL &&
-            compare->result != ETCDSERVERPB__COMPARE__COMPARE_RESULT__NOT_EQUAL);
-}
-
-bool keyspace_txn_is_costly(const txn_message *txn)
-{
-    bool is_costly = false;
-    for (size_t i = 0; i < txn->n_ops && !is_costly; i++) {
-        const op_message *op = txn->ops[i];
-        is_costly =
-            (op->op_case == KEYSPACE_OP(PUT) && op->put->ignore_value) ||
-            (op->op_case == KEYSPACE_OP(DELETE_RANGE) && op->delete_range->range_end.len > 0);
-        for (size_t k = 0; op->op_case == KEYSPACE_OP(CONDITION) && k < op->condition->n_compare;
-             k++) {
-            is_costly |= comparison_is_costly(op->condition->compare[k]);
-        }
-    }
-    return is_costly;
-}

@@ -19,8 +19,3 @@ bool keyspace_request_is_valid(const write_message *request, size_t packed_size,
 
 /* Returns whether a KeyspaceRead satisfies those rules. */
 bool keyspace_read_is_valid(const read_message *request, size_t packed_size);
-
-/* Returns whether evaluating a valid transaction can take far longer than its size suggests,
- * because it scans a range or reads a stored value. Its ranges do not count, because they run in
- * slices. */
-bool keyspace_txn_is_costly(const txn_message *txn);

@@ -133,6 +133,15 @@ NK_MUST_CHECK static inline enum nk_err keyspace_cursor_finish(struct keyspace_c
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
+/* Returns whether a keyspace must reject puts because of a quota, which is 0 if there is none. The
+ * quota does not apply to a keyspace without keys whose history has been collected, because the
+ * deletions of its last revision can be collected only after another revision. */
+static inline bool keyspace_exceeds_quota(const struct keyspace_meta *meta, uint64_t quota_bytes)
+{
+    bool can_shrink = meta->key_count > 0 || meta->collected < meta->revision;
+    return quota_bytes != 0 && meta->bytes > quota_bytes && can_shrink;
+}
+
 /* Returns whether `range_end` stands for a range without an upper bound. */
 static inline bool keyspace_is_unbounded(struct nk_bytes range_end)
 {

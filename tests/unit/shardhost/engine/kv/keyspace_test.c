@@ -125,20 +125,35 @@ static response_message *apply_write(const write_message *request)
     return take_response(kv_query_of_write(store.kv, result.keyspace));
 }
 
-static response_message *run_read(const read_message *request)
+static enum nk_err run_slice(struct kv_query *query, enum lsm_reach reach)
+{
+    struct kv_reader reader;
+    kv_reader_acquire(follower.kv, &reader);
+    enum nk_err err = kv_query_run(query, &reader, reach);
+    kv_reader_release(&reader);
+    return err;
+}
+
+/* Calls `between_slices`, unless it is NULL, after each slice that has left the read unfinished. */
+static response_message *run_interrupted_read(const read_message *request,
+                                              void (*between_slices)(void))
 {
     struct kv_query *query;
     cr_assert_eq(kv_query_open(test_keyspace_pack(request), &query), NK_OK);
-    struct kv_reader reader;
-    kv_reader_acquire(follower.kv, &reader);
-    enum nk_err err = kv_query_run(query, &reader, LSM_MEMORY);
+    enum nk_err err = run_slice(query, LSM_MEMORY);
     for (slice_count = 0; err == NK_WOULD_BLOCK; slice_count++) {
-        err = kv_query_run(query, &reader, LSM_DISK);
+        err = run_slice(query, LSM_DISK);
+        if (err == NK_WOULD_BLOCK && between_slices != NULL) {
+            between_slices();
+        }
     }
     cr_assert_eq(err, NK_OK, "%s", nk_err_name(err));
-    response_message *response = take_response(query);
-    kv_reader_release(&reader);
-    return response;
+    return take_response(query);
+}
+
+static response_message *run_read(const read_message *request)
+{
+    return run_interrupted_read(request, NULL);
 }
 
 static int64_t put(const char *key, const char *value)
@@ -336,6 +351,53 @@ KEYSPACE_TEST(long_reads_run_in_slices)
     }
     EXPECT_READ(READ_ALL(2), "10001: [a=first@2]");
     cr_expect_geq(slice_count, 3);
+}
+
+static void change_keys(void)
+{
+    (void)apply_write(
+        WRITE({.remove = test_keyspace_printf("n0%zu", 8 - slice_count % 8), .end = "n09"},
+              {.put = "n09999", .value = "later"}, {.put = "n09999x", .value = "new"}));
+}
+
+static void collect_history(void)
+{
+    (void)apply_write(test_write_number(KEYSPACE_COMMAND(COMPACT), put("a", "1")));
+    (void)maintain(KV_COLLECTION_DELAY_MS, 0);
+}
+
+static void replace_keyspace(void)
+{
+    write_message *drop = WRITE({.put = "a"});
+    drop->command_case = KEYSPACE_COMMAND(DROP);
+    drop->drop = true;
+    (void)apply_write(drop);
+    (void)put("n09999", "successor");
+}
+
+KEYSPACE_TEST(a_long_read_keeps_its_position_across_snapshots)
+{
+    put_many(10000, 0);
+    const response_message *response =
+        run_interrupted_read(READ({.get = "n", .end = ""}), change_keys);
+    cr_expect_geq(slice_count, 3);
+    cr_expect_eq(response->revision, 11);
+    const page_message *page = response->results[0]->page;
+    cr_expect_eq(page->count, 10000);
+    cr_assert_eq(page->n_kvs, 10000);
+    for (size_t i = 0; i < page->n_kvs; i++) {
+        cr_assert(nk_bytes_equal(nk_bytes_of_binary(page->kvs[i]->key),
+                                 nk_bytes_of_string(test_keyspace_printf("n%05zu", i))));
+        cr_assert_eq(page->kvs[i]->version, 1);
+    }
+}
+
+KEYSPACE_TEST(a_long_read_fails_as_compacted_if_its_position_is_gone)
+{
+    put_many(10000, 0);
+    const read_message *request = READ({.get = "n", .end = ""});
+    cr_expect_eq(run_interrupted_read(request, collect_history)->error, KEYSPACE_ERROR(COMPACTED));
+    cr_expect_eq(run_interrupted_read(request, replace_keyspace)->error, KEYSPACE_ERROR(COMPACTED));
 }
 
 KEYSPACE_TEST(a_page_of_events_may_end_within_a_revision)

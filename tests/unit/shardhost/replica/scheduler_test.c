@@ -1,0 +1,261 @@
+/* Tests that the requests of one tenant do not delay or displace those of another. */
+
+#include <criterion/criterion.h>
+
+#include "proto/binary.h"
+#include "services/shardhost/replica/scheduler.h"
+#include "tests/unit/shardhost/test_host.h"
+#include "tests/unit/shardhost/test_keyspace.h"
+
+TestSuite(shardhost_scheduler, .timeout = 120);
+
+#define OP(name)   NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_##name
+#define WRITE(...) test_write_txn(TEST_OPS(__VA_ARGS__))
+#define READ(...)  test_read_txn(TEST_OPS(__VA_ARGS__))
+
+/* These functions send a request `count` times, and return the first of the consecutive IDs. */
+static uint64_t send_writes(struct test_host *node, const char *keyspace, size_t count,
+                            write_message *request)
+{
+    request->keyspace = test_host_key(node, keyspace);
+    for (size_t i = 0; i < count; i++) {
+        (void)test_host_send_message(node, OP(WRITE), &request->base);
+    }
+    return node->id_next - count;
+}
+
+static uint64_t send_reads(struct test_host *node, const char *keyspace, size_t count,
+                           read_message *request)
+{
+    request->keyspace = test_host_key(node, keyspace);
+    for (size_t i = 0; i < count; i++) {
+        (void)test_host_send_message(node, OP(READ), &request->base);
+    }
+    return node->id_next - count;
+}
+
+static size_t count_replies(struct test_host *node, uint64_t first, size_t count, enum nk_err err)
+{
+    size_t found = 0;
+    for (uint64_t id = first; id < first + count; id++) {
+        found += test_host_reply(node, id) != NULL && test_host_err(node, id) == err;
+    }
+    return found;
+}
+
+static const response_message *response_of(struct test_host *node, uint64_t id)
+{
+    cr_assert_eq(test_host_err(node, id), NK_OK, "%s", test_host_reply(node, id)->message);
+    return test_keyspace_unpack(nk_bytes_of_binary(test_host_reply(node, id)->response));
+}
+
+/* Returns how many of `count` writes are proposed before any is applied. All of them must succeed
+ * later. */
+static size_t count_proposals(struct test_host *node, size_t count, write_message *request)
+{
+    /* These reads load the cache, so that no write waits for a prefetch. */
+    (void)send_reads(node, "busy", 1, READ({.get = "a"}));
+    (void)send_reads(node, "light", 1, READ({.get = "a"}));
+    test_host_settle(node);
+
+    uint64_t entry_count = test_host_count_entries(node);
+    uint64_t first = send_writes(node, "busy", count, request);
+    test_host_tick(node);
+    size_t proposed = test_host_count_entries(node) - entry_count;
+
+    (void)send_writes(node, "light", 1, WRITE({.put = "a", .value = "1"}));
+    cr_expect_eq(test_host_count_entries(node), entry_count + proposed + 1);
+    test_host_settle(node);
+    cr_expect_eq(count_replies(node, first, count + 1, NK_OK), count + 1);
+    return proposed;
+}
+
+/* Puts 2,000 keys, which a query cannot count on the event loop. */
+static void fill_keyspace(struct test_host *node, const char *keyspace, int64_t lease)
+{
+    static struct test_op ops[2000];
+    for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+        ops[i] =
+            (struct test_op){.put = test_keyspace_printf("k%zu", i), .value = "", .lease = lease};
+    }
+    uint64_t id = send_writes(node, keyspace, 1, test_write_txn(ops, NK_COUNT_OF(ops)));
+    test_host_settle(node);
+    cr_assert_eq(response_of(node, id)->error, KEYSPACE_ERROR(NONE));
+}
+
+Test(shardhost_scheduler, light_tenants_overtake_a_backlog_on_the_event_loop)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.limits.time_slice_us = 10;
+    fake_env_advance(&node.fake, 2000);
+    test_host_settle(&node);
+    uint64_t first = send_reads(&node, "busy", 100, READ({.get = "a"}));
+    uint64_t light = send_reads(&node, "light", 1, READ({.get = "a"}));
+    uint64_t native = test_host_send_get(&node, "first", "");
+    test_host_tick(&node);
+    cr_expect_eq(test_host_err(&node, light), NK_OK);
+    cr_expect_eq(test_host_err(&node, native), NK_OK);
+    cr_expect_leq(count_replies(&node, first, 100, NK_OK), 20);
+    for (size_t i = 0; i < 9; i++) {
+        test_host_tick(&node);
+    }
+    cr_expect_eq(count_replies(&node, first, 100, NK_OK), 100);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, busy_tenants_get_equal_shares_whatever_their_backlogs)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.limits.time_slice_us = 10;
+    (void)send_reads(&node, "large", 500, READ({.get = "a"}));
+    uint64_t first = send_reads(&node, "small", 50, READ({.get = "a"}));
+    for (size_t i = 0; i < 7; i++) {
+        test_host_tick(&node);
+    }
+    cr_expect_eq(count_replies(&node, first, 50, NK_OK), 40);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, only_writes_of_a_bounded_cost_have_a_deep_pipeline)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    cr_expect_eq(count_proposals(&node, 200, WRITE({.put = "a", .value = "1"})), 200);
+    cr_expect_eq(count_proposals(&node, 20, WRITE({.remove = "b", .end = ""})), 2);
+    cr_expect_eq(count_proposals(&node, 20, WRITE({.put = "a"})), 2);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, a_revocation_counts_with_the_keys_of_its_lease)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)send_writes(&node, "busy", 1, test_write_grant(1, 100));
+    write_message *revocation = test_write_number(KEYSPACE_COMMAND(REVOKE_LEASE), 1);
+    cr_expect_eq(count_proposals(&node, 20, revocation), 20);
+    (void)send_writes(&node, "busy", 1, test_write_grant(1, 100));
+    fill_keyspace(&node, "busy", 1);
+    cr_expect_eq(count_proposals(&node, 20, revocation), 2);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, slow_entries_shorten_the_pipeline)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct nk_bytes name = nk_bytes_of_binary(test_host_key(&node, "busy"));
+    for (size_t i = 0; i < 100; i++) {
+        tenant_charge_entry(scheduler_tenant(node.role, name), 20 * NK_US_PER_MS);
+    }
+    cr_expect_eq(count_proposals(&node, 200, WRITE({.put = "a", .value = "1"})), 3);
+    cr_expect_eq(count_proposals(&node, 200, WRITE({.put = "a", .value = "1"})), 200);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, long_reads_leave_a_slot_to_other_tenants)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.memory.scan_bytes = 0;
+    const char *names[] = {"first", "second", "light"};
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
+        fill_keyspace(&node, names[i], 0);
+    }
+    read_message *count = READ({.get = "k", .end = "", .limit = 1});
+    uint64_t first = send_reads(&node, "first", 20, count);
+    (void)send_reads(&node, "second", 20, count);
+    uint64_t light = send_reads(&node, "light", 1, count);
+    (void)fake_env_run_jobs(&node.fake);
+    node.fake.config.limits.time_slice_us = 0;
+    test_host_tick(&node);
+    cr_expect_eq(count_replies(&node, first, 40, NK_OK), 3);
+    cr_expect_eq(response_of(&node, light)->results[0]->page->count, 2000);
+    node.fake.config.limits.time_slice_us = 10;
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, first, 40, NK_OK), 40);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, a_long_transaction_returns_its_slot_between_ranges_if_others_wait)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.memory.scan_bytes = 0;
+    const char *names[] = {"a", "b", "c", "d", "light"};
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
+        fill_keyspace(&node, names[i], 0);
+    }
+    struct test_op ops[20];
+    for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+        ops[i] = (struct test_op){.get = "k", .end = "", .limit = 1};
+    }
+    fake_env_advance(&node.fake, 10000);
+    test_host_settle(&node);
+    uint64_t first = node.id_next;
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
+        (void)send_reads(&node, names[i], 1, test_read_txn(ops, NK_COUNT_OF(ops)));
+    }
+    test_host_settle(&node);
+    cr_expect_eq(response_of(&node, first)->results[0]->page->count, 2000);
+    cr_expect_null(response_of(&node, first)->results[19]->page);
+    cr_expect_eq(response_of(&node, first + 4)->results[19]->page->count, 2000);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, full_queues_reject_only_the_largest_tenant)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.memory.pending_bytes = 400 * NK_KIB;
+    node.fake.config.limits.time_slice_us = 0;
+    write_message *write = WRITE({.put = "a", .value = test_host_long_value()});
+    uint64_t busy = send_writes(&node, "busy", 100, write);
+    uint64_t light = send_writes(&node, "light", 5, write);
+    node.fake.config.limits.time_slice_us = 10;
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, light, 5, NK_OK), 5);
+    cr_expect_eq(count_replies(&node, busy, 20, NK_OK), 20);
+    cr_expect_eq(count_replies(&node, busy + 20, 80, NK_BUSY), 80);
+    cr_expect_eq(fake_env_metric(&node.fake, "shardhost_tenant_rejections_total"), 80);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, a_waiting_write_is_rejected_before_its_deadline_or_canceled)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    uint64_t first = send_writes(&node, "busy", 4, WRITE({.remove = "a", .end = ""}));
+    uint64_t canceled = first + 2;
+    test_host_cancel(&node, &canceled, 1);
+    fake_env_advance(&node.fake, 750);
+    test_host_tick(&node);
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, first, 2, NK_OK), 2);
+    cr_expect_null(test_host_reply(&node, canceled));
+    cr_expect_eq(test_host_err(&node, first + 3), NK_BUSY);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, values_above_the_quota_are_not_logged)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    write_message *write = WRITE({.put = "a", .value = test_host_long_value()});
+    write->quota_bytes = 1;
+    (void)send_writes(&node, "busy", 1, write);
+    test_host_settle(&node);
+    uint64_t id = send_writes(&node, "busy", 1, write);
+    cr_expect_lt(((struct host *)node.role)->totals.entry_bytes, 1000);
+    test_host_settle(&node);
+    cr_expect_eq(response_of(&node, id)->error, KEYSPACE_ERROR(NO_SPACE));
+
+    write = WRITE({.compare = "a", .value = "1"}, {.guard = 1, .put = "a", .value = "2"},
+                  {.guard = -1, .remove = "a"});
+    write->quota_bytes = 1;
+    id = send_writes(&node, "busy", 1, write);
+    test_host_settle(&node);
+    cr_expect_str_eq(test_keyspace_format(response_of(&node, id)), "3: -1");
+    test_host_close(&node);
+}
