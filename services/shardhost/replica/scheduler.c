@@ -7,29 +7,34 @@
 
 /* The usage of all tenants is halved at this interval. A tenant that has been idle can therefore
  * overtake a busy tenant for about this long. */
-#define USAGE_HALF_LIFE_US (100 * NK_US_PER_MS)
+#define USAGE_HALF_LIFE_US  (100 * NK_US_PER_MS)
 
 /* A log entry is charged one microsecond for each of these units. The charge stands for the work
  * that is not measured, which is the entry's replication, its flush and its compactions. */
-#define LOG_UNIT_BYTES     ((size_t)64)
+#define LOG_UNIT_BYTES      ((size_t)64)
 
 /* A window holds the work of this many time slices, according to the recent measurements. */
-#define WINDOW_SLICES      10
+#define WINDOW_SLICES       10
 
 /* A window also holds at most this many records, which take about as long to apply. A lookup on
  * disk counts as several records, and so does a large entry. */
-#define WINDOW_RECORDS     ((size_t)16384)
-#define RECORDS_PER_LOOKUP ((size_t)16)
-#define RECORD_BYTES       ((size_t)256)
+#define WINDOW_RECORDS      ((size_t)16384)
+#define RECORDS_PER_LOOKUP  ((size_t)16)
+#define RECORD_BYTES        ((size_t)256)
+
+/* Once the other tenants write at least one part in COMPETITION_DIVISOR of the records, a tenant's
+ * unapplied entries are limited to SHARED_LOG_RECORDS. */
+#define COMPETITION_DIVISOR 16
+#define SHARED_LOG_RECORDS  (WINDOW_RECORDS / 8)
 
 /* The latest measurement has a weight of one in this number in a window's average. */
-#define AVERAGE_DIVISOR    8
+#define AVERAGE_DIVISOR     8
 
 /* There are as many slots as can have SLOT_BYTES each, but at least SLOTS_MIN. */
-#define SLOT_BYTES         ((size_t)(16 * NK_MIB))
-#define SLOTS_MIN          ((size_t)4)
+#define SLOT_BYTES          ((size_t)(16 * NK_MIB))
+#define SLOTS_MIN           ((size_t)4)
 
-#define QUEUE_DIVISOR      4
+#define QUEUE_DIVISOR       4
 
 /* The work that a tenant has started and that cannot be canceled. The work of other tenants may
  * have to wait for all of it. */
@@ -48,6 +53,9 @@ struct proposed_entry {
 
 struct tenant {
     uint64_t usage_us;
+
+    /* The records of the tenant's recent entries. The count decays like the usage. */
+    uint64_t logged_count;
 
     /* The tenant is linked into scheduler->waiting at least while any of its queues has a request.
      * The queues take turns, starting with `next_resource`. */
@@ -71,6 +79,9 @@ struct scheduler {
     struct nk_map keyspaces;
     struct tenant native;
     struct nk_list waiting;
+
+    /* The records of the recent entries of all tenants. */
+    uint64_t logged_count;
 
     /* The time for which requests have been served since the last tick began. */
     uint64_t served_us;
@@ -190,15 +201,17 @@ void scheduler_add_entry(const struct request *write, raft_index index, size_t r
     struct replica *replica = write->replica;
     struct tenant *tenant = scheduler_tenant_of(write);
     tenant->usage_us += write->bytes.size / LOG_UNIT_BYTES;
-    if (!request_is_for_keyspace(write)) {
-        return;
-    }
-    release_entries(replica->host, tenant);
 
     /* With little memory, the entries of one keyspace must still leave space for other requests. */
     size_t window_bytes = replica->host->config->memory.pending_bytes / NK_GROUP_COMMIT_DIVISOR;
     size_t record_bytes = nk_min_size(RECORD_BYTES, window_bytes / WINDOW_RECORDS + 1);
     struct proposed_entry entry = {index, record_count + write->bytes.size / record_bytes};
+    tenant->logged_count += entry.record_count;
+    replica->host->scheduler->logged_count += entry.record_count;
+    if (!request_is_for_keyspace(write)) {
+        return;
+    }
+    release_entries(replica->host, tenant);
     nk_buf_append(&tenant->entries, nk_bytes_of(&entry, sizeof entry));
     tenant->shard = replica->shard_id;
     tenant->term = replica->term;
@@ -264,6 +277,12 @@ void scheduler_release_slot(struct host *host, struct tenant *tenant)
 
 /* ---- Waiting ---- */
 
+static bool shares_log(const struct scheduler *scheduler, const struct tenant *tenant)
+{
+    return scheduler->logged_count - tenant->logged_count >
+           scheduler->logged_count / COMPETITION_DIVISOR;
+}
+
 static bool is_available(const struct host *host, struct tenant *tenant,
                          enum scheduler_resource resource)
 {
@@ -274,7 +293,8 @@ static bool is_available(const struct host *host, struct tenant *tenant,
         return scheduler->served_us < host->config->limits.time_slice_us;
     case SCHEDULER_LOG:
         release_entries(host, tenant);
-        return window_is_open(host, &tenant->log, 1);
+        return window_is_open(host, &tenant->log, 1) &&
+               (tenant->log.record_count < SHARED_LOG_RECORDS || !shares_log(scheduler, tenant));
     case SCHEDULER_WORKER:
         return window_is_open(host, &tenant->jobs, thread_count);
     default:
@@ -489,10 +509,14 @@ static void decay_usage(struct host *host, uint64_t count)
     struct scheduler *scheduler = host->scheduler;
     uint64_t shift = nk_min_u64(count, 63);
     scheduler->native.usage_us >>= shift;
+    scheduler->native.logged_count >>= shift;
+    scheduler->logged_count = scheduler->native.logged_count;
     struct nk_map_entry *entry;
     for (size_t position = 0; (entry = nk_map_next(&scheduler->keyspaces, &position)) != NULL;) {
         struct tenant *tenant = entry->value;
         tenant->usage_us >>= shift;
+        tenant->logged_count >>= shift;
+        scheduler->logged_count += tenant->logged_count;
         release_entries(host, tenant);
         if (tenant->usage_us == 0 && !has_requests(tenant) && tenant->log.item_count == 0 &&
             tenant->jobs.item_count == 0 && tenant->slot_count == 0) {

@@ -128,6 +128,23 @@ Test(shardhost_scheduler, only_writes_of_a_bounded_cost_have_a_deep_pipeline)
     test_host_close(&node);
 }
 
+Test(shardhost_scheduler, a_competing_writer_shortens_a_pipeline_of_large_entries)
+{
+    struct test_op ops[64];
+    for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+        ops[i] = (struct test_op){.remove = test_keyspace_printf("k%zu", i)};
+    }
+    write_message *large = test_write_txn(ops, NK_COUNT_OF(ops));
+    struct test_host node;
+    test_host_open_leading(&node);
+    cr_expect_eq(count_proposals(&node, 40, large), 40);
+    (void)send_writes(&node, "light", 20, large);
+    test_host_settle(&node);
+    cr_expect_leq(count_proposals(&node, 40, large), 32);
+    cr_expect_eq(count_proposals(&node, 200, WRITE({.put = "a", .value = "1"})), 200);
+    test_host_close(&node);
+}
+
 Test(shardhost_scheduler, a_revocation_counts_with_the_keys_of_its_lease)
 {
     struct test_host node;
