@@ -16,8 +16,11 @@
 
 #include "common/base/alloc.h"
 #include "common/base/mpsc.h"
-#include "common/bridge/host_queue.h"
+#include "common/bridge/fair_queue.h"
 #include "common/service/audit.h"
+
+/* The bridge is no longer shared after this many consecutive reads for one user. */
+#define SHARED_READS        64
 
 #define OUTPUT_READ_BYTES   ((size_t)(64 * NK_KIB))
 
@@ -99,10 +102,14 @@ struct nk_bridge {
     size_t unread_count;
 
     /* The queues of the connections that have input. README.md explains their order. */
-    struct nk_list readable;
-    struct host_queue started_handshakes;
-    struct host_queue new_handshakes;
+    struct fair_queue readable;
+    struct fair_queue started_handshakes;
+    struct fair_queue new_handshakes;
     bool is_new_handshake_due;
+
+    /* The user whose input was read last, and how many more of its reads end the sharing. */
+    nk_user_id last_user;
+    size_t shared_read_count;
     struct nk_bridge_progress progress;
     bool is_stopping;
 
@@ -246,11 +253,15 @@ static void enqueue_connection(struct connection *connection)
         return;
     }
     if (is_handshaking(connection)) {
-        host_queue_push(connection->has_received ? &bridge->started_handshakes
-                                                 : &bridge->new_handshakes,
-                        &connection->base.peer, &connection->queue_link);
+        struct fair_queue *queue =
+            connection->has_received ? &bridge->started_handshakes : &bridge->new_handshakes;
+        struct nk_bytes host =
+            nk_bytes_of(connection->base.peer.ip, sizeof connection->base.peer.ip);
+        nk_list_prepend(fair_queue_items(queue, host), &connection->queue_link);
     } else {
-        nk_list_append(&bridge->readable, &connection->queue_link);
+        nk_user_id user = nk_account_user(connection->base.account);
+        nk_list_append(fair_queue_items(&bridge->readable, nk_map_key_u64(&user)),
+                       &connection->queue_link);
     }
 }
 
@@ -552,7 +563,24 @@ static bool serve_connection(struct nk_list *node)
 
 bool nk_bridge_read_next(struct nk_bridge *bridge)
 {
-    return !nk_list_empty(&bridge->readable) && serve_connection(bridge->readable.next);
+    struct nk_list *node = fair_queue_pop(&bridge->readable);
+    if (node == NULL) {
+        return false;
+    }
+    nk_user_id user =
+        nk_account_user(NK_CONTAINER_OF(node, struct connection, queue_link)->base.account);
+    if (user != bridge->last_user) {
+        bridge->shared_read_count = SHARED_READS;
+    } else if (bridge->shared_read_count > 0) {
+        bridge->shared_read_count--;
+    }
+    bridge->last_user = user;
+    return serve_connection(node);
+}
+
+bool nk_bridge_is_shared(const struct nk_bridge *bridge)
+{
+    return bridge->shared_read_count > 0;
 }
 
 static void handle_client_events(struct nk_poller_socket *socket, uint32_t events)
@@ -595,9 +623,9 @@ struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options)
     nk_list_init(&bridge->open);
     nk_list_init(&bridge->closed);
     nk_list_init(&bridge->unread);
-    nk_list_init(&bridge->readable);
-    host_queue_init(&bridge->started_handshakes);
-    host_queue_init(&bridge->new_handshakes);
+    fair_queue_init(&bridge->readable);
+    fair_queue_init(&bridge->started_handshakes);
+    fair_queue_init(&bridge->new_handshakes);
     return bridge;
 }
 
@@ -681,8 +709,9 @@ void nk_bridge_free(struct nk_bridge *bridge)
     start_added_connections(bridge);
     free_connections(bridge, &bridge->open);
     free_connections(bridge, &bridge->closed);
-    host_queue_deinit(&bridge->started_handshakes);
-    host_queue_deinit(&bridge->new_handshakes);
+    fair_queue_deinit(&bridge->readable);
+    fair_queue_deinit(&bridge->started_handshakes);
+    fair_queue_deinit(&bridge->new_handshakes);
     nk_buf_deinit(&bridge->plaintext);
     nk_buf_deinit(&bridge->ciphertext);
     nk_buf_deinit(&bridge->filtered);
@@ -693,12 +722,12 @@ void nk_bridge_free(struct nk_bridge *bridge)
 static bool continue_handshake(struct nk_bridge *bridge)
 {
     if (!bridge->is_new_handshake_due &&
-        serve_connection(host_queue_pop(&bridge->started_handshakes))) {
+        serve_connection(fair_queue_pop(&bridge->started_handshakes))) {
         return true;
     }
     bridge->is_new_handshake_due = false;
-    return serve_connection(host_queue_pop(&bridge->new_handshakes)) ||
-           serve_connection(host_queue_pop(&bridge->started_handshakes));
+    return serve_connection(fair_queue_pop(&bridge->new_handshakes)) ||
+           serve_connection(fair_queue_pop(&bridge->started_handshakes));
 }
 
 /* Continues handshakes for one time slice, and returns whether there were any. Every second slice
@@ -725,7 +754,7 @@ static bool continue_handshakes(struct nk_bridge *bridge)
 void nk_bridge_tick(struct nk_bridge *bridge)
 {
     start_added_connections(bridge);
-    if (continue_handshakes(bridge) || !nk_list_empty(&bridge->readable)) {
+    if (continue_handshakes(bridge) || fair_queue_owner_count(&bridge->readable) > 0) {
         /* More input may be waiting, and the last step of a handshake may have produced input. */
         nk_poller_wake(bridge->options.poller);
     }

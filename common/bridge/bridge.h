@@ -118,9 +118,12 @@ void nk_bridge_add(struct nk_bridge *bridge, int fd, const struct nk_endpoint *p
 size_t nk_bridge_connection_count(const struct nk_bridge *bridge);
 
 /* Passes some input of the next connection to the server. nk_poller_dispatch only queues the
- * connections that have input, and this function serves them in round-robin order. Returns false if
+ * connections that have input, and this function serves their users in rotation. Returns false if
  * the queue was empty. */
 bool nk_bridge_read_next(struct nk_bridge *bridge);
+
+/* Returns whether the recent input has come from several users. */
+bool nk_bridge_is_shared(const struct nk_bridge *bridge);
 
 /* Starts new connections, continues a few TLS handshakes, and closes and frees connections. Call it
  * once per iteration, outside of nk_poller_dispatch. It wakes the poller if work remains. */

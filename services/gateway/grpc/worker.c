@@ -24,12 +24,16 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-/* The new streams and the input after which the worker stops reading until gRPC has read them, and
- * the number of completion events after which an iteration ends even though more events are ready.
- * A unary call has four events. */
-#define ITERATION_STREAMS_MAX    (2 * FRAMES_SLICE_STREAMS)
+/* The new streams and the input after which the worker stops reading until gRPC has read them. */
+#define ITERATION_STREAMS_MAX    ((size_t)128)
 #define ITERATION_BYTES_MAX      (8 * NK_BRIDGE_READ_BYTES)
-#define ITERATION_EVENTS_MAX     (4 * ITERATION_STREAMS_MAX)
+
+/* An iteration ends after this many completion events for each stream that it may read, even though
+ * more events are ready. A unary call has four events. */
+#define EVENTS_PER_STREAM        4
+
+/* While several users send requests, the limits of an iteration are divided by this number. */
+#define SHARED_DIVISOR           8
 
 /* The number of responses after which the socket pairs are emptied. Each response is a separate
  * write, and a pair holds only a few hundred writes. */
@@ -232,17 +236,23 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
 
 /* ---- Iterations ---- */
 
+static size_t iteration_limit(const struct frontend_worker *worker, size_t limit)
+{
+    return nk_bridge_is_shared(worker->bridge) ? limit / SHARED_DIVISOR : limit;
+}
+
 /* Polls gRPC and handles its events. Returns the number of events.
  *
  * A poll serves at most one socket, so a timeout does not mean that gRPC has read its input. Each
  * socket pair that the bridge has emptied takes a poll too, because it has become writable. */
 static size_t handle_completions(struct frontend_worker *worker)
 {
+    size_t events_max = iteration_limit(worker, EVENTS_PER_STREAM * ITERATION_STREAMS_MAX);
     size_t event_count = 0;
     size_t fruitless_count = 0;
     size_t unread_count = SIZE_MAX;
-    while (event_count < ITERATION_EVENTS_MAX && fruitless_count < FRUITLESS_POLLS_MAX &&
-           unread_count > 0 && !worker->is_queue_shut_down) {
+    while (event_count < events_max && fruitless_count < FRUITLESS_POLLS_MAX && unread_count > 0 &&
+           !worker->is_queue_shut_down) {
         grpc_event event =
             grpc_completion_queue_next(worker->queue, gpr_inf_past(GPR_CLOCK_MONOTONIC), NULL);
         if (event.type == GRPC_OP_COMPLETE) {
@@ -260,6 +270,7 @@ static size_t handle_completions(struct frontend_worker *worker)
             fruitless_count = unread_count < previous_count ? 0 : fruitless_count + 1;
         }
     }
+    worker->has_backlog = event_count == events_max;
     return event_count;
 }
 
@@ -279,9 +290,11 @@ static size_t transfer_data(struct frontend_worker *worker)
      * the socket pairs, from which gRPC would create their calls faster than they are charged. */
     const struct http2_progress *input = &worker->connections.progress;
     const struct http2_progress *read = &worker->read_input;
-    while (
-        !worker->has_backlog && input->stream_count - read->stream_count < ITERATION_STREAMS_MAX &&
-        input->bytes - read->bytes < ITERATION_BYTES_MAX && nk_bridge_read_next(worker->bridge)) {
+    while (!worker->has_backlog &&
+           input->stream_count - read->stream_count <
+               iteration_limit(worker, ITERATION_STREAMS_MAX) &&
+           input->bytes - read->bytes < iteration_limit(worker, ITERATION_BYTES_MAX) &&
+           nk_bridge_read_next(worker->bridge)) {
         socket_count++;
     }
     return socket_count;
@@ -298,7 +311,6 @@ static void serve_connections(struct frontend_worker *worker)
     bool is_woken = nk_poller_take_wakeup(&worker->poller);
     size_t socket_count = transfer_data(worker);
     size_t event_count = handle_completions(worker);
-    worker->has_backlog = event_count == ITERATION_EVENTS_MAX;
     bool has_unread = nk_bridge_unread_count(worker->bridge) > 0;
     if (!has_unread) {
         worker->read_input = *input;

@@ -40,7 +40,7 @@
 #define FRAMES_PINGS_MAX         ((size_t)64)
 
 /* The number of streams that one call of frames_received opens. */
-#define FRAMES_SLICE_STREAMS     ((size_t)64)
+#define FRAMES_SLICE_STREAMS     ((size_t)8)
 
 /* The name of the header whose value frames_parse_id decodes. */
 #define FRAMES_ID_HEADER         "norikv-connection"

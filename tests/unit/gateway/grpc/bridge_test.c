@@ -197,6 +197,40 @@ Test(bridge, a_burst_of_streams_does_not_delay_another_connection)
     rig_disconnect(&other);
 }
 
+static void assign_new_connections(nk_user_id user)
+{
+    struct nk_map_entry *entry;
+    for (size_t position = 0; (entry = nk_map_next(&rig.connections.by_id, &position)) != NULL;) {
+        struct nk_account *account = ((struct http2_connection *)entry->value)->base->account;
+        cr_assert(nk_account_user(account) != NK_USER_ID_UNKNOWN ||
+                  nk_account_assign(account, user));
+    }
+}
+
+Test(bridge, a_user_does_not_wait_for_every_connection_of_another_user)
+{
+    struct rig_connection others[RIG_CONNECTIONS_MAX - 1];
+    connect_client(false);
+    assign_new_connections(2);
+    receive_all(&connection.server);
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        rig_connect(&rig, &others[i], 1, true);
+        assign_new_connections(3);
+    }
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        (void)rig_send(&others[i].client, FRAME(HEADERS));
+    }
+    (void)nk_poller_dispatch(&rig.poller);
+    (void)rig_send(&connection.client, FRAME(HEADERS));
+    (void)nk_poller_dispatch(&rig.poller);
+    cr_expect(nk_bridge_read_next(rig.bridge) && nk_bridge_read_next(rig.bridge));
+    cr_expect_gt(rig_receive(&connection.server), 0);
+    cr_expect(nk_bridge_is_shared(rig.bridge));
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        rig_disconnect(&others[i]);
+    }
+}
+
 Test(bridge, a_started_handshake_runs_before_a_new_one)
 {
     struct rig_connection other;
