@@ -273,7 +273,11 @@ static uint64_t resume_scan(struct scan *scan, uint64_t now_us, size_t *started_
         free_scan(scan);
         return UINT64_MAX;
     }
-    if (!ready || !has_free_slot(scan)) {
+    if (!ready) {
+        return request->deadline_us;
+    }
+    if (!has_free_slot(scan)) {
+        scheduler_set_scan_waiting(scan->host, true);
         return request->deadline_us;
     }
     if (*started_shards >= STARTED_SHARDS_MAX ||
@@ -289,6 +293,7 @@ void scan_resume(struct host *host)
 {
     struct scans *scans = host->scans;
     scans->next_us = UINT64_MAX;
+    scheduler_set_scan_waiting(host, false);
     if (nk_list_empty(&scans->waiting)) {
         return;
     }

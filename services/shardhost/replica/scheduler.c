@@ -89,6 +89,9 @@ struct scheduler {
     /* The monotonic time at which the usage was last halved. */
     uint64_t decayed_us;
     size_t used_slot_count;
+
+    /* Whether a scan is waiting for a slot. Scans wait in api/scan.c instead of a queue. */
+    bool scan_is_waiting;
 };
 
 /* ---- Tenants ---- */
@@ -250,15 +253,25 @@ bool scheduler_has_free_slot(const struct host *host)
     return host->scheduler->used_slot_count < scheduler_slot_count(host);
 }
 
+void scheduler_set_scan_waiting(struct host *host, bool is_waiting)
+{
+    host->scheduler->scan_is_waiting = is_waiting;
+}
+
+static bool may_claim_slot(const struct tenant *waiting, const struct tenant *holder)
+{
+    return waiting != holder && waiting->slot_count == 0 && tenant_precedes(waiting, holder);
+}
+
 bool scheduler_slot_is_wanted(const struct host *host, const struct tenant *tenant)
 {
-    NK_LIST_FOR_EACH (struct tenant, other, &host->scheduler->waiting, link) {
-        if (other != tenant && other->queues[SCHEDULER_SLOT].count > 0 && other->slot_count == 0 &&
-            tenant_precedes(other, tenant)) {
+    const struct scheduler *scheduler = host->scheduler;
+    NK_LIST_FOR_EACH (struct tenant, other, &scheduler->waiting, link) {
+        if (other->queues[SCHEDULER_SLOT].count > 0 && may_claim_slot(other, tenant)) {
             return true;
         }
     }
-    return false;
+    return scheduler->scan_is_waiting && may_claim_slot(&scheduler->native, tenant);
 }
 
 void scheduler_take_slot(struct host *host, struct tenant *tenant)

@@ -103,6 +103,9 @@ void tenant_end_job(struct tenant *tenant, size_t key_count, uint64_t duration_u
 size_t scheduler_slot_count(const struct host *host);
 bool scheduler_has_free_slot(const struct host *host);
 
+/* Records whether the native tenant has a scan that is waiting only for a slot. */
+void scheduler_set_scan_waiting(struct host *host, bool is_waiting);
+
 /* Returns whether another tenant that precedes `tenant` is waiting for a slot, and holds none. */
 bool scheduler_slot_is_wanted(const struct host *host, const struct tenant *tenant);
 

@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "proto/binary.h"
+#include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/shardhost/replica/scheduler.h"
 #include "tests/unit/shardhost/test_host.h"
 #include "tests/unit/shardhost/test_keyspace.h"
@@ -218,6 +219,38 @@ Test(shardhost_scheduler, a_long_transaction_returns_its_slot_between_ranges_if_
     cr_expect_eq(response_of(&node, first)->results[0]->page->count, 2000);
     cr_expect_null(response_of(&node, first)->results[19]->page);
     cr_expect_eq(response_of(&node, first + 4)->results[19]->page->count, 2000);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, a_long_transaction_returns_its_slot_to_a_native_scan)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.memory.scan_bytes = 0;
+    const char *names[] = {"a", "b", "c", "d"};
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
+        fill_keyspace(&node, names[i], 0);
+    }
+    struct test_op ops[20];
+    for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+        ops[i] = (struct test_op){.get = "k", .end = "", .limit = 1};
+    }
+    fake_env_advance(&node.fake, 10000);
+    test_host_settle(&node);
+    uint64_t first = node.id_next;
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
+        (void)send_reads(&node, names[i], 1, test_read_txn(ops, NK_COUNT_OF(ops)));
+    }
+    Norikv__Internal__V1__ShardScanRequest request = NORIKV__INTERNAL__V1__SHARD_SCAN_REQUEST__INIT;
+    request.shards = &node.shard;
+    request.n_shards = 1;
+    request.items_max = 1;
+    request.bytes_max = NK_KIB;
+    uint64_t scan =
+        test_host_send_message(&node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_SCAN, &request.base);
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, scan), NK_OK);
+    cr_expect_null(response_of(&node, first)->results[19]->page);
     test_host_close(&node);
 }
 
