@@ -85,11 +85,9 @@ static bool host_admits_write(const struct request *write)
 {
     struct host *host = write->replica->host;
     bool is_next =
-        request_is_for_keyspace(write)
-            ? !host->write->backlogged ||
-                  tenant_precedes(scheduler_tenant_of(write),
-                                  scheduler_tenant(host, (struct nk_bytes){0}))
-            : !host->write->backlogged && nk_list_empty(&write->replica->requests.deferred);
+        (!host->write->backlogged && nk_list_empty(&write->replica->requests.deferred)) ||
+        (request_is_for_keyspace(write) &&
+         tenant_precedes(scheduler_tenant_of(write), scheduler_tenant(host, (struct nk_bytes){0})));
     return is_next && host_accepts_write(host);
 }
 

@@ -254,6 +254,28 @@ Test(shardhost_scheduler, a_long_transaction_returns_its_slot_to_a_native_scan)
     test_host_close(&node);
 }
 
+Test(shardhost_scheduler, a_native_write_precedes_a_busier_keyspace_when_their_shard_has_space)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)count_proposals(&node, 1, WRITE({.put = "a", .value = "1"}));
+    struct nk_bytes name = nk_bytes_of_binary(test_host_key(&node, "busy"));
+    tenant_charge(scheduler_tenant(node.role, name), NK_US_PER_SEC);
+    struct replica *replica = ((struct host *)node.role)->by_shard[node.shard];
+    raft_index applied = replica_applied(replica).index;
+
+    replica->log.entry_bytes += REPLICA_ENTRY_BYTES_MAX;
+    uint64_t first = send_writes(&node, "busy", 10, WRITE({.put = "a", .value = "1"}));
+    (void)test_host_send_put(&node, "first", "2");
+    replica->log.entry_bytes -= REPLICA_ENTRY_BYTES_MAX;
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, first, 11, NK_OK), 11);
+    uint64_t get = test_host_send_get(&node, "first", "");
+    test_host_settle(&node);
+    cr_expect_eq(test_host_get_response(&node, get)->version->index, applied + 1);
+    test_host_close(&node);
+}
+
 Test(shardhost_scheduler, full_queues_reject_only_the_largest_tenant)
 {
     struct test_host node;
