@@ -409,10 +409,7 @@ static const struct module modules[] = {
      .close = commit_records_close},
     {.open = registry_leader_open, .close = registry_leader_close},
     {.open = scan_open, .deadline = scan_next_us, .close = scan_close},
-    {.open = scheduler_open,
-     .tick = scheduler_tick,
-     .deadline = dispatch_next_us,
-     .close = scheduler_close},
+    {.open = scheduler_open, .tick = scheduler_tick, .deadline = dispatch_next_us},
     {.open = write_open, .deadline = write_next_us, .close = write_close},
     {.open = keyspace_api_open,
      .tick = keyspace_api_tick,
@@ -460,6 +457,9 @@ static const struct module modules[] = {
     {.close = clock_anchors_close},
     {.close = clock_offsets_close},
     {.open = work_queues_open, .close = work_queues_close},
+
+    /* The tenants must outlive the waiting requests, which refer to them. */
+    {.close = scheduler_close},
 };
 
 static void open_modules(struct host *host)

@@ -133,7 +133,11 @@ void write_await_space(const struct request *write)
         return;
     }
     nk_counter_add(&write->replica->host->metrics.space_waits, 1);
-    defer_write(write, replica_await_space);
+
+    /* These writes have their own limit, and must not delay the deletions of their keyspace. */
+    struct request uncounted = *write;
+    uncounted.total = NULL;
+    defer_write(&uncounted, replica_await_space);
 }
 
 bool write_resume(struct host *host, void (*serve)(const struct request *write))

@@ -34,7 +34,10 @@
 #define SLOT_BYTES          ((size_t)(16 * NK_MIB))
 #define SLOTS_MIN           ((size_t)4)
 
+/* The queues of all tenants, and the started requests of one keyspace, may use these fractions of
+ * memory.pending_bytes. */
 #define QUEUE_DIVISOR       4
+#define STARTED_DIVISOR     8
 
 /* The work that a tenant has started and that cannot be canceled. The work of other tenants may
  * have to wait for all of it. */
@@ -62,6 +65,10 @@ struct tenant {
     struct nk_list link;
     struct pending_queue queues[SCHEDULER_RESOURCE_COUNT];
     unsigned next_resource;
+
+    /* The requests of a keyspace that wait outside of its queues, for example for an election, for
+     * an entry to be applied or for a worker. */
+    struct pending_total started;
 
     /* The entries that this host has proposed for a keyspace in `shard` and `term`. `entries` is an
      * array of struct proposed_entry, whose last log.item_count elements may be unapplied. */
@@ -106,6 +113,7 @@ static void init_tenant(struct tenant *tenant)
 
 static void free_tenant(struct tenant *tenant)
 {
+    NK_ASSERT(tenant->started.count == 0);
     nk_list_remove(&tenant->link);
     nk_buf_deinit(&tenant->entries);
     nk_free(tenant);
@@ -296,6 +304,19 @@ static bool shares_log(const struct scheduler *scheduler, const struct tenant *t
            scheduler->logged_count / COMPETITION_DIVISOR;
 }
 
+/* Returns the size of waiting requests, in which each request also counts with its share of the
+ * memory. One limit on that size therefore bounds the number of requests too. */
+static size_t weigh_requests(const struct host *host, size_t count, size_t bytes)
+{
+    return bytes + count * (host->config->memory.pending_bytes / NK_SHARDHOST_REQUESTS_MAX);
+}
+
+static bool has_memory(const struct host *host, const struct tenant *tenant)
+{
+    return weigh_requests(host, tenant->started.count, tenant->started.bytes) <
+           host->config->memory.pending_bytes / STARTED_DIVISOR;
+}
+
 static bool is_available(const struct host *host, struct tenant *tenant,
                          enum scheduler_resource resource)
 {
@@ -303,7 +324,8 @@ static bool is_available(const struct host *host, struct tenant *tenant,
     unsigned thread_count = host->env->worker.read_threads > 0 ? host->env->worker.read_threads : 1;
     switch (resource) {
     case SCHEDULER_LOOP:
-        return scheduler->served_us < host->config->limits.time_slice_us;
+        return scheduler->served_us < host->config->limits.time_slice_us &&
+               has_memory(host, tenant);
     case SCHEDULER_LOG:
         release_entries(host, tenant);
         return window_is_open(host, &tenant->log, 1) &&
@@ -354,12 +376,9 @@ struct scheduler_backlog scheduler_backlog(const struct host *host)
     return backlog;
 }
 
-/* Returns the size of a queue, in which each request also counts with its share of the memory. One
- * limit on that size therefore bounds the number of requests too. */
 static size_t queue_bytes(const struct host *host, const struct pending_queue *queue)
 {
-    size_t request_bytes = host->config->memory.pending_bytes / NK_SHARDHOST_REQUESTS_MAX;
-    return queue->bytes + queue->count * request_bytes;
+    return weigh_requests(host, queue->count, queue->bytes);
 }
 
 /* Returns the largest queue of the tenant with the largest queues, or NULL if the queues of all
@@ -390,15 +409,18 @@ static void enqueue(const struct request *request, struct tenant *tenant,
                     enum scheduler_resource resource)
 {
     struct host *host = request->replica->host;
-    struct pending *pending = pending_new(&host->pending, request);
+    struct request queued = *request;
+    queued.total = NULL;
+    struct pending *pending = pending_new(&host->pending, &queued);
     pending->request.awaited_resources |= 1u << resource;
 
     /* Only a read that has waited for its read index needs a worker. */
     pending->request.read_index_applied |= resource != SCHEDULER_LOOP && !request_is_write(request);
 
-    /* A request does not wait twice in one queue, and a watch does not wait for all the listings of
-     * its keyspace. */
+    /* A request does not wait twice in one queue, nor resume behind those that have not started. A
+     * watch does not wait for all the listings of its keyspace. */
     bool is_first = request_has_awaited(request, resource) ||
+                    (resource == SCHEDULER_LOOP && request->total != NULL) ||
                     (resource == SCHEDULER_SLOT &&
                      request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_POLL);
     (is_first ? pending_queue_prepend : pending_queue_append)(&host->pending,
@@ -444,7 +466,11 @@ static void run_step(const struct request *request, struct tenant *tenant,
 {
     struct host *host = request->replica->host;
     uint64_t started_us = host_now_us(host);
-    serve(request);
+
+    /* Native requests are not counted, because one unavailable shard would delay all others. */
+    struct request started = *request;
+    started.total = tenant != &host->scheduler->native ? &tenant->started : NULL;
+    serve(&started);
     uint64_t duration_us = host_now_us(host) - started_us;
     tenant_charge(tenant, duration_us);
     host->scheduler->served_us += cost_us(duration_us);
@@ -466,13 +492,13 @@ struct choice {
     enum scheduler_resource resource;
 };
 
-/* The queues for SCHEDULER_LOOP are always ready, because the caller checks the time slice. */
+/* Ignores the time slice, which the caller checks. */
 static bool queue_is_ready(const struct host *host, struct choice queue,
                            scheduler_write_check *can_proceed)
 {
     const struct pending *first = pending_first(&queue.tenant->queues[queue.resource].list);
     if (first == NULL || queue.resource == SCHEDULER_LOOP) {
-        return first != NULL;
+        return first != NULL && has_memory(host, queue.tenant);
     }
     return queue.resource == SCHEDULER_LOG ? can_proceed(&first->request)
                                            : is_available(host, queue.tenant, queue.resource);
@@ -532,7 +558,7 @@ static void decay_usage(struct host *host, uint64_t count)
         scheduler->logged_count += tenant->logged_count;
         release_entries(host, tenant);
         if (tenant->usage_us == 0 && !has_requests(tenant) && tenant->log.item_count == 0 &&
-            tenant->jobs.item_count == 0 && tenant->slot_count == 0) {
+            tenant->jobs.item_count == 0 && tenant->slot_count == 0 && tenant->started.count == 0) {
             (void)nk_map_remove(&scheduler->keyspaces, nk_bytes_of(entry->key, entry->key_size));
             free_tenant(tenant);
         }

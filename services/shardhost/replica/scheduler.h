@@ -14,7 +14,8 @@
 #include "services/shardhost/replica/replica.h"
 
 enum scheduler_resource {
-    /* Time on the event loop. Each iteration serves requests for one time slice. */
+    /* Time on the event loop. Each iteration serves requests for one time slice. A keyspace also
+     * waits here while its started requests hold an eighth of memory.pending_bytes. */
     SCHEDULER_LOOP,
 
     /* Space among the unapplied entries of a keyspace's shard. Native writes do not wait for it,
@@ -31,7 +32,7 @@ enum scheduler_resource {
 };
 
 /* A tenant is forgotten when it is idle. A pointer is therefore valid only during the current call,
- * or while the tenant holds a job or a slot. */
+ * or while the tenant holds a job, a slot or a waiting request. */
 struct tenant;
 
 void scheduler_open(struct host *host);

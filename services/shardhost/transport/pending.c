@@ -33,6 +33,10 @@ struct pending *pending_new(struct pending_table *table, const struct request *r
     pending->request.bytes = nk_bytes_of(pending->copy, size);
     table->count++;
     table->bytes += size;
+    if (request->total != NULL) {
+        request->total->count++;
+        request->total->bytes += size;
+    }
     return pending;
 }
 
@@ -46,6 +50,10 @@ void pending_free(struct pending_table *table, struct pending **pending)
     NK_ASSERT(table->bytes >= freed->request.bytes.size);
     table->count--;
     table->bytes -= freed->request.bytes.size;
+    if (freed->request.total != NULL) {
+        freed->request.total->count--;
+        freed->request.total->bytes -= freed->request.bytes.size;
+    }
     pending_resume(freed);
     nk_heap_remove(&table->deferred, &freed->defer);
     if (freed->reference != NULL) {

@@ -10,6 +10,12 @@
 
 struct replica;
 
+/* The number of a group of waiting requests, and the size of their copies. */
+struct pending_total {
+    size_t count;
+    size_t bytes;
+};
+
 /* A get, write or probe received from a gateway. */
 struct request {
     struct caller caller;
@@ -33,6 +39,9 @@ struct request {
 
     /* Has bit i set if the request has waited for resource i of scheduler.h. */
     unsigned awaited_resources;
+
+    /* The total to which a waiting copy of the request is added, or NULL. */
+    struct pending_total *total;
 };
 
 static inline bool request_has_awaited(const struct request *request, unsigned resource)

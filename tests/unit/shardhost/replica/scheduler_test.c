@@ -276,6 +276,33 @@ Test(shardhost_scheduler, a_native_write_precedes_a_busier_keyspace_when_their_s
     test_host_close(&node);
 }
 
+Test(shardhost_scheduler, reads_that_wait_for_a_slow_entry_leave_memory_to_other_tenants)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    fill_keyspace(&node, "busy", 0);
+    node.fake.config.memory.pending_bytes = 400 * NK_KIB;
+
+    /* The deletion is committed, but the shard is paused until a worker has planned it. */
+    (void)send_writes(&node, "busy", 1, WRITE({.remove = "k", .end = ""}));
+    const struct replica *replica = ((struct host *)node.role)->by_shard[node.shard];
+    for (size_t i = 0; i < 10 && !replica->apply.fetching; i++) {
+        (void)fake_env_run_jobs(&node.fake);
+        test_host_tick(&node);
+    }
+    cr_assert(replica->apply.fetching);
+
+    read_message *read = READ({.compare = "a", .value = test_host_long_value()});
+    uint64_t busy = send_reads(&node, "busy", 200, read);
+    uint64_t light = send_reads(&node, "light", 1, read);
+    uint64_t native = test_host_send_get(&node, "first", "");
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, busy, 20, NK_OK), 20);
+    cr_expect_eq(test_host_err(&node, light), NK_OK);
+    cr_expect_eq(test_host_err(&node, native), NK_OK);
+    test_host_close(&node);
+}
+
 Test(shardhost_scheduler, full_queues_reject_only_the_largest_tenant)
 {
     struct test_host node;
