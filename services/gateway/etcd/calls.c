@@ -616,20 +616,19 @@ static enum nk_err authorize_caller(struct call *call, const struct gateway_call
 }
 
 /* The password is the user's token, and the client sends it again with its later calls. The name is
- * ignored, as in HTTP basic authentication. */
+ * ignored, as in HTTP basic authentication. A gateway whose secret is missing must not report that
+ * authentication is disabled, because the client would then continue without its credentials. */
 static void authenticate(struct call *call)
 {
-    if (!call->calls->has_users) {
-        fail_call(call, ETCD_ERROR(NK_CONFLICT, "etcdserver: authentication is not enabled"));
-        return;
-    }
     const Etcdserverpb__AuthenticateRequest *request = call->message;
     struct gateway_caller caller = call->request->caller;
     caller.credential = (struct gateway_credential){0};
     nk_token_of_text(nk_bytes_of_string(request->password), caller.token);
     char reason[GATEWAY_TEXT_BYTES_MAX];
     enum nk_err err = authorize_caller(call, &caller, reason);
-    if (err == NK_UNAUTHENTICATED) {
+    if (!call->calls->has_users && err != NK_UNAVAILABLE) {
+        fail_call(call, ETCD_ERROR(NK_CONFLICT, "etcdserver: authentication is not enabled"));
+    } else if (err == NK_UNAUTHENTICATED) {
         fail_call(call,
                   ETCD_ERROR(NK_INVALID,
                              "etcdserver: authentication failed, invalid user ID or password"));

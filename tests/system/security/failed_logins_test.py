@@ -81,6 +81,10 @@ class FailedLogins(UsersTest, clients.Assertions):
         harness.wait_for(is_explained, "the reason")
         with self.assertRaisesRegex(grpc.RpcError, NO_SECRET):
             self.read(node, token)
+
+        # etcd's clients discard their credentials if the server has no authentication.
+        with self.assertRaisesRegex(grpc.RpcError, NO_SECRET):
+            self.connect(node).call("Authenticate", name="shop", password=token)
         self.assertIn(NO_SECRET, node.ctl("keyspace", "list").stderr)
         harness.wait_for(lambda: b"no-users" in node.http("gateway", "GET", "/readyz").body,
                          "the gateway to become unready")
