@@ -94,7 +94,7 @@ struct restore {
         bool finished;
         uint64_t keys;
         uint64_t written;
-    } *shard_progress;
+    } * shard_progress;
 };
 
 struct item {
@@ -546,10 +546,30 @@ static bool exposes_keyspaces(const struct job *job)
            (name != NULL && strcmp(name, target.keyspace->name) != 0);
 }
 
+/* Returns whether the tenants of the backup would all share the default keyspace after the restore,
+ * because this cluster cannot authenticate them. A grant to anonymous clients accepts that risk. */
+static bool merges_tenants(const struct job *job)
+{
+    const struct restore *restore = job->state;
+    bool has_tenants = false;
+    for (size_t i = 0; i < restore->manifest->n_users; i++) {
+        const Norikv__V1__User *user = restore->manifest->users[i];
+        has_tenants |= user->keyspace != NULL && strcmp(user->name, NK_USER_ANONYMOUS) != 0;
+    }
+    return has_tenants && is_full_restore(job) && job->admin->context->secret == NULL &&
+           source_permissions(job).keyspace == NULL && !users_stored(job->admin)->has_had_tenants;
+}
+
 static void reject_exposure(struct task *task)
 {
-    if (source_keyspace(task->job) == NULL && exposes_keys(task->job)) {
-        report_exposure(task->job);
+    struct job *job = task->job;
+    if (source_keyspace(job) == NULL && exposes_keys(job)) {
+        report_exposure(job);
+    } else if (merges_tenants(job)) {
+        job_fail(job,
+                 "%s has tenants, which would all share the keyspace default in a cluster without "
+                 "a secret; set cluster.secret_file on all nodes, and repeat the restore",
+                 job->operation->backup_id);
     }
 }
 

@@ -117,16 +117,22 @@ class FailedLogins(UsersTest, clients.Assertions):
         harness.wait_for(lambda: self.is_live(survivor), "a new gateway")
         harness.wait_for(is_readable, "the gateway to check its replica for users")
 
-    def test_restore_without_a_secret_omits_the_users(self):
+    def test_restore_without_a_secret_requires_a_grant_and_omits_the_users(self):
         target = ("--set", f"backup.target={harness.make_directory('failed-logins-target')}",
                   *self.keys.backup_key("ab" * 32))
         old = self.start(*self.keys.secret, *target, name="old")
         token = self.add_tenant(old)
+        backup = json.loads(old.ctl("backup", "create", "--json").stdout)["backup_id"]
+
+        # The tenant would find an empty keyspace in the new cluster.
+        new = self.start(*target, name="new")
+        result = new.ctl("restore", backup)
+        self.assertEqual(result.returncode, 1)
+        self.assertIn("has tenants", result.stdout + result.stderr)
+
         self.keys.user(old, *GRANT)
         self.connect(old).call("Put", key=b"k", value=b"default")
         backup = json.loads(old.ctl("backup", "create", "--json").stdout)["backup_id"]
-
-        new = self.start(*target, name="new")
         result = new.ctl("restore", backup)
         self.assertIn("the users were not restored", result.stdout + result.stderr)
         self.restart(new, *target)
