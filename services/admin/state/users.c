@@ -448,8 +448,17 @@ void users_list(const struct admin *admin, struct nk_buf *response)
 
 user_message users_effective_anonymous(const struct admin *admin)
 {
-    if (admin->context->secret == NULL || admin->config->auth.required) {
-        return anonymous(admin->context->secret == NULL);
+    if (admin->context->secret == NULL) {
+        /* A gateway without a secret serves all data, or no data if the cluster has users. */
+        const user_list *list = users_stored(admin);
+        bool has_users = false;
+        for (size_t i = 0; i < list->n_users; i++) {
+            has_users |= !is_anonymous(list->users[i]);
+        }
+        return anonymous(!has_users);
+    }
+    if (admin->config->auth.required) {
+        return anonymous(false);
     }
     const user_message *stored = find_user(admin, NK_USER_ANONYMOUS);
     return stored != NULL ? *stored : anonymous(true);

@@ -464,3 +464,16 @@ Test(admin_users, a_restore_waits_for_the_gateways_only_if_users_exist)
     cr_expect(restore_waits(1));
     cr_expect_not(restore_waits(0));
 }
+
+/* ---- A missing secret ---- */
+
+/* A scheduled backup records these permissions, and its restore grants them. */
+Test(admin_users, anonymous_has_no_access_while_the_secret_of_the_users_is_missing)
+{
+    struct admin *admin = load_users();
+    cr_assert_null(admin->context->secret);
+    cr_expect(users_effective_anonymous(admin).admin);
+    cr_assert_eq(set_credential(users_add, "shop", 1, 0, 0), NK_OK);
+    cr_expect_not(users_effective_anonymous(admin).admin);
+    unload_users();
+}
