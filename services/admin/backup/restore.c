@@ -94,7 +94,7 @@ struct restore {
         bool finished;
         uint64_t keys;
         uint64_t written;
-    } * shard_progress;
+    } *shard_progress;
 };
 
 struct item {
