@@ -326,7 +326,8 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     if (existing == NULL && !is_anonymous(parameters)) {
         return no_such_user(parameters->name, reason);
     }
-    if (!is_anonymous(parameters) && existing->keyspace != NULL && parameters->keyspace == NULL) {
+    if (existing != NULL && !is_anonymous(existing) && existing->keyspace != NULL &&
+        parameters->keyspace == NULL) {
         return reject_request(reason, NK_CONFLICT,
                               "the user has a keyspace; repeat --keyspace, or remove the user "
                               "and add it again for the native API");
