@@ -68,7 +68,8 @@ static void plan_transfers(const struct host *host, struct leader_balance_pass *
     size_t eligible = 0;
     for (size_t i = 0; i < stores->count; i++) {
         /* Each crash of a leader interrupts its shards, and restarts the TTLs of their leases. */
-        bool keeps_failing = peers_keeps_failing(host->peers, stores->loads[i].store);
+        bool keeps_failing =
+            peers_keeps_failing(host->peers, stores->loads[i].store, PEERS_FAILURE_RESTART);
         pass->postponed |= keeps_failing;
         if (!keeps_failing && evacuation_is_eligible(host, stores->loads[i].store)) {
             total += stores->loads[i].leader_count;
@@ -107,11 +108,20 @@ struct leader_balance_pass leader_balance_begin(struct host *host, struct store_
 
 /* Transfers leadership if that evens out the load. Returns true if another store should lead. */
 static bool rebalance_leader(struct replica *replica, const struct placement_plan *current,
-                             struct store_list *stores)
+                             struct leader_balance_pass *pass)
 {
+    struct store_list *stores = pass->stores;
     uint64_t from = replica->host->identity.store;
     uint64_t to = placement_leader_target(from, stores->loads, stores->count, current->replicas,
                                           current->count);
+
+    /* Repeated partitions would keep abandoned leases alive too. They do not identify the faulty
+     * host, so the shards without keyspaces are still balanced. */
+    if (to != 0 && kv_has_keyspaces(replica->kv) &&
+        peers_keeps_failing(replica->host->peers, to, PEERS_FAILURE_SILENCE)) {
+        pass->postponed = true;
+        return false;
+    }
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
 
     /* Postpone the transfer if the send window to the target is full, because balancing is not
@@ -140,7 +150,7 @@ void leader_balance_review(struct leader_balance_pass *pass, struct replica *rep
         pass->transfer_count < pass->transfers_max &&
         current->count <= replica_replication_factor(replica) &&
         !snapshot_source_is_sending(replica)) {
-        pass->transfer_count += rebalance_leader(replica, current, pass->stores);
+        pass->transfer_count += rebalance_leader(replica, current, pass);
     }
 }
 

@@ -130,9 +130,18 @@ bool peers_any_disk_restricted(const struct peers *peers);
 uint32_t peers_slow_count(const struct peers *peers);
 bool peers_is_slow(const struct peers *peers, uint64_t store);
 
-/* Returns whether the peer has restarted twice in a short time without announcing a shutdown, and
- * has since been running for less than twice the time between those restarts. */
-bool peers_keeps_failing(const struct peers *peers, uint64_t store);
+/* A failure does not count if the peer has announced a shutdown. */
+enum peers_failure {
+    PEERS_FAILURE_RESTART,
+
+    /* The peer has been unreachable, which may also be a failure of this host or of the link. */
+    PEERS_FAILURE_SILENCE,
+    PEERS_FAILURE_COUNT,
+};
+
+/* Returns whether the peer has returned from two failures in a short time, and has since worked for
+ * less than twice the time between them. */
+bool peers_keeps_failing(const struct peers *peers, uint64_t store, enum peers_failure failure);
 
 /* ---- Link probes ----
  *

@@ -91,9 +91,11 @@ struct peer {
     /* The incarnation that sent the last frame. */
     uint64_t incarnation;
 
-    /* The times of the last two restarts that did not follow a graceful shutdown, or 0. */
-    uint64_t crashed_ms;
-    uint64_t crashed_before_ms;
+    /* The times at which the peer returned from its last two failures of each kind, or 0. */
+    struct {
+        uint64_t last_ms;
+        uint64_t previous_ms;
+    } failures[PEERS_FAILURE_COUNT];
 
     /* Active while the peer's acknowledgments are slow. */
     struct condition slow;

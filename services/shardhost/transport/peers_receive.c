@@ -23,6 +23,14 @@ static void receive_heartbeat_reply(struct peers *peers, uint64_t from,
                                     const Norikv__Internal__V1__PeerHeartbeatReply *message);
 static bool send_requested_heartbeat(struct peers *peers);
 
+static void record_failure(const struct peers *peers, struct peer *peer, enum peers_failure failure)
+{
+    if (peer->state_known && peer->state.penalty < PEERS_PENALTY_STOPPING) {
+        peer->failures[failure].previous_ms = peer->failures[failure].last_ms;
+        peer->failures[failure].last_ms = peers_now_ms(peers);
+    }
+}
+
 bool peers_receive(struct peers *peers, nk_peer link, const struct nk_frame_identity *identity,
                    struct nk_bytes content)
 {
@@ -36,14 +44,16 @@ bool peers_receive(struct peers *peers, nk_peer link, const struct nk_frame_iden
         return true;
     }
     struct peer *peer = peers_find(peers, identity->sender.store);
-    if (!accept_header(peers, peer, frame)) {
+    bool was_reachable = peers_is_reachable(peers, peer->store);
+    bool is_accepted = accept_header(peers, peer, frame);
+    if (!was_reachable && peers_is_reachable(peers, peer->store)) {
+        record_failure(peers, peer, PEERS_FAILURE_SILENCE);
+    }
+    if (!is_accepted) {
         return true;
     }
     if (peer->incarnation != frame->from_incarnation) {
-        if (peer->state_known && peer->state.penalty < PEERS_PENALTY_STOPPING) {
-            peer->crashed_before_ms = peer->crashed_ms;
-            peer->crashed_ms = peers_now_ms(peers);
-        }
+        record_failure(peers, peer, PEERS_FAILURE_RESTART);
         peer->incarnation = frame->from_incarnation;
         peer->probed_us = 0;
         peer->probe_pending = true;

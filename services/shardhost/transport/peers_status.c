@@ -7,19 +7,19 @@
  * shrinks SATURATION_DECAY times as fast. The host is considered saturated from when the counter
  * reaches the limit until it returns to 0. Bursty traffic that leaves the links idle for a fifth of
  * the time is therefore never reported as saturation. */
-#define SATURATION_LIMIT_US   (5 * NK_US_PER_SEC)
-#define SATURATION_DECAY      4
+#define SATURATION_LIMIT_US     (5 * NK_US_PER_SEC)
+#define SATURATION_DECAY        4
 
 /* The counter grows this many times more slowly for CATCH_UP_EFFECT_MS after catch-up data has
  * been sent. Snapshots and old log entries are meant to use the spare bandwidth, and transferring
  * leadership because of them would only move that traffic to the new leaders. The counter
  * shrinks at its normal rate, so only uninterrupted saturation reaches the limit. */
-#define CATCH_UP_DISCOUNT     6
-#define CATCH_UP_EFFECT_MS    2000
+#define CATCH_UP_DISCOUNT       6
+#define CATCH_UP_EFFECT_MS      2000
 
-/* Crashes that are further apart count as unrelated. This is twice the longest delay with which
+/* Failures that are further apart count as unrelated. This is twice the longest delay with which
  * Kubernetes restarts a container. */
-#define CRASH_INTERVAL_MS_MAX (600 * NK_MS_PER_SEC)
+#define FAILURE_INTERVAL_MS_MAX (600 * NK_MS_PER_SEC)
 
 void peers_set_local_state(struct peers *peers, struct peers_state state)
 {
@@ -64,15 +64,16 @@ bool peers_any_disk_restricted(const struct peers *peers)
     return restricted;
 }
 
-bool peers_keeps_failing(const struct peers *peers, uint64_t store)
+bool peers_keeps_failing(const struct peers *peers, uint64_t store, enum peers_failure failure)
 {
     const struct peer *peer = peers_find(peers, store);
-    if (peer == NULL || peer->crashed_before_ms == 0) {
+    if (peer == NULL || peer->failures[failure].previous_ms == 0) {
         return false;
     }
-    uint64_t interval_ms = peer->crashed_ms - peer->crashed_before_ms;
-    return interval_ms <= CRASH_INTERVAL_MS_MAX &&
-           peers_now_ms(peers) < peer->crashed_ms + 2 * interval_ms;
+    uint64_t last_ms = peer->failures[failure].last_ms;
+    uint64_t interval_ms = last_ms - peer->failures[failure].previous_ms;
+    return interval_ms <= FAILURE_INTERVAL_MS_MAX &&
+           peers_now_ms(peers) < last_ms + 2 * interval_ms;
 }
 
 /* ---- Links ---- */

@@ -4,6 +4,7 @@
 
 #include "common/service/version.h"
 #include "services/shardhost/maintenance/lease_table.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
 #include "tests/unit/shardhost/test_cluster.h"
 #include "tests/unit/shardhost/test_keyspace.h"
 
@@ -395,6 +396,39 @@ Test(shardhost_leases, a_transfer_right_after_a_pause_restarts_the_ttls)
 }
 
 /* ---- Loading ---- */
+
+Test(shardhost_leases, leaders_do_not_return_to_a_host_that_keeps_being_isolated)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct host *first = cluster.hosts[0].role;
+    struct raft_configuration members =
+        *raft_current_configuration(first->by_shard[TEST_HOST_SHARD]->raft);
+    for (uint32_t id = 4; id < 15; id++) {
+        struct replica *replica;
+        cr_assert_eq(lifecycle_create_replica(first, id, 1, &members, &replica), NK_OK);
+        replica_campaign(replica);
+    }
+    test_cluster_run(&cluster, 10000);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        struct test_host *node = &cluster.hosts[at];
+        for (node->shard = TEST_HOST_SHARD; node->shard < 15; node->shard++) {
+            (void)send_write(node, WRITE({.put = "a", .value = "1"}));
+        }
+    }
+    test_cluster_run(&cluster, 1000);
+    const struct host *isolated = cluster.hosts[2].role;
+    for (size_t outages = 1; outages <= 3; outages++) {
+        test_cluster_isolate(&cluster, 2, true);
+        test_cluster_run(&cluster, 2000);
+        test_cluster_isolate(&cluster, 2, false);
+        test_cluster_run(&cluster, 38000);
+        cr_expect_eq(isolated->totals.leader_count, outages == 1 ? 4 : 0, "after %zu", outages);
+    }
+    test_cluster_run(&cluster, 45000);
+    cr_expect_eq(isolated->totals.leader_count, 4);
+    test_cluster_close(&cluster);
+}
 
 Test(shardhost_leases, commands_that_are_applied_during_a_load_are_not_lost)
 {
