@@ -22,10 +22,10 @@
 #define RECORDS_PER_LOOKUP  ((size_t)16)
 #define RECORD_BYTES        ((size_t)256)
 
-/* Once the other tenants write at least one part in COMPETITION_DIVISOR of the records, a tenant's
- * unapplied entries are limited to SHARED_LOG_RECORDS. */
+/* Once the other tenants have started more than one part in COMPETITION_DIVISOR of the recent records
+ * of a resource, a window holds only SHARED_RECORDS. */
 #define COMPETITION_DIVISOR 16
-#define SHARED_LOG_RECORDS  (WINDOW_RECORDS / 8)
+#define SHARED_RECORDS      (WINDOW_RECORDS / 8)
 
 /* The latest measurement has a weight of one in this number in a window's average. */
 #define AVERAGE_DIVISOR     8
@@ -45,6 +45,11 @@ struct window {
     size_t item_count;
     size_t record_count;
 
+    /* The records that have been started recently, which decay like the usage, and their sum over
+     * all tenants. */
+    uint64_t recent_count;
+    uint64_t *recent_total;
+
     /* The moving average of the duration of an item, multiplied by AVERAGE_DIVISOR. */
     uint64_t scaled_average_us;
 };
@@ -56,9 +61,6 @@ struct proposed_entry {
 
 struct tenant {
     uint64_t usage_us;
-
-    /* The records of the tenant's recent entries. The count decays like the usage. */
-    uint64_t logged_count;
 
     /* The tenant is linked into scheduler->waiting at least while any of its queues has a request.
      * The queues take turns, starting with `next_resource`. */
@@ -87,8 +89,9 @@ struct scheduler {
     struct tenant native;
     struct nk_list waiting;
 
-    /* The records of the recent entries of all tenants. */
-    uint64_t logged_count;
+    /* The sums of window.recent_count. */
+    uint64_t recent_log_total;
+    uint64_t recent_jobs_total;
 
     /* The time for which requests have been served since the last tick began. */
     uint64_t served_us;
@@ -103,8 +106,10 @@ struct scheduler {
 
 /* ---- Tenants ---- */
 
-static void init_tenant(struct tenant *tenant)
+static void init_tenant(struct scheduler *scheduler, struct tenant *tenant)
 {
+    tenant->log.recent_total = &scheduler->recent_log_total;
+    tenant->jobs.recent_total = &scheduler->recent_jobs_total;
     nk_list_init(&tenant->link);
     for (size_t i = 0; i < SCHEDULER_RESOURCE_COUNT; i++) {
         pending_queue_init(&tenant->queues[i]);
@@ -128,7 +133,7 @@ struct tenant *scheduler_tenant(struct host *host, struct nk_bytes name)
     struct tenant *tenant = nk_map_get(&scheduler->keyspaces, name);
     if (tenant == NULL) {
         tenant = nk_alloc_zero(1, sizeof *tenant);
-        init_tenant(tenant);
+        init_tenant(scheduler, tenant);
         (void)nk_map_put(&scheduler->keyspaces, name, tenant);
     }
     return tenant;
@@ -171,13 +176,21 @@ static void measure_item(struct tenant *tenant, struct window *window, uint64_t 
     window->scaled_average_us += cost_us(duration_us);
 }
 
+static void set_recent_count(struct window *window, uint64_t count)
+{
+    *window->recent_total += count - window->recent_count;
+    window->recent_count = count;
+}
+
 /* Returns whether another item may start. `thread_count` threads process the items. */
 static bool window_is_open(const struct host *host, const struct window *window,
                            unsigned thread_count)
 {
     uint64_t expected_us =
         window->item_count / thread_count * window->scaled_average_us / AVERAGE_DIVISOR;
-    return window->record_count < WINDOW_RECORDS &&
+    bool is_shared =
+        *window->recent_total - window->recent_count > *window->recent_total / COMPETITION_DIVISOR;
+    return window->record_count < (is_shared ? SHARED_RECORDS : WINDOW_RECORDS) &&
            expected_us < WINDOW_SLICES * host->config->limits.time_slice_us;
 }
 
@@ -217,8 +230,7 @@ void scheduler_add_entry(const struct request *write, raft_index index, size_t r
     size_t window_bytes = replica->host->config->memory.pending_bytes / NK_GROUP_COMMIT_DIVISOR;
     size_t record_bytes = nk_min_size(RECORD_BYTES, window_bytes / WINDOW_RECORDS + 1);
     struct proposed_entry entry = {index, record_count + write->bytes.size / record_bytes};
-    tenant->logged_count += entry.record_count;
-    replica->host->scheduler->logged_count += entry.record_count;
+    set_recent_count(&tenant->log, tenant->log.recent_count + entry.record_count);
     if (!request_is_for_keyspace(write)) {
         return;
     }
@@ -239,6 +251,7 @@ void tenant_begin_job(struct tenant *tenant, size_t key_count)
 {
     tenant->jobs.item_count++;
     tenant->jobs.record_count += key_count * RECORDS_PER_LOOKUP;
+    set_recent_count(&tenant->jobs, tenant->jobs.recent_count + key_count);
 }
 
 void tenant_end_job(struct tenant *tenant, size_t key_count, uint64_t duration_us)
@@ -298,12 +311,6 @@ void scheduler_release_slot(struct host *host, struct tenant *tenant)
 
 /* ---- Waiting ---- */
 
-static bool shares_log(const struct scheduler *scheduler, const struct tenant *tenant)
-{
-    return scheduler->logged_count - tenant->logged_count >
-           scheduler->logged_count / COMPETITION_DIVISOR;
-}
-
 /* Returns the size of waiting requests, in which each request also counts with its share of the
  * memory. One limit on that size therefore bounds the number of requests too. */
 static size_t weigh_requests(const struct host *host, size_t count, size_t bytes)
@@ -328,8 +335,7 @@ static bool is_available(const struct host *host, struct tenant *tenant,
                has_memory(host, tenant);
     case SCHEDULER_LOG:
         release_entries(host, tenant);
-        return window_is_open(host, &tenant->log, 1) &&
-               (tenant->log.record_count < SHARED_LOG_RECORDS || !shares_log(scheduler, tenant));
+        return window_is_open(host, &tenant->log, 1);
     case SCHEDULER_WORKER:
         return window_is_open(host, &tenant->jobs, thread_count);
     default:
@@ -542,24 +548,28 @@ bool scheduler_has_work(const struct host *host, scheduler_write_check *can_proc
     return choose_queue(host, can_proceed).tenant != NULL;
 }
 
+static void decay_tenant(struct tenant *tenant, uint64_t shift)
+{
+    tenant->usage_us >>= shift;
+    set_recent_count(&tenant->log, tenant->log.recent_count >> shift);
+    set_recent_count(&tenant->jobs, tenant->jobs.recent_count >> shift);
+}
+
 /* Halves the usage `count` times, and forgets the tenants that have become idle. */
 static void decay_usage(struct host *host, uint64_t count)
 {
     struct scheduler *scheduler = host->scheduler;
     uint64_t shift = nk_min_u64(count, 63);
-    scheduler->native.usage_us >>= shift;
-    scheduler->native.logged_count >>= shift;
-    scheduler->logged_count = scheduler->native.logged_count;
+    decay_tenant(&scheduler->native, shift);
     struct nk_map_entry *entry;
     for (size_t position = 0; (entry = nk_map_next(&scheduler->keyspaces, &position)) != NULL;) {
         struct tenant *tenant = entry->value;
-        tenant->usage_us >>= shift;
-        tenant->logged_count >>= shift;
-        scheduler->logged_count += tenant->logged_count;
+        decay_tenant(tenant, shift);
         release_entries(host, tenant);
         if (tenant->usage_us == 0 && !has_requests(tenant) && tenant->log.item_count == 0 &&
             tenant->jobs.item_count == 0 && tenant->slot_count == 0 && tenant->started.count == 0) {
             (void)nk_map_remove(&scheduler->keyspaces, nk_bytes_of(entry->key, entry->key_size));
+            decay_tenant(tenant, 63);
             free_tenant(tenant);
         }
     }
@@ -586,7 +596,7 @@ void scheduler_open(struct host *host)
 {
     struct scheduler *scheduler = nk_alloc_zero(1, sizeof *scheduler);
     nk_map_init(&scheduler->keyspaces);
-    init_tenant(&scheduler->native);
+    init_tenant(scheduler, &scheduler->native);
     nk_list_init(&scheduler->waiting);
     host->scheduler = scheduler;
 }

@@ -146,6 +146,26 @@ Test(shardhost_scheduler, a_competing_writer_shortens_a_pipeline_of_large_entrie
     test_host_close(&node);
 }
 
+Test(shardhost_scheduler, competing_readers_leave_space_on_the_workers)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    struct host *host = node.role;
+    const struct request get = {.replica = host->by_shard[node.shard]};
+    struct tenant *native = scheduler_tenant_of(&get);
+    struct tenant *other = scheduler_tenant(host, nk_bytes_of_string("other"));
+    tenant_begin_job(native, 200);
+    cr_expect(scheduler_admits(&get, SCHEDULER_WORKER));
+    tenant_begin_job(other, 20);
+    cr_expect_not(scheduler_admits(&get, SCHEDULER_WORKER));
+    tenant_end_job(other, 20, 1);
+    fake_env_advance(&node.fake, 2000);
+    test_host_settle(&node);
+    cr_expect(scheduler_admits(&get, SCHEDULER_WORKER));
+    tenant_end_job(native, 200, 1);
+    test_host_close(&node);
+}
+
 Test(shardhost_scheduler, a_revocation_counts_with_the_keys_of_its_lease)
 {
     struct test_host node;
