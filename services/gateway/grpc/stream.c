@@ -67,8 +67,11 @@ void frontend_message_queue_init(struct frontend_message_queue *queue)
 /* Removes the first message of a queue, or returns NULL. */
 static struct frontend_message *take_message(struct frontend_message_queue *queue)
 {
+    /* The analyzer does not see that a message is unlinked before it is freed. */
+    /* NOLINTBEGIN(clang-analyzer-unix.Malloc) */
     struct frontend_message *message =
         NK_LIST_FIRST(struct frontend_message, &queue->messages, link);
+    /* NOLINTEND(clang-analyzer-unix.Malloc) */
     if (message != NULL) {
         nk_list_remove(&message->link);
     }

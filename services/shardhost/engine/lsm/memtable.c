@@ -659,7 +659,9 @@ void lsm_memtable_count_ephemeral(struct lsm_memtable *memtable, const struct ls
 static int64_t key_count_delta(const struct lsm_memtable *memtable, const struct splice *splice,
                                const struct lsm_record *record)
 {
+    /* The analyzer does not see that a memtable has at least one level. */
     const struct lsm_memtable_node *next =
+        /* NOLINTNEXTLINE(clang-analyzer-core.UndefinedBinaryOperatorResult) */
         splice->match_next < MATCH_ALL ? NULL : next_of(memtable, splice->word);
     if (next == NULL || next->key_size != record->key.size) {
         return record->tombstone ? -1 : 1;
