@@ -90,6 +90,11 @@ static bool is_cluster_available(const struct subject *subject)
            nk_problem_find(subject->list, NK_PROBLEM(NO_REGISTRY)) == NULL;
 }
 
+static bool lacks_users(const struct subject *subject)
+{
+    return strcmp(subject->problem->detail, "no-users") == 0 && is_cluster_available(subject);
+}
+
 /* Returns whether the problem has nodes, and all of them are running after a reset or a
  * salvage. */
 static bool has_only_reset_nodes(const struct subject *subject)
@@ -149,7 +154,8 @@ static bool are_shards_intact(const struct subject *subject)
 static const struct advice_row rows[] = {
     {NK_PROBLEM(GATEWAY_NOT_READY), UNHEALTHY("gateway-not-ready"), "gateway",
      "this gateway is not ready: {detail}",
-     {{"Use another gateway.", DO(MANUAL), .applies = is_cluster_available},
+     {{"Check that the node has the cluster's secret in cluster.secret_file.", DO(MANUAL), .applies = lacks_users},
+      {"Use another gateway.", DO(MANUAL), .applies = is_cluster_available},
       {"See \"A gateway is not ready\" in the troubleshooting guide.", DO(MANUAL)}}},
     {NK_PROBLEM(SHARD_QUARANTINED), DEGRADED("shard-quarantined"), "corrupt",
      "{nodes} has the only replica of these shards, and it is corrupt: {shards}",
@@ -453,7 +459,7 @@ static char *expand_template(struct nk_problem_list *list, const struct subject 
             append_field(subject, nk_bytes_of(&template[i + 1], length), in_command, &text);
             i += length + 1;
         } else {
-            nk_buf_append_u8(&text, (uint8_t)template[i]);
+            nk_buf_append_u8(&text, (uint8_t) template[i]);
         }
     }
     char *result = nk_problem_list_copy_text(list, nk_buf_bytes(&text));

@@ -88,6 +88,8 @@ class FailedLogins(UsersTest, clients.Assertions):
         self.assertIn(NO_SECRET, node.ctl("keyspace", "list").stderr)
         harness.wait_for(lambda: b"no-users" in node.http("gateway", "GET", "/readyz").body,
                          "the gateway to become unready")
+        harness.wait_for(lambda: "secret in cluster.secret_file" in node.ctl("status").stdout,
+                         "the advice to set the secret")
         self.assertRegex(node.http("gateway", "GET", "/metrics").body,
                          re.compile(rb'reason="users_ignored".*} 1'))
         self.assertIn("the cluster has users, but cluster.secret_file is not set",
