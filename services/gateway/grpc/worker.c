@@ -25,7 +25,7 @@
 #include "common/base/units.h"
 
 /* The new streams and the input after which the worker stops reading until gRPC has read them. */
-#define ITERATION_STREAMS_MAX    ((size_t)128)
+#define ITERATION_STREAMS_MAX    (2 * FRAMES_SLICE_STREAMS)
 #define ITERATION_BYTES_MAX      (8 * NK_BRIDGE_READ_BYTES)
 
 /* An iteration ends after this many completion events for each stream that it may read, even though
@@ -285,6 +285,7 @@ static size_t transfer_data(struct frontend_worker *worker)
         (void)nk_poller_dispatch(&worker->poller);
     }
     size_t socket_count = nk_poller_dispatch(&worker->poller);
+    worker->connections.slice_streams = iteration_limit(worker, FRAMES_SLICE_STREAMS);
 
     /* Requests wait in the sockets, where they exert backpressure, rather than inside gRPC or
      * the socket pairs, from which gRPC would create their calls faster than they are charged. */

@@ -10,7 +10,8 @@
 void http2_connections_init(struct http2_connections *connections, struct nk_clock clock,
                             void (*attach)(void *ctx, int fd), void *ctx)
 {
-    *connections = (struct http2_connections){.clock = clock, .attach = attach, .ctx = ctx};
+    *connections = (struct http2_connections){
+        .clock = clock, .attach = attach, .ctx = ctx, .slice_streams = FRAMES_SLICE_STREAMS};
     nk_map_init(&connections->by_id);
 }
 
@@ -74,6 +75,7 @@ static void receive_frames(struct nk_connection *base, struct nk_bytes *input, s
     struct frames *frames = &connection->frames;
     const struct frames before = *frames;
     frames->closing = all->is_stopping;
+    frames->slice_streams = all->slice_streams;
     frames_received(frames, input, nk_mono_us(&all->clock), out);
     if (frames->violation != NULL) {
         nk_buf_clear(out);

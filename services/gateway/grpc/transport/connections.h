@@ -36,6 +36,9 @@ struct http2_connections {
 
     /* The owner sets this flag to hide all further streams from gRPC. */
     bool is_stopping;
+
+    /* The number of new streams that one read passes to gRPC. The owner may change it. */
+    size_t slice_streams;
 };
 
 struct http2_connection {

@@ -83,7 +83,8 @@ static void close_stream(struct frames *frames, uint32_t id);
 void frames_init(struct frames *frames, uint64_t id)
 {
     /* The preface is treated as the payload of a DATA frame. */
-    *frames = (struct frames){.id = id, .in.payload_bytes = PREFACE_BYTES};
+    *frames = (struct frames){
+        .slice_streams = FRAMES_SLICE_STREAMS, .id = id, .in.payload_bytes = PREFACE_BYTES};
     nk_map_init(&frames->streams);
 }
 
@@ -527,7 +528,7 @@ void frames_received(struct frames *frames, struct nk_bytes *bytes, uint64_t now
 {
     NK_ASSERT(out->size == 0);
     struct frames_reader *reader = &frames->in;
-    uint64_t streams_max = frames->stream_count + FRAMES_SLICE_STREAMS;
+    uint64_t streams_max = frames->stream_count + frames->slice_streams;
     while (bytes->size > 0 && frames->violation == NULL &&
            !(frames->stream_count >= streams_max && starts_header_block(reader, *bytes))) {
         if (reader->payload_bytes == 0) {

@@ -39,8 +39,8 @@
 /* The limit on the pings that have not been acknowledged. A client normally has one or two. */
 #define FRAMES_PINGS_MAX         ((size_t)64)
 
-/* The number of streams that one call of frames_received opens. */
-#define FRAMES_SLICE_STREAMS     ((size_t)8)
+/* The number of streams that one call of frames_received opens by default. */
+#define FRAMES_SLICE_STREAMS     ((size_t)64)
 
 /* The name of the header whose value frames_parse_id decodes. */
 #define FRAMES_ID_HEADER         "norikv-connection"
@@ -82,6 +82,9 @@ struct frames {
      * gRPC sends informs the client that their streams were not processed (RFC 9113, section
      * 6.8). */
     bool closing;
+
+    /* Initially FRAMES_SLICE_STREAMS. The owner may set it to another positive number. */
+    size_t slice_streams;
 
     /* The remaining fields are private to frames.c. */
     uint64_t id;
@@ -143,7 +146,7 @@ void frames_init(struct frames *frames, uint64_t id);
 void frames_deinit(struct frames *frames);
 
 /* Consumes bytes from the client, and appends the bytes that gRPC should receive to `out`, which
- * must be empty. Stops at the first violation, and after FRAMES_SLICE_STREAMS new streams. */
+ * must be empty. Stops at the first violation, and after `slice_streams` new streams. */
 void frames_received(struct frames *frames, struct nk_bytes *bytes, uint64_t now_us,
                      struct nk_buf *out);
 
