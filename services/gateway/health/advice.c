@@ -154,7 +154,8 @@ static bool are_shards_intact(const struct subject *subject)
 static const struct advice_row rows[] = {
     {NK_PROBLEM(GATEWAY_NOT_READY), UNHEALTHY("gateway-not-ready"), "gateway",
      "this gateway is not ready: {detail}",
-     {{"Check that the node has the cluster's secret in cluster.secret_file.", DO(MANUAL), .applies = lacks_users},
+     {{"Check that the node has the cluster's secret in cluster.secret_file.", DO(MANUAL),
+       .applies = lacks_users},
       {"Use another gateway.", DO(MANUAL), .applies = is_cluster_available},
       {"See \"A gateway is not ready\" in the troubleshooting guide.", DO(MANUAL)}}},
     {NK_PROBLEM(SHARD_QUARANTINED), DEGRADED("shard-quarantined"), "corrupt",
@@ -459,7 +460,7 @@ static char *expand_template(struct nk_problem_list *list, const struct subject 
             append_field(subject, nk_bytes_of(&template[i + 1], length), in_command, &text);
             i += length + 1;
         } else {
-            nk_buf_append_u8(&text, (uint8_t) template[i]);
+            nk_buf_append_u8(&text, (uint8_t)template[i]);
         }
     }
     char *result = nk_problem_list_copy_text(list, nk_buf_bytes(&text));

@@ -22,8 +22,8 @@
 #define RECORDS_PER_LOOKUP  ((size_t)16)
 #define RECORD_BYTES        ((size_t)256)
 
-/* Once the other tenants have started more than one part in COMPETITION_DIVISOR of the recent records
- * of a resource, a window holds only SHARED_RECORDS. */
+/* Once the other tenants have started more than one part in COMPETITION_DIVISOR of the recent
+ * records of a resource, a window holds only SHARED_RECORDS. */
 #define COMPETITION_DIVISOR 16
 #define SHARED_RECORDS      (WINDOW_RECORDS / 8)
 

@@ -19,7 +19,7 @@ from support import clients, harness
 from support.cluster import Cluster
 from support.harness import WildcardNode
 from support.keys import Keys, audit, bearer, rejections, settings, status_of
-from support.users import SHARDS, UsersTest
+from support.users import UsersTest
 
 # The number of random requests that are checked against the model.
 REQUESTS = 1_000_000 if harness.LONG else 2000
