@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import tarfile
 
-from support import harness
+from support import harness, keys
 from support.cluster import Cluster
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
@@ -99,7 +99,10 @@ def expect_to_be_too_old(case, version, old, new):
     `old`. Checks that a new node and a separate gateway of the release `new` exit instead of
     joining it, and that they join once their instructions have been followed."""
     recorded, manifest = unpack(version, f"{case.id()}-recorded")
-    cluster = Cluster(case, shards=manifest["total_shards"])
+
+    # The recorded cluster has users, so its gateways are ready only with a secret.
+    credentials = keys.Keys()
+    cluster = Cluster(case, *credentials.secret, shards=manifest["total_shards"])
 
     def prepare(node):
         (recorded / node.node_id).rename(node.data_dir)
@@ -122,7 +125,7 @@ def expect_to_be_too_old(case, version, old, new):
     harness.wait_healthy(*nodes)
     case.assertEqual(registry_index(), index)
 
-    cluster.json("cluster-version", "release", "--yes")
+    cluster.json("cluster-version", "release", "--yes", "--secret-file", credentials.secret_file)
     harness.wait_for(lambda: all(each.page("gateway", "/health")["cluster_version"] == old.version
                                  for each in nodes), f"cluster version {old.version}")
     harness.start_all(node, gateway)
