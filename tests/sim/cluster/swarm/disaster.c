@@ -162,7 +162,8 @@ static struct call *call_recover(struct swarm *swarm, struct machine *via, const
     request.discard_corrupt = swarm->disaster.discard_corrupt;
     request.lost_nodes = names;
     if ((swarm->disaster.named_nodes | swarm->disaster.named_stores) == 0) {
-        swarm->disaster.named_nodes = machines_of_kind(scenario, SIM_NODE_LOST);
+        swarm->disaster.named_nodes =
+            machines_of_kind(scenario, SIM_NODE_LOST) | swarm->disaster.reset;
     }
     for (size_t i = 0; i < scenario->world->node_count; i++) {
         if ((swarm->disaster.named_nodes >> i & 1) != 0) {
