@@ -5,6 +5,7 @@
 #include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/repair/data_hash.h"
+#include "services/shardhost/repair/rebuild.h"
 #include "services/shardhost/replica/copy_space.h"
 #include "services/shardhost/replica/scan_snapshots.h"
 
@@ -38,6 +39,7 @@ void disk_space_update(struct host *host)
     };
     snapshot_installer_add_usage(host, &usage);
     copy_space_add_usage(host, &usage);
+    usage.copy_is_blocked |= rebuild_is_blocked(host);
     disk_set_usage(&host->disk, &usage);
 }
 

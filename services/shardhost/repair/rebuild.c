@@ -29,6 +29,9 @@ struct rebuild {
     bool requested;
     uint64_t resume_us;
 
+    /* The result of rebuild_needs_space at the last review. */
+    bool is_blocked;
+
     /* The shard whose rebuild started last. The search for the next shard begins after it. */
     uint32_t last_shard;
 
@@ -268,9 +271,15 @@ uint64_t rebuild_tick(struct host *host)
     if (host->tick_us >= rebuild->review_us) {
         rebuild->review_us = host->tick_us + REVIEW_INTERVAL_US;
         rebuild->requested = rebuild->pending && review_rebuilds(host);
+        rebuild->is_blocked = rebuild->pending && rebuild_needs_space(host);
         choose_holder(host);
     }
     return UINT64_MAX;
+}
+
+bool rebuild_is_blocked(const struct host *host)
+{
+    return host->rebuild->is_blocked;
 }
 
 bool rebuild_is_requested(const struct host *host)

@@ -43,3 +43,6 @@ void rebuild_end(struct replica *replica);
 /* Returns whether a replica whose data must be set aside is waiting because a second copy does not
  * fit on the disk. */
 bool rebuild_needs_space(const struct host *host);
+
+/* Returns a recent result of rebuild_needs_space, without visiting the replicas. */
+bool rebuild_is_blocked(const struct host *host);

@@ -384,6 +384,7 @@ Test(shardhost_verification, rebuild_waits_for_space_without_pinning_the_log)
     test_cluster_run(&cluster, 2 * REBUILD_MS);
     expect_rebuilding(1 << 2);
     cr_expect(rebuild_needs_space(host_at(2)));
+    cr_expect(host_at(2)->disk.usage.copy_is_blocked, "dead records must be reclaimed");
 
     struct raftlog *log = host_at(2)->log;
     write_and_verify();
