@@ -23,8 +23,9 @@ struct host_hooks {
     /* A replica has gained or lost the leadership, or its term has changed. */
     void (*leadership_changed)(struct replica *replica, bool new_term);
 
-    /* A leader has resigned in favor of the replica on `store`. Its status has not been updated
-     * yet, and Raft must not be stepped. */
+    /* A leader has resigned in favor of a successor. Called with the store of each follower,
+     * starting with the successor. The leader's status has not been updated yet, and Raft must not
+     * be stepped. */
     void (*leadership_transferred)(struct replica *replica, uint64_t store);
 
     /* The groups must be checked for repairs or leadership transfers, because a replica is corrupt

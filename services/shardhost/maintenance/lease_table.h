@@ -82,7 +82,7 @@ bool lease_table_commits_renewals(const struct host *host);
  * part of the block cache, and the keyspace has at least an equal share of them. */
 bool lease_table_is_full(const struct host *host, const struct lease_keyspace *keyspace);
 
-/* Sends the remaining times to the successor on `store`. The replica must have just resigned. */
+/* Sends the remaining times to the follower on `store`. The replica must have just resigned. */
 void lease_table_hand_over(struct replica *replica, uint64_t store);
 
 /* Accepts the times that a leader has handed over. Returns false if the message is malformed. */

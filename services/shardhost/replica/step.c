@@ -48,6 +48,15 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
             host->hooks->leadership_transferred(replica, message.to_store);
         }
     }
+
+    /* Another replica is elected if the successor fails to campaign in time. */
+    for (size_t i = 0; i < ready.message_count; i++) {
+        const struct raft_message *message = &ready.messages[i];
+        if (message->type == RAFT_MESSAGE_RESIGN && message->successor != 0 &&
+            message->successor != message->to) {
+            host->hooks->leadership_transferred(replica, message->to_store);
+        }
+    }
     if (ready.persist_id != 0) {
         stage_records(replica, &ready);
     }

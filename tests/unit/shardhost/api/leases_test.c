@@ -346,6 +346,22 @@ Test(shardhost_leases, a_transfer_hands_over_the_remaining_times)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_leases, the_times_reach_a_follower_that_is_elected_instead_of_the_successor)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    (void)send_write(&cluster.hosts[0], test_write_grant(1, 5));
+    test_cluster_run(&cluster, 3000);
+    test_cluster_isolate(&cluster, 1, true);
+    transfer(&cluster, 0, 1);
+    test_cluster_run(&cluster, 10);
+    replica_campaign(replica_of(&cluster.hosts[2]));
+    cr_assert_eq(test_cluster_leader(&cluster, 500), 2);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_eq(count_leases(&cluster), 0);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_leases, a_leader_that_resigns_at_once_passes_the_times_on)
 {
     struct test_cluster cluster;
