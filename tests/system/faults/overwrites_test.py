@@ -127,10 +127,12 @@ class Workload(unittest.TestCase):
             for _ in range(OVERWRITES):
                 harness.concurrently(write, random.sample(names, len(names)), WRITERS)
             print(f"completed at the full rate: {dict(self.completed)}", flush=True)
+            has_slowed.set()
             harness.wait_for(all_work_has_completed, "each kind of work to complete")
 
         harness.concurrently(write, names, WRITERS)
         pauses_ms = itertools.count()
+        has_slowed = threading.Event()
         operations = (self.compact, self.back_up, self.restore)
         readers = (self.compare, self.list_keys)
         with contextlib.ExitStack() as stack:
@@ -143,7 +145,10 @@ class Workload(unittest.TestCase):
             self.writers = pool.submit(write_rounds)
 
             # A node is killed when the thread that started it ends, so this thread restarts them.
-            while not self.writers.done():
+            # At the falling rate, a node would be down almost all the time, and comparisons and
+            # compactions would be refused for that reason.
+            while not (self.writers.done() or
+                       (has_slowed.is_set() and self.completed["send_snapshots"])):
                 run(self.send_snapshots)
             self.writers.result()
         self.cluster.wait_healthy()
