@@ -20,6 +20,7 @@ void nk_config_defaults(struct nk_config *out_config)
     }
     config_memory_defaults(out_config);
     out_config->limits.time_slice_us = 5 * NK_US_PER_MS;
+    out_config->limits.step_keys = 2048;
 }
 
 /* Raises the default size of a log segment to half of the write buffer. Memtables are half full on

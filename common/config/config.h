@@ -174,6 +174,11 @@ struct nk_config {
         /* How long a shardhost serves requests, or applies entries, before its event loop processes
          * frames and timers again. It has no configuration key, and only tests change it. */
         uint64_t time_slice_us;
+
+        /* The number of keys that one command of a large deletion removes, which takes about one
+         * time slice. The count of a smaller range is not worth remembering. It has no
+         * configuration key, and only tests change it. */
+        uint32_t step_keys;
     } limits;
     struct {
         uint64_t history_bytes;

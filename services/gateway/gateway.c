@@ -1023,6 +1023,7 @@ static void open_etcd_api(struct gateway *gateway)
         .total_shards = context->config->cluster.total_shards,
         .has_users = gateway_has_users(gateway),
         .response_bytes_max = (size_t)nk_gauge_get(budget_bytes) / 2,
+        .step_keys = context->config->limits.step_keys,
         .completed = handle_request_completed,
         .ctx = gateway,
     };

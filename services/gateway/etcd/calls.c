@@ -1,6 +1,7 @@
 #include "services/gateway/etcd/calls.h"
 
 #include "common/base/alloc.h"
+#include "common/service/version.h"
 #include "services/gateway/etcd/members.h"
 #include "services/gateway/etcd/txn.h"
 #include "services/gateway/etcd/watches.h"
@@ -38,7 +39,7 @@ struct call {
     const Etcdserverpb__PutRequest *leased_put;
     size_t next_op;
 
-    /* Set once a revocation has deleted a part of its keys. */
+    /* Set once a revocation has deleted a part of its keys, as at cluster version 0.11.0. */
     bool is_revoking;
 
     /* The packed response, and the link in etcd_calls.packing. */
@@ -254,6 +255,11 @@ static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase
 
 static void send_write(struct call *call, keyspace_write *write)
 {
+    const struct etcd_calls *calls = call->calls;
+    if (calls->step_keys > 0 &&
+        nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)) >= NK_VERSION_0_12) {
+        write->step_keys = calls->step_keys;
+    }
     write->quota_bytes = call->tenant.quota_bytes;
     keyspace_client_write(call->calls->client, &call->shard, write);
 }

@@ -26,9 +26,9 @@ struct etcd_error etcd_error_of_response(const keyspace_response *response)
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_KEYS):
         return ETCD_ERROR(
             NK_TOO_LARGE,
-            "a request may compare or delete at most 10,000 keys, 8 MiB and 256 ranges, "
+            "a transaction may compare or delete at most 10,000 keys, 8 MiB and 256 ranges, "
             "which may contain up to 1,000,000 keys that have been deleted but not compacted; "
-            "divide the request");
+            "delete a large range in a request of its own");
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_LEASES):
         return ETCD_ERROR(NK_RESPONSE_FULL, "a keyspace may have at most 100,000 leases");
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_NOT_FOUND):

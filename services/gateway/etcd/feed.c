@@ -18,6 +18,42 @@
 
 /* ---- Responses ---- */
 
+static void send_packed(struct etcd_stream *stream, struct nk_buf *packed)
+{
+    atomic_fetch_add(&stream->base->backlog_bytes, (int64_t)packed->size);
+    stream->base->response_buffer = packed;
+    stream->base->changed(stream->base, nk_buf_bytes(packed));
+    nk_buf_deinit(packed);
+}
+
+static void hold_response(struct etcd_stream *stream, struct nk_buf *packed)
+{
+    nk_put_u64(nk_buf_extend(&stream->held, 8), packed->size);
+    nk_buf_append(&stream->held, nk_buf_bytes(packed));
+    nk_charge_add(stream->charge, 8 + packed->size);
+    stream->is_reclaimed = !nk_charge_grow(stream->charge, 0);
+    nk_buf_deinit(packed);
+}
+
+void etcd_stream_drop_held(struct etcd_stream *stream)
+{
+    if (stream->held.size > 0) {
+        nk_charge_remove(stream->charge, stream->held.size);
+    }
+    nk_buf_deinit(&stream->held);
+}
+
+static void send_held_responses(struct etcd_stream *stream)
+{
+    struct nk_reader reader = nk_reader_of(nk_buf_bytes(&stream->held));
+    while (nk_reader_remaining(&reader) > 0) {
+        struct nk_buf packed = {0};
+        nk_buf_append(&packed, nk_read_bytes(&reader, nk_read_u64(&reader)));
+        send_packed(stream, &packed);
+    }
+    etcd_stream_drop_held(stream);
+}
+
 void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response,
                       struct nk_bytes events)
 {
@@ -31,10 +67,16 @@ void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *res
     nk_buf_reserve(&packed, protobuf_c_message_get_packed_size(&response->base) + events.size);
     nk_pack(&response->base, &packed);
     nk_buf_append(&packed, events);
-    atomic_fetch_add(&stream->base->backlog_bytes, (int64_t)packed.size);
-    stream->base->response_buffer = &packed;
-    stream->base->changed(stream->base, nk_buf_bytes(&packed));
-    nk_buf_deinit(&packed);
+    if (stream->is_fragmented && response->watch_id != stream->fragmented_id) {
+        hold_response(stream, &packed);
+        return;
+    }
+    stream->is_fragmented = response->fragment;
+    stream->fragmented_id = response->watch_id;
+    send_packed(stream, &packed);
+    if (!stream->is_fragmented) {
+        send_held_responses(stream);
+    }
 }
 
 /* Returns the size of the first events that fit into a fragment, which has at least one event. */
@@ -50,19 +92,39 @@ static size_t fragment_bytes_of(struct nk_bytes events)
     return size;
 }
 
-static void send_events(struct etcd_watch *watch, etcd_header header)
+/* Sends the collected events, and returns their size. If their last revision is incomplete, the
+ * last fragment is not sent. */
+static size_t send_events(struct etcd_watch *watch, etcd_header header, bool is_complete)
 {
     header.revision = watch->collected_revision;
     etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
     response.header = &header;
     response.watch_id = watch->id;
-    for (struct nk_bytes rest = nk_buf_bytes(&watch->events); rest.size > 0;) {
+    struct nk_bytes rest = nk_buf_bytes(&watch->events);
+    while (rest.size > 0) {
         size_t size = watch->allows_fragments ? fragment_bytes_of(rest) : rest.size;
         NK_ASSERT(size > 0);
         response.fragment = size < rest.size;
+        if (!response.fragment && !is_complete) {
+            break;
+        }
         etcd_stream_send(watch->stream, &response, nk_bytes_of(rest.data, size));
         rest = nk_bytes_of(rest.data + size, rest.size - size);
         watch->is_active = true;
+    }
+    return watch->events.size - rest.size;
+}
+
+/* Sends the first fragments of an incomplete revision, so that its size does not matter. The watch
+ * must be the oversized one, which never has to read the revision again. */
+static void send_fragments(struct etcd_watch *watch, etcd_header header)
+{
+    size_t size = send_events(watch, header, false);
+    if (size > 0) {
+        watch->events.size -= size;
+        memmove(watch->events.data, watch->events.data + size, watch->events.size);
+        watch->stream->collected_bytes -= size;
+        watch->complete_bytes = 0;
     }
 }
 
@@ -89,8 +151,8 @@ static void clear_events(struct etcd_watch *watch)
 static bool has_room(const struct etcd_watch *watch)
 {
     const struct etcd_stream *stream = watch->stream;
-    int64_t unsent_bytes =
-        atomic_load(&stream->base->backlog_bytes) + (int64_t)stream->collected_bytes;
+    int64_t unsent_bytes = atomic_load(&stream->base->backlog_bytes) +
+                           (int64_t)(stream->collected_bytes + stream->held.size);
     return unsent_bytes < ETCD_WINDOW_BYTES && watch->feed->copied_bytes < COPIED_BYTES_MAX &&
            (watch->feed == &stream->catch_up ||
             nk_charge_may_add_output(stream->charge, (size_t)unsent_bytes, false));
@@ -109,8 +171,7 @@ static void fall_behind(struct etcd_watch *watch)
 }
 
 /* Returns whether a watch that is inside a revision may exceed the window. One watch at a time may
- * do that, because a revision is sent as a whole. Even its fragments cannot be sent earlier,
- * because clients expect no other response between them. */
+ * do that, because the responses of two revisions cannot be interleaved. */
 static bool may_exceed_window(struct etcd_watch *watch)
 {
     struct etcd_feed *feed = watch->feed;
@@ -119,8 +180,8 @@ static bool may_exceed_window(struct etcd_watch *watch)
     }
     NK_ASSERT(nk_list_linked(&watch->matched_link));
     feed->oversized = watch;
-    watch->exceeds_limit =
-        watch->events.size - watch->complete_bytes > watch->stream->revision_bytes_max;
+    watch->exceeds_limit = !watch->allows_fragments && watch->events.size - watch->complete_bytes >
+                                                           watch->stream->revision_bytes_max;
     return !watch->exceeds_limit;
 }
 
@@ -211,10 +272,13 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
         }
     }
     if (feed->cursor.event > 0) {
+        if (feed->oversized != NULL && feed->oversized->allows_fragments) {
+            send_fragments(feed->oversized, header);
+        }
         return;
     }
     NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->matched, matched_link) {
-        send_events(watch, header);
+        (void)send_events(watch, header, true);
         clear_events(watch);
         if (watch->is_falling_behind) {
             etcd_watch_move(watch, NULL);

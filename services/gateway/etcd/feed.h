@@ -63,7 +63,7 @@ struct etcd_stream {
     /* The charge of the stream, or NULL if it is not charged. */
     struct nk_charge *charge;
 
-    /* The size of the largest revision that a watch can receive. */
+    /* The size of the largest revision that a watch without fragments can receive. */
     size_t revision_bytes_max;
 
     /* Set once the budget has reclaimed the stream. Nothing more is sent, because events may be
@@ -85,6 +85,12 @@ struct etcd_stream {
 
     /* The size of the events that the watches have collected but not sent. */
     size_t collected_bytes;
+
+    /* Set from the first fragment of the watch `fragmented_id` until its last one. Clients expect
+     * no other response in between, so those wait in `held`, each after its size as a u64. */
+    bool is_fragmented;
+    int64_t fragmented_id;
+    struct nk_buf held;
 
     /* The highest revision in any response. Progress must not be reported below it. */
     int64_t sent_revision;
@@ -165,3 +171,6 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
 /* Sends a response that has a header, followed by the packed `events`. */
 void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response,
                       struct nk_bytes events);
+
+/* Frees the responses that wait for the last fragment of a revision. */
+void etcd_stream_drop_held(struct etcd_stream *stream);

@@ -125,11 +125,16 @@ static struct etcd_error add_range(struct etcd_txn *txn, const etcd_range_reques
     }
     etcd_range_request *copy = nk_arena_alloc(txn->arena, sizeof *copy);
     *copy = *range;
+    struct etcd_txn_op *op = append_op(txn, guard, KEYSPACE_PB(OP__OP_RANGE));
     if (etcd_range_needs_sort(range)) {
         copy->limit = limit_before_sort(range);
+
+        /* The additional key shows whether there are more keys than the limit. */
+        if (copy->limit == 0 && range->limit > 0 && range->limit < UINT32_MAX) {
+            op->message.select_count = (uint32_t)range->limit + 1;
+        }
         copy->keys_only &= range->sort_target != ETCD_PB(RANGE_REQUEST__SORT_TARGET__VALUE);
     }
-    struct etcd_txn_op *op = append_op(txn, guard, KEYSPACE_PB(OP__OP_RANGE));
     op->message.range = copy;
     op->range = range;
     return ETCD_OK;

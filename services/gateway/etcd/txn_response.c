@@ -135,6 +135,9 @@ static keyspace_txn *new_page_read(struct etcd_txn *txn, const struct etcd_txn_o
     read->op.range = &read->range;
     read->op.position = op->result->position;
     read->op.skip_count = op->page != NULL;
+    if (op->page == NULL || op->page->is_selection) {
+        read->op.select_count = op->message.select_count - (uint32_t)key_count_of(op);
+    }
     read->ops[0] = &read->op;
     norikv__internal__v1__keyspace_txn__init(&read->txn);
     read->txn.ops = read->ops;
@@ -214,8 +217,8 @@ static void merge_next_key(struct etcd_txn_sort *sort, const struct etcd_txn_op 
     *work -= VISIT_WORK;
 }
 
-/* Continues to sort the keys of a range, and then applies the limit, which the shardhost has not
- * seen. Returns false if `work` is used up first. */
+/* Continues to sort the keys of a range, and then applies the limit, which the shardhost may have
+ * exceeded. Returns false if `work` is used up first. */
 static bool sort_keys(struct etcd_txn_sort *sort, struct etcd_txn_op *op, int64_t *work)
 {
     for (sort->run_length = nk_max_size(sort->run_length, 1); sort->run_length < key_count_of(op);

@@ -172,7 +172,7 @@ static void handle_fell_behind(struct etcd_watch *watch)
     response.canceled = true;
     response.cancel_reason =
         etcd_string("the events of one revision exceed an eighth of the gateway's budget; "
-                    "read the keys again, or raise memory.limit_bytes");
+                    "read the keys again, and allow fragments or raise memory.limit_bytes");
     send_response(watch->stream, response, watch->id, watch->next_revision);
     free_watch(watch);
 }
@@ -297,15 +297,16 @@ static void fill_catch_up_feed(struct etcd_stream *stream)
     }
 }
 
-/* A feed that has watches but no read is inside a revision, which it must complete. */
+/* A feed that has watches but no read is inside a revision, which it must complete. While it sends
+ * that revision in fragments, it waits for the client. */
 static void continue_catch_up(struct etcd_stream *stream)
 {
     struct etcd_feed *feed = &stream->catch_up;
-    if (feed->call.is_running) {
+    bool has_room = atomic_load(&stream->base->backlog_bytes) < ETCD_WINDOW_BYTES;
+    if (feed->call.is_running || (stream->is_fragmented && !has_room)) {
         return;
     }
-    if (nk_list_empty(&feed->watches) &&
-        atomic_load(&stream->base->backlog_bytes) < ETCD_WINDOW_BYTES) {
+    if (nk_list_empty(&feed->watches) && has_room) {
         fill_catch_up_feed(stream);
     }
     if (!nk_list_empty(&feed->watches)) {
@@ -587,6 +588,7 @@ void etcd_watches_remove(struct gateway_watch *base)
     }
     NK_ASSERT(nk_list_empty(&stream->waiting));
     NK_ASSERT(stream->collected_bytes == 0);
+    etcd_stream_drop_held(stream);
     etcd_feed_deinit(&stream->catch_up);
     nk_map_deinit(&stream->by_id);
     nk_list_remove(&stream->link);

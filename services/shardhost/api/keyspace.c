@@ -2,7 +2,10 @@
  * the event loop. Otherwise, it runs on a read worker, one slice at a time.
  *
  * A poll that finds no events is held in replica->requests.awaiting_events, and is
- * served again when its keyspace may have changed, or when it has waited long enough. */
+ * served again when its keyspace may have changed, or when it has waited long enough.
+ *
+ * The leader proposes the steps of a large deletion itself, so that the deletion is completed
+ * whatever happens to its client. */
 
 #include "services/shardhost/api/keyspace.h"
 
@@ -13,6 +16,7 @@
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/read.h"
 #include "services/shardhost/api/write.h"
+#include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/table_read.h"
 
@@ -22,6 +26,9 @@ typedef Norikv__Internal__V1__KeyspaceRead read_message;
 struct keyspace_api {
     /* No held poll has to be resumed before this monotonic time. */
     uint64_t resume_us;
+
+    /* Set if a leader with a deletion in progress has applied entries since the last tick. */
+    bool has_step_due;
 };
 
 static const char too_many_reads_text[] = "OVERLOADED: too many pending disk reads";
@@ -109,6 +116,48 @@ void keyspace_api_serve_write(const struct request *write)
     }
 }
 
+/* ---- Deletions ---- */
+
+/* Proposes as many steps of a leader's deletions as the turns of their tenants allow. A step that
+ * follows the last one has no effect. */
+static void propose_deletion_steps(struct replica *replica)
+{
+    write_message step = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+    step.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_CONTINUE_DELETION;
+    step.continue_deletion = disk_pressure_deletion_space_bytes(replica);
+    step.step_keys = replica->host->config->limits.step_keys;
+    struct nk_buf packed = {0};
+    const struct lease_keyspace *keyspace;
+    for (size_t at = 0; (keyspace = lease_table_next(replica, &at)) != NULL;) {
+        if (keyspace->state.is_deleting) {
+            step.keyspace =
+                nk_binary_of(nk_bytes_of(keyspace->state.name, keyspace->state.name_size));
+            nk_buf_clear(&packed);
+            nk_pack(&step.base, &packed);
+            while (write_propose_step(replica, nk_buf_bytes(&packed))) {
+                nk_counter_add(&replica->host->metrics.deletion_steps, 1);
+            }
+        }
+    }
+    nk_buf_deinit(&packed);
+}
+
+/* Returns the time of the next attempt, because the end of backpressure causes no tick. */
+static uint64_t continue_deletions(struct host *host)
+{
+    uint64_t due_us = UINT64_MAX;
+    host->keyspace_api->has_step_due = false;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
+        if (replica->state != REPLICA_RUNNING) {
+            work_queue_remove(replica, WORK_DELETIONS);
+        } else if (replica->is_leader && replica_check_open(replica, NULL) == NK_OK) {
+            propose_deletion_steps(replica);
+            due_us = host->tick_us + nk_max_u64(host->config->limits.time_slice_us, NK_US_PER_MS);
+        }
+    }
+    return due_us;
+}
+
 /* ---- Polls ---- */
 
 /* Holds a poll that has found no events in the snapshot at `index`. Returns false if the poll must
@@ -143,6 +192,9 @@ static bool hold_poll(const struct request *poll, struct kv_query *query, raft_i
  * the list. */
 void keyspace_api_observe(struct replica *replica)
 {
+    bool has_deletion = kv_deletion_count(replica->kv) > 0;
+    work_queue_set(replica, WORK_DELETIONS, has_deletion);
+    replica->host->keyspace_api->has_step_due |= has_deletion && replica->is_leader;
     uint64_t changed = kv_take_changed_keyspaces(replica->kv);
     if (changed == 0) {
         return;
@@ -158,11 +210,11 @@ void keyspace_api_observe(struct replica *replica)
     }
 }
 
-uint64_t keyspace_api_tick(struct host *host)
+static void resume_due_polls(struct host *host)
 {
     struct keyspace_api *api = host->keyspace_api;
     if (host->tick_us < api->resume_us && !host->stopping) {
-        return UINT64_MAX;
+        return;
     }
     api->resume_us = UINT64_MAX;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_POLLS) {
@@ -175,15 +227,35 @@ uint64_t keyspace_api_tick(struct host *host)
         }
         work_queue_set(replica, WORK_POLLS, !nk_list_empty(&replica->requests.awaiting_events));
     }
-    return UINT64_MAX;
+}
+
+uint64_t keyspace_api_tick(struct host *host)
+{
+    resume_due_polls(host);
+    return continue_deletions(host);
 }
 
 uint64_t keyspace_api_next_us(const struct host *host)
 {
-    return host->keyspace_api->resume_us;
+    return host->keyspace_api->has_step_due ? 0 : host->keyspace_api->resume_us;
 }
 
 /* ---- Reads ---- */
+
+/* Serves a read again once an entry after `index` has been applied. */
+static void repeat_read(const struct request *read, raft_index index)
+{
+    struct replica *replica = read->replica;
+    struct request again = *read;
+    again.awaited_resources = 0;
+    if (!replica->is_leader) {
+        replies_not_leader(replica->host->replies, read->caller, replica_leader_node(replica));
+    } else if (replica_applied(replica).index > index) {
+        replica_resume_read(replica, pending_new(&replica->host->pending, &again));
+    } else {
+        replica_await_applied(&again, index + 1);
+    }
+}
 
 /* Completes a read whose query has ended with `err` on the snapshot at `index`. */
 static void complete_query(const struct request *read, struct kv_query *query, raft_index index,
@@ -192,7 +264,12 @@ static void complete_query(const struct request *read, struct kv_query *query, r
     NK_ASSERT(err != NK_WOULD_BLOCK);
     if (err != NK_OK) {
         read_fail(read, err);
+    } else if (kv_query_response(query)->error ==
+               NORIKV__INTERNAL__V1__KEYSPACE_ERROR__KEYSPACE_ERROR_DELETING) {
+        repeat_read(read, index);
     } else if (!hold_poll(read, query, index)) {
+        kv_query_remember_count(query, read->replica->kv,
+                                read->replica->host->config->limits.step_keys);
         leases_respond_to_query(read, query);
     }
 }
@@ -239,6 +316,8 @@ static void query_slice_done(struct nk_job *job)
 /* Sets *query to NULL if a worker takes it over. */
 static void run_query(const struct request *read, struct kv_query **query)
 {
+    kv_query_recall_count(*query, read->replica->kv);
+
     /* A query that has waited for a slot has already failed on the event loop. */
     if (!request_has_awaited(read, SCHEDULER_SLOT)) {
         struct kv_reader reader;

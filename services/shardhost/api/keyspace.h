@@ -14,11 +14,12 @@ void keyspace_api_serve_write(const struct request *write);
 /* Serves SHARD_OP_KEYSPACE_READ and SHARD_OP_KEYSPACE_POLL. */
 void keyspace_api_serve_read(const struct request *read);
 
-/* Resumes the polls whose keyspaces may have changed. Must be called whenever the replica has
- * applied entries. */
+/* Resumes the polls whose keyspaces may have changed, and tracks the deletions in progress. Must be
+ * called whenever the replica has applied entries. */
 void keyspace_api_observe(struct replica *replica);
 
-/* Resumes the polls that have waited long enough, and all polls during a shutdown. */
+/* Resumes the polls that have waited long enough, and all polls during a shutdown. Proposes the
+ * next steps of deletions. */
 uint64_t keyspace_api_tick(struct host *host);
 
 /* Returns the monotonic time at which keyspace_api_tick must be called, or UINT64_MAX. */

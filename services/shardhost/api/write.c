@@ -17,6 +17,7 @@
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/retry_window.h"
+#include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/replica/table_read.h"
@@ -97,11 +98,42 @@ static bool shard_admits_write(const struct request *write)
            (!request_is_for_keyspace(write) || scheduler_admits(write, SCHEDULER_LOG));
 }
 
+/* Returns whether a write must wait, because its keyspace may have a deletion in progress. */
+static bool awaits_deletion(const struct request *write)
+{
+    if (!request_is_for_keyspace(write) || kv_deletion_count(write->replica->kv) == 0) {
+        return false;
+    }
+    const struct lease_keyspace *keyspace;
+    enum nk_err err = lease_table_find(write->replica, scheduler_keyspace_of(write), &keyspace);
+    return err == NK_OK ? keyspace->state.is_deleting : err == NK_WOULD_BLOCK;
+}
+
 bool write_can_proceed(const struct request *write)
 {
     const char *message;
     return check_write_admission(write, &message) != NK_OK ||
-           (shard_admits_write(write) && host_admits_write(write));
+           (!awaits_deletion(write) && shard_admits_write(write) && host_admits_write(write));
+}
+
+bool write_propose_step(struct replica *replica, struct nk_bytes packed)
+{
+    /* The step goes ahead of the writes that wait for the deletion. */
+    const struct request step = {.replica = replica,
+                                 .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE,
+                                 .bytes = packed,
+                                 .awaited_resources = 1u << SCHEDULER_LOG};
+    const char *message;
+    raft_index index;
+    if (check_write_admission(&step, &message) != NK_OK || !shard_admits_write(&step) ||
+        !host_admits_write(&step) ||
+        replica_propose_internal(replica, KV_OP_KEYSPACE, packed, &index) != NK_OK) {
+        return false;
+    }
+    lsm_engine_admit_write(replica->host->engine,
+                           replica->host->config->limits.step_keys * KV_DELETED_KEY_BYTES);
+    scheduler_add_entry(&step, index, NK_KEYSPACE_READ_KEYS_MAX);
+    return true;
 }
 
 static void reject_write(const struct request *write, enum nk_err err, const char *message)
@@ -117,7 +149,8 @@ void write_serve(const struct request *write)
         write_await_space(write);
     } else if (err != NK_OK) {
         reject_write(write, err, message);
-    } else if (shard_admits_write(write) && (host_admits_write(write) || overtake_backlog(write))) {
+    } else if (!awaits_deletion(write) && shard_admits_write(write) &&
+               (host_admits_write(write) || overtake_backlog(write))) {
         propose_write(write);
     } else if (request_is_for_keyspace(write)) {
         scheduler_enqueue(write, SCHEDULER_LOG);

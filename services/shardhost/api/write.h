@@ -14,7 +14,8 @@
  * The deferred writes of a shard are proposed in arrival order. Shards are served round-robin, so a
  * slow shard does not delay the others. New writes can overtake the deferred writes if they are
  * much smaller. Gets are never deferred. A write to a keyspace waits in the queue of its tenant
- * instead (scheduler.h), unless it waits for disk space.
+ * instead (scheduler.h), unless it waits for disk space. It also waits there while its keyspace has
+ * a deletion in progress.
  *
  * A deferred write has had no effect yet. It is rejected with NK_BUSY when only a quarter of its
  * timeout remains, because committing also takes time. It is rejected immediately if the host shuts
@@ -31,6 +32,10 @@ void write_serve(const struct request *write);
 
 /* Returns whether write_serve would propose or reject a write, instead of deferring it. */
 bool write_can_proceed(const struct request *write);
+
+/* Proposes a packed KeyspaceWrite that continues a deletion, under the same backpressure as a write
+ * of its tenant. Returns false, with no effect, if the step would have to wait or be rejected. */
+bool write_propose_step(struct replica *replica, struct nk_bytes packed);
 
 /* Defers a write for which disk_pressure_check_write has returned NK_BUSY. When that result
  * changes, write_resume serves the write again. */

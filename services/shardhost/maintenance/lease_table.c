@@ -283,6 +283,12 @@ enum nk_err lease_table_find(const struct replica *replica, struct nk_bytes name
     return NK_OK;
 }
 
+const struct lease_keyspace *lease_table_next(const struct replica *replica, size_t *position)
+{
+    const struct lease_table *table = current_table(replica);
+    return table != NULL ? next_keyspace(&table->keyspaces, position) : NULL;
+}
+
 bool lease_table_is_full(const struct host *host, const struct lease_keyspace *keyspace)
 {
     const struct lease_tables *tables = host->lease_tables;
@@ -576,6 +582,9 @@ static void propose_expiration(struct replica *replica, struct lease_keyspace *k
     command.keyspace = nk_binary_of(name_of(&keyspace->state));
     command.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_EXPIRE_LEASES;
     command.expire_leases = &expired;
+    if (cluster_version_current(replica->host) >= NK_VERSION_0_12) {
+        command.step_keys = replica->host->config->limits.step_keys;
+    }
     struct nk_buf packed = {0};
     nk_pack(&command.base, &packed);
     if (replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&packed),
@@ -638,7 +647,8 @@ static bool check_table(struct replica *replica, struct lease_table *table)
             restart_ttls(keyspace, now_us);
         }
         if (keyspace->due_us <= now_us) {
-            bool may_revoke = is_available && expiration_may_propose(replica) &&
+            bool may_revoke = is_available && !keyspace->state.is_deleting &&
+                              expiration_may_propose(replica) &&
                               replica_applied(replica).index >= keyspace->expiration_index;
             expire_leases(replica, keyspace, may_revoke, now_us);
         }

@@ -68,6 +68,9 @@ void lease_table_forget(struct replica *replica);
 NK_MUST_CHECK enum nk_err lease_table_find(const struct replica *replica, struct nk_bytes name,
                                            const struct lease_keyspace **out_keyspace);
 
+/* Iterates like nk_map_next over the keyspaces of a leader, as far as they are known. */
+const struct lease_keyspace *lease_table_next(const struct replica *replica, size_t *position);
+
 /* Returns the lease, or NULL if it does not exist or its revocation has begun. */
 struct lease *lease_table_find_lease(const struct lease_keyspace *keyspace, int64_t id);
 

@@ -306,6 +306,10 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         registry, "shardhost_tenant_rejections_total",
         "Total number of requests rejected because the queues of the tenants were full.",
         &metrics->tenant_rejections);
+    nk_registry_counter(
+        registry, "shardhost_deletion_steps_total",
+        "Total number of log entries proposed to continue large deletions in keyspaces.",
+        &metrics->deletion_steps);
     nk_registry_gauge(
         registry, "kv_keys_estimated",
         "Estimated number of keys in the replicas hosted by this process. The estimate may include "

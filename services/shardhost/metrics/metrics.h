@@ -46,6 +46,7 @@ struct metrics {
     struct nk_counter space_waits;
     struct nk_counter tenant_waits;
     struct nk_counter tenant_rejections;
+    struct nk_counter deletion_steps;
     struct nk_gauge disk_stalled;
     struct nk_gauge penalty;
     struct nk_gauge election_backoff_us;

@@ -324,6 +324,9 @@ static void complete_waiting_requests(struct replica *replica, const struct raft
 {
     struct host *host = replica->host;
     replica_record_applied(replica, entry->index);
+    if (result->keyspace_progress == KV_KEYSPACE_DELETION_ENDED) {
+        write_response_end_deletion(replica, result);
+    }
     struct pending *pending;
     while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
            (pending->index <= entry->index || pending->term < entry->term)) {

@@ -71,9 +71,21 @@ static uint64_t add_size(uint64_t total_bytes, uint64_t bytes)
     return total_bytes + nk_min_u64(bytes, INT64_MAX - total_bytes);
 }
 
+/* Returns the space that the deletions in progress still need for their events. */
+static uint64_t deletion_bytes_of(const struct host *host)
+{
+    uint64_t bytes = 0;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
+        if (replica->state == REPLICA_RUNNING) {
+            bytes = add_size(bytes, kv_deletion_bytes(replica->kv));
+        }
+    }
+    return bytes;
+}
+
 uint64_t copy_space_used_bytes(const struct host *host)
 {
-    uint64_t bytes = host->disk.usage.data_bytes;
+    uint64_t bytes = add_size(host->disk.usage.data_bytes, deletion_bytes_of(host));
     WORK_QUEUE_FOR_EACH (replica, host, WORK_RESERVATION) {
         bytes = add_size(bytes, replica->reservation.bytes);
     }
@@ -191,6 +203,8 @@ void copy_space_add_usage(const struct host *host, struct disk_usage *usage)
             usage->repair_bytes = add_size(usage->repair_bytes, replica->reservation.bytes - bytes);
         }
     }
+    usage->reserved_bytes = add_size(usage->reserved_bytes, deletion_bytes_of(host));
+    usage->repair_bytes = add_size(usage->repair_bytes, deletion_bytes_of(host));
     usage->copy_is_blocked = copy_space_shortage(host).bytes > 0 || copy_space_blocks_repair(host);
 }
 

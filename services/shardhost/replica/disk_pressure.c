@@ -220,6 +220,41 @@ enum disk_state disk_pressure_state_after_flushes(const struct replica *replica)
     return state;
 }
 
+/* An unreachable member does not limit the result, because its last report may be outdated. */
+static int64_t spare_bytes_of(const struct host *host, const struct raft_member *member)
+{
+    struct peers_state state;
+    return member->store != host->identity.store &&
+                   peers_state_of(host->peers, member->store, &state) && state.spare_bytes != 0
+               ? state.spare_bytes
+               : INT64_MAX;
+}
+
+uint64_t disk_pressure_deletion_space_bytes(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    int64_t quorum_bytes = INT64_MIN;
+    for (size_t i = 0; i < members->count; i++) {
+        int64_t bytes = spare_bytes_of(host, &members->members[i]);
+        bool has_space[RAFT_MEMBERS_MAX];
+        for (size_t k = 0; k < members->count; k++) {
+            has_space[k] =
+                disk_state_for_entries(replica, &members->members[k]) != DISK_UNRESPONSIVE &&
+                spare_bytes_of(host, &members->members[k]) >= bytes;
+        }
+        if (bytes > quorum_bytes && raft_has_quorum(members, has_space)) {
+            quorum_bytes = bytes;
+        }
+    }
+
+    /* Without a responsive quorum, nothing is known about the peers. */
+    int64_t bytes = copy_space_spare_bytes(host);
+    bytes = quorum_bytes != INT64_MIN && quorum_bytes < bytes ? quorum_bytes : bytes;
+    uint64_t margin_bytes = disk_margin_bytes(&host->disk);
+    return bytes >= -(int64_t)margin_bytes ? (uint64_t)bytes + margin_bytes : 0;
+}
+
 bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store)
 {
     struct peers_state state;

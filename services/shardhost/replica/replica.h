@@ -55,6 +55,10 @@ struct replica_requests {
 
     /* The polls that a leader holds until a keyspace changes. */
     struct nk_list awaiting_events;
+
+    /* The writes that have started a deletion, each with its incomplete response as its bytes. They
+     * remain when leadership is lost, because every replica learns the outcome. */
+    struct nk_list awaiting_deletion;
 };
 
 /* The follow-up work that the last Raft step requested. The pointers belong to Raft and are valid

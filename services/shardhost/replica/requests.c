@@ -16,6 +16,7 @@ void replica_init_requests(struct replica *replica)
     pending_queue_init(&replica->requests.awaiting_read_index);
     nk_list_init(&replica->requests.awaiting_tables);
     nk_list_init(&replica->requests.awaiting_events);
+    nk_list_init(&replica->requests.awaiting_deletion);
 }
 
 /* ---- Waiting ---- */
@@ -166,6 +167,7 @@ void replica_fail_requests(struct replica *replica)
     fail_requests(replica, &replica->requests.awaiting_tables);
     fail_requests(replica, &replica->requests.awaiting_events);
     fail_requests(replica, &replica->requests.awaiting_apply);
+    fail_requests(replica, &replica->requests.awaiting_deletion);
 }
 
 /* Fails all requests in a list. A proposed write fails with an unknown outcome, because its entry
@@ -176,7 +178,8 @@ static void fail_requests(struct replica *replica, struct nk_list *list)
     struct pending *pending;
     while ((pending = pending_first(list)) != NULL) {
         struct caller caller = pending->request.caller;
-        if (list == &replica->requests.awaiting_apply && request_is_write(&pending->request)) {
+        if (list == &replica->requests.awaiting_deletion ||
+            (list == &replica->requests.awaiting_apply && request_is_write(&pending->request))) {
             replies_add(host->replies, caller, NK_TIMEOUT,
                         "COMMIT_TIMEOUT: the replica was quarantined or removed", NULL);
         } else {
@@ -190,8 +193,9 @@ void replica_fail_requests_in_snapshot(struct replica *replica, raft_index index
 {
     struct host *host = replica->host;
     struct pending *pending;
-    while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
-           pending->index <= index) {
+    while ((pending = pending_first(&replica->requests.awaiting_deletion)) != NULL ||
+           ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
+            pending->index <= index)) {
         replies_add(host->replies, pending->request.caller, NK_TIMEOUT,
                     "COMMIT_TIMEOUT: outcome unknown because a snapshot replaced the log", NULL);
         pending_free(&host->pending, &pending);
@@ -204,7 +208,7 @@ void replica_expire_requests(struct replica *replica, uint64_t now_us)
         &replica->requests.deferred,        &replica->requests.awaiting_leader,
         &replica->requests.awaiting_apply,  &replica->requests.awaiting_read_index.list,
         &replica->requests.awaiting_tables, &replica->requests.awaiting_events,
-        &replica->requests.awaiting_space};
+        &replica->requests.awaiting_space,  &replica->requests.awaiting_deletion};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);
     }

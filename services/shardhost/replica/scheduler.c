@@ -141,13 +141,18 @@ struct tenant *scheduler_tenant(struct host *host, struct nk_bytes name)
 
 /* The name is the first field of every request to a keyspace. A request without a valid name is
  * rejected later, or lists the keyspaces for an operator. */
-struct tenant *scheduler_tenant_of(const struct request *request)
+struct nk_bytes scheduler_keyspace_of(const struct request *request)
 {
     struct wire_field name;
     bool has_name = request_is_for_keyspace(request) &&
                     wire_next(request->bytes, &(size_t){0}, &name) == NK_OK && name.number == 1 &&
                     name.type == WIRE_BYTES && name.bytes.size <= NK_KEYSPACE_NAME_BYTES_MAX;
-    return scheduler_tenant(request->replica->host, has_name ? name.bytes : (struct nk_bytes){0});
+    return has_name ? name.bytes : (struct nk_bytes){0};
+}
+
+struct tenant *scheduler_tenant_of(const struct request *request)
+{
+    return scheduler_tenant(request->replica->host, scheduler_keyspace_of(request));
 }
 
 bool tenant_precedes(const struct tenant *tenant, const struct tenant *other)

@@ -42,6 +42,9 @@ void scheduler_close(struct host *host);
 struct tenant *scheduler_tenant(struct host *host, struct nk_bytes name);
 struct tenant *scheduler_tenant_of(const struct request *request);
 
+/* Returns the name of the request's keyspace, which is empty for the native tenant. */
+struct nk_bytes scheduler_keyspace_of(const struct request *request);
+
 /* Returns whether `tenant` has used no more than `other`. */
 bool tenant_precedes(const struct tenant *tenant, const struct tenant *other);
 

@@ -51,6 +51,9 @@ enum work_queue {
     /* Replicas that have a table of leases or a handover (lease_tables_tick). */
     WORK_LEASES,
 
+    /* Replicas with a keyspace whose deletion is in progress (keyspace_api_tick). */
+    WORK_DELETIONS,
+
     WORK_QUEUE_COUNT,
 };
 

@@ -5,8 +5,10 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/text.h"
+#include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/replica/scheduler.h"
 
 /* The gRPC status codes of the failed operations of a transaction. */
 #define GRPC_INVALID_ARGUMENT    3
@@ -223,10 +225,56 @@ void write_response_send_query(const struct request *request, struct kv_query *q
     send_reply(request, NK_OK, NULL, &response->base);
 }
 
+/* Keeps the response to a write that has started a deletion until the deletion ends. */
+static void await_deletion(const struct request *write, const struct kv_result *result)
+{
+    struct replica *replica = write->replica;
+    struct kv_query *query = kv_query_of_write(replica->kv, result->keyspace);
+    struct nk_buf packed = {0};
+    nk_pack(&kv_query_response(query)->base, &packed);
+    kv_query_close(&query);
+    struct request waiting = *write;
+    waiting.bytes = nk_buf_bytes(&packed);
+    struct pending *pending = pending_new(&replica->host->pending, &waiting);
+    pending->keyspace_id = result->keyspace_id;
+    pending_wait(&replica->host->pending, &replica->requests.awaiting_deletion, pending);
+    nk_buf_deinit(&packed);
+}
+
+void write_response_end_deletion(struct replica *replica, const struct kv_result *result)
+{
+    NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.awaiting_deletion, link) {
+        if (pending->keyspace_id != result->keyspace_id) {
+            continue;
+        }
+        struct nk_arena arena;
+        nk_arena_init(&arena, NK_KIB, 0);
+        Norikv__Internal__V1__KeyspaceResponse *response = (void *)nk_unpack(
+            &norikv__internal__v1__keyspace_response__descriptor, pending->request.bytes, &arena);
+        if (kv_complete_deletion_response(result->keyspace, response)) {
+            response->raft_term = replica->term;
+            send_reply(&pending->request, NK_OK, NULL, &response->base);
+        } else {
+            send_reply(&pending->request, NK_TIMEOUT,
+                       "COMMIT_TIMEOUT: the shard was restored or recovered during the deletion",
+                       NULL);
+        }
+        nk_arena_deinit(&arena);
+        pending_free(&replica->host->pending, &pending);
+    }
+}
+
 void write_response_send(const struct request *write, const struct kv_result *result)
 {
     if (write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE) {
         respond_to_restore(write, result);
+    } else if (result->keyspace_progress == KV_KEYSPACE_POSTPONED) {
+        struct request again = *write;
+        again.bytes = result->keyspace_request;
+        again.awaited_resources &= ~(1u << SCHEDULER_LOG);
+        scheduler_enqueue(&again, SCHEDULER_LOG);
+    } else if (result->keyspace_progress == KV_KEYSPACE_DELETION_STARTED) {
+        await_deletion(write, result);
     } else if (result->keyspace != NULL) {
         struct kv_query *query = kv_query_of_write(write->replica->kv, result->keyspace);
         write_response_send_query(write, query);

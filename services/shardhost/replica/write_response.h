@@ -14,3 +14,7 @@ void write_response_send_txn(const struct request *write, const struct kv_result
 
 /* Sends the response of a complete query of a keyspace. The request may also be a read. */
 void write_response_send_query(const struct request *request, struct kv_query *query);
+
+/* Responds to the write that has started the deletion which `result` has ended, if that write is
+ * waiting at this replica. */
+void write_response_end_deletion(struct replica *replica, const struct kv_result *result);

@@ -49,12 +49,14 @@ struct disk_usage {
     /* An upper bound on the data whose dead records the engine cannot see yet. */
     uint64_t uninspected_bytes;
 
-    /* The size of the unfinished snapshots, and the space that remains reserved for copies. */
+    /* The size of the unfinished snapshots, and the space that remains reserved for copies and for
+     * the events of large deletions. */
     uint64_t fetched_bytes;
     uint64_t reserved_bytes;
 
-    /* The part of `reserved_bytes` that stopped replicas need. Writes must leave it free, because
-     * their log cannot be dropped until those replicas have been repaired. */
+    /* The part of `reserved_bytes` that writes must leave free. Deletions need it because they
+     * cannot be canceled, and stopped replicas because their log cannot be dropped until they have
+     * been repaired. */
     uint64_t repair_bytes;
 
     /* Set if a snapshot or a repair is waiting for space. */

@@ -21,6 +21,10 @@ ROUND_REQUESTS = 250
 KEYS = (b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"c", b"d", b"\xff", b"\xff\xff")
 LEASES = (1, 2, 3, -4)
 
+# This is more than a transaction with several deletions may delete.
+LARGE_KEYS = 12_000
+LARGE_PREFIX = etcd.prefix(b"big")
+
 Failure = collections.namedtuple("Failure", "code text")
 DUPLICATE_KEY = Failure("INVALID_ARGUMENT", "etcdserver: duplicate key given in txn request")
 
@@ -260,6 +264,64 @@ class Differential(unittest.TestCase):
                 self.compact()
         for name, count in self.counts.most_common():
             print(f"{count:7} {name}")
+
+    def fill_prefix(self, count, **fields):
+        for first in range(0, count, 128):
+            self.send("Txn", {"success": [
+                {"request_put": {"key": b"big/%05d" % (number * 7919 % count), "value": b"v",
+                                 **fields}} for number in range(first, min(first + 128, count))]})
+
+    def change_prefix(self):
+        rng = self.generator.rng
+        key = b"big/%05d" % rng.randrange(LARGE_KEYS)
+        self.send(*rng.choice((("Put", {"key": key + rng.choice((b"", b"x")), "value": b"w"}),
+                               ("DeleteRange", {"key": key, "range_end": key[:-1] + b"9"}))))
+
+    def list_prefix(self, revision):
+        """Yields after each page. Every other page repeats the last key of the previous page."""
+        fields = {**LARGE_PREFIX, "revision": revision}
+        while (page := self.send("Range", {**fields,
+                                           "limit": self.generator.rng.randint(2, 900)})).more:
+            fields["key"] = page.kvs[-1].key + self.generator.rng.choice((b"", b"\0"))
+            yield True
+
+    def test_listings_during_writes_are_those_of_etcd(self):
+        self.fill_prefix(LARGE_KEYS)
+        for _ in range(10 if harness.LONG else 1):
+            listings = [self.list_prefix(revision) for revision in (0, self.generator.revision, 0)]
+            while listings:
+                listings = [each for each in listings
+                            if self.generator.chance(0.3) or next(each, False)]
+                self.change_prefix()
+                earlier = self.generator.maybe(0.3, revision=self.generator.revision - 3)
+                self.send("Range", {**LARGE_PREFIX, "count_only": True, **earlier})
+            self.send("Compact", {"revision": self.generator.revision - 5, "physical": True})
+
+    def test_sorted_pages_are_those_of_etcd(self):
+        """The keys have distinct revisions, because etcd's sort is not stable."""
+        numbers = list(range(60))
+        self.generator.rng.shuffle(numbers)
+        for number in numbers + numbers[::3]:
+            self.send("Put", {"key": b"big/%02d" % number, "value": b"v" * 100_000})
+        for target in ("KEY", "CREATE", "MOD"):
+            for order in ("NONE", "ASCEND", "DESCEND"):
+                for limit in (1, 35, 60):
+                    self.send("Range", {**LARGE_PREFIX, "sort_target": target, "sort_order": order,
+                                        "limit": limit})
+
+    def test_large_deletions_are_those_of_etcd(self):
+        self.create_watch({**LARGE_PREFIX, "prev_kv": True})
+        self.send("LeaseGrant", {"ID": 1, "TTL": 100_000})
+        deletion = {**LARGE_PREFIX, "prev_kv": True}
+        for request in (("DeleteRange", deletion), ("LeaseRevoke", {"ID": 1}),
+                        ("Txn", {"compare": [{"key": b"big/00001", "target": "VERSION"}],
+                                 "failure": [{"request_delete_range": deletion}]})):
+            self.fill_prefix(LARGE_KEYS, lease=int(request[0] != "Txn"))
+            before = self.generator.revision
+            self.assertEqual(self.send(*request).header.revision, before + 1)
+            for revision in (before, 0):
+                self.send("Range", {**LARGE_PREFIX, "limit": 10, "revision": revision})
+            self.compare_events()
 
 
 if __name__ == "__main__":

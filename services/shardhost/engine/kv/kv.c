@@ -9,11 +9,16 @@
 
 #include "command.h"
 #include "expire.h"
+#include "services/shardhost/engine/kv/keyspace/counts.h"
+
 #include "state.h"
 
-/* The second version is used only once the shard has a keyspace or a revision floor. */
+/* The second version is used only once the shard has a keyspace or a revision floor, and the third
+ * only while a keyspace has a deletion in progress. */
 #define STATE_VERSION           7
 #define STATE_VERSION_KEYSPACES 8
+#define STATE_VERSION_DELETIONS 9
+#define DELETIONS_BYTES         ((size_t)16)
 #define KEYSPACES_BYTES         ((size_t)56)
 #define STATE_BYTES             ((size_t)120)
 #define SURVIVOR_BYTES          ((size_t)24)
@@ -22,14 +27,15 @@
 /* A longer key is warmed by this prefix, which leads to nearly the same nodes. */
 #define WARM_KEY_BYTES_MAX      ((size_t)127)
 
-static_assert(STATE_BYTES + SURVIVOR_BYTES + KEYSPACES_BYTES <= LSM_STATE_BYTES_MAX,
+static_assert(STATE_BYTES + SURVIVOR_BYTES + KEYSPACES_BYTES + DELETIONS_BYTES <=
+                  LSM_STATE_BYTES_MAX,
               "the state image must fit in a commit");
 
 /* ---- Open and close ---- */
 
-static struct kv_keyspaces read_keyspaces(struct nk_reader *reader)
+static struct kv_keyspaces read_keyspaces(struct nk_reader *reader, uint8_t version)
 {
-    struct kv_keyspaces keyspaces;
+    struct kv_keyspaces keyspaces = {0};
     keyspaces.last_id = nk_read_u64(reader);
     keyspaces.closed_id = nk_read_u64(reader);
     keyspaces.floor = (int64_t)nk_read_u64(reader);
@@ -37,6 +43,10 @@ static struct kv_keyspaces read_keyspaces(struct nk_reader *reader)
     keyspaces.record_count = nk_read_u64(reader);
     keyspaces.floor_ms = nk_read_u64(reader);
     keyspaces.recovered_id = nk_read_u64(reader);
+    if (version == STATE_VERSION_DELETIONS) {
+        keyspaces.deletion_count = nk_read_u64(reader);
+        keyspaces.deletion_bytes = nk_read_u64(reader);
+    }
     return keyspaces;
 }
 
@@ -50,12 +60,14 @@ struct kv_keyspaces kv_keyspaces_of_tree(const struct lsm_db *db)
     struct lsm_sequence applied;
     struct nk_bytes image;
     lsm_applied(db, &applied, &image);
-    if (image.size < STATE_BYTES + KEYSPACES_BYTES || image.data[0] != STATE_VERSION_KEYSPACES) {
+    uint8_t version = image.size > 0 ? image.data[0] : 0;
+    size_t size = KEYSPACES_BYTES + (version == STATE_VERSION_DELETIONS ? DELETIONS_BYTES : 0);
+    if (image.size < STATE_BYTES + size || version < STATE_VERSION_KEYSPACES ||
+        version > STATE_VERSION_DELETIONS) {
         return (struct kv_keyspaces){0};
     }
-    struct nk_reader reader =
-        nk_reader_of(nk_bytes_of(image.data + image.size - KEYSPACES_BYTES, KEYSPACES_BYTES));
-    return read_keyspaces(&reader);
+    struct nk_reader reader = nk_reader_of(nk_bytes_of(image.data + image.size - size, size));
+    return read_keyspaces(&reader, version);
 }
 
 static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes image);
@@ -75,6 +87,7 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     kv->digest.first = 1;
     kv->arena = options->arena;
     nk_buf_init(&kv->scratch);
+    nk_map_init(&kv->counts);
     struct lsm_sequence applied;
     struct nk_bytes image;
     lsm_applied(db, &applied, &image);
@@ -103,6 +116,7 @@ void kv_close(struct kv **kv)
     }
     nk_buf_deinit(&(*kv)->scratch);
     nk_buf_deinit(&(*kv)->provided);
+    keyspace_counts_deinit(&(*kv)->counts);
     nk_free(*kv);
     *kv = NULL;
 }
@@ -275,7 +289,7 @@ void kv_key_make(struct kv_key *key, enum kv_space space, struct nk_bytes name)
 
 static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes image)
 {
-    if (image.size > 0 && image.data[0] > STATE_VERSION_KEYSPACES) {
+    if (image.size > 0 && image.data[0] > STATE_VERSION_DELETIONS) {
         return NK_FORMAT_TOO_NEW;
     }
     struct nk_reader reader = nk_reader_of(image);
@@ -306,8 +320,8 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
         kv->restore.survivor.index = nk_read_u64(&reader);
         kv->restore.survivor_wall_ms = nk_read_u64(&reader);
     }
-    if (version == STATE_VERSION_KEYSPACES) {
-        kv->keyspaces = read_keyspaces(&reader);
+    if (version >= STATE_VERSION_KEYSPACES) {
+        kv->keyspaces = read_keyspaces(&reader, version);
     }
     bool complete = !reader.failed && nk_reader_remaining(&reader) == 0;
     bool valid = shard == kv->shard && kv->digest.first > 0 && kv->digest.first <= applied + 1 &&
@@ -321,7 +335,7 @@ uint64_t kv_expiry_limit_ms(struct nk_bytes image)
 {
     /* Nothing may be dropped on the basis of an image that kv_open would reject. */
     if (image.size < STATE_BYTES || image.data[0] < STATE_VERSION ||
-        image.data[0] > STATE_VERSION_KEYSPACES) {
+        image.data[0] > STATE_VERSION_DELETIONS) {
         return 0;
     }
     if (nk_get_u64(image.data + 63) == nk_get_u64(image.data + 71)) {
@@ -343,7 +357,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     if (kv->provided.size > 0) {
         nk_buf_deinit(&kv->provided);
     }
-    uint8_t image[STATE_BYTES + SURVIVOR_BYTES + KEYSPACES_BYTES];
+    uint8_t image[STATE_BYTES + SURVIVOR_BYTES + KEYSPACES_BYTES + DELETIONS_BYTES];
     image[0] = STATE_VERSION;
     nk_put_u32(image + 1, kv->shard);
     nk_put_u64(image + 5, kv->time.log_ms);
@@ -380,6 +394,13 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         nk_put_u64(image + size + 40, kv->keyspaces.floor_ms);
         nk_put_u64(image + size + 48, kv->keyspaces.recovered_id);
         size += KEYSPACES_BYTES;
+    }
+    if (kv->keyspaces.deletion_count > 0) {
+        NK_ASSERT(kv_has_revisions(kv));
+        image[0] = STATE_VERSION_DELETIONS;
+        nk_put_u64(image + size, kv->keyspaces.deletion_count);
+        nk_put_u64(image + size + 8, kv->keyspaces.deletion_bytes);
+        size += DELETIONS_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));
 }

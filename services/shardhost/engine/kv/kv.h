@@ -318,6 +318,12 @@ struct kv_result {
     /* The name of that command's keyspace, which is valid equally long. Otherwise empty. */
     struct nk_bytes keyspace_name;
 
+    /* That command's packed request, which is valid as long as the command, the ID of its keyspace,
+     * and what remains to be done. */
+    struct nk_bytes keyspace_request;
+    uint64_t keyspace_id;
+    enum kv_keyspace_progress keyspace_progress;
+
     /* For an increment or a transaction that was evaluated, the result of each operation. `err` is
      * NK_CONFLICT if any operation failed. The array is valid until the next call to a state
      * machine that uses the same arena. */

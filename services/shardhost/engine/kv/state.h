@@ -7,6 +7,7 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
+#include "common/base/map.h"
 #include "services/shardhost/engine/kv/kv.h"
 
 /* The expiration index (kv.h, "Sweeps"). */
@@ -43,6 +44,9 @@ struct kv {
     /* See kv_keyspace_change_index and kv_take_changed_keyspaces. */
     uint64_t keyspace_change_index;
     uint64_t changed_keyspaces;
+
+    /* The cache of keyspace/counts.h. */
+    struct nk_map counts;
 
     /* See kv_take_compaction and kv_take_discard. */
     bool has_compacted;

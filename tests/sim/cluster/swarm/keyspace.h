@@ -13,8 +13,10 @@
 #include "tests/sim/cluster/frontend.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
-/* The keys are single letters from "a" on. */
-#define KEYSPACE_KEYS     8
+/* The keys are single letters from "a" on. Those from KEYSPACE_GROUP on are always put together and
+ * deleted together, so a part of a revision is recognizable even after a restore or a recovery. */
+#define KEYSPACE_KEYS     16
+#define KEYSPACE_GROUP    8
 #define KEYSPACE_CLIENTS  3
 #define KEYSPACE_WATCHERS 2
 
@@ -41,6 +43,10 @@ struct keyspace_client {
     /* The revision that a range reads, or the mod_revision that a transaction expects of `key`. */
     int64_t revision;
     size_t key;
+
+    /* The kind of a transaction, and the limit of the range that starts at `key`. */
+    enum { KEYSPACE_UPDATES_KEY, KEYSPACE_UPDATES_GROUP, KEYSPACE_COUNTS } txn_kind;
+    int64_t limit;
 
     /* The puts of a transaction. */
     struct keyspace_changes puts;

@@ -44,7 +44,7 @@ static uint64_t draw_below(struct keyspace *keyspace, uint64_t bound)
 
 static ProtobufCBinaryData key_name(size_t key)
 {
-    return nk_binary_of(nk_bytes_of(&"abcdefghi"[key], 1));
+    return nk_binary_of(nk_bytes_of(&"abcdefghijklmnopq"[key], 1));
 }
 
 static Etcdserverpb__RangeRequest range_of_all_keys(void)
@@ -75,7 +75,8 @@ static int64_t draw_recent_revision(struct keyspace *keyspace)
 static void send_txn(struct keyspace *keyspace, struct keyspace_client *client)
 {
     Etcdserverpb__Compare compare = ETCDSERVERPB__COMPARE__INIT;
-    client->key = draw_below(keyspace, KEYSPACE_KEYS);
+    client->txn_kind = KEYSPACE_UPDATES_KEY;
+    client->key = draw_below(keyspace, KEYSPACE_GROUP);
     client->revision = keyspace->seen.revision + 1 - (int64_t)draw_below(keyspace, 3);
     compare.key = key_name(client->key);
     compare.target = ETCDSERVERPB__COMPARE__COMPARE_TARGET__MOD;
@@ -94,7 +95,7 @@ static void send_txn(struct keyspace *keyspace, struct keyspace_client *client)
 
     Etcdserverpb__DeleteRangeRequest deletion = ETCDSERVERPB__DELETE_RANGE_REQUEST__INIT;
     deletion.key = key_name(client->key + 1);
-    deletion.range_end = key_name(nk_min_size(client->key + 3, KEYSPACE_KEYS));
+    deletion.range_end = key_name(nk_min_size(client->key + 3, KEYSPACE_GROUP));
     deletion.prev_kv = true;
 
     Etcdserverpb__RangeRequest range = range_of_all_keys();
@@ -114,6 +115,79 @@ static void send_txn(struct keyspace *keyspace, struct keyspace_client *client)
     txn.n_success = draw_below(keyspace, 4) == 0 ? 3 : 2;
     txn.n_failure = 1;
     submit(keyspace, client, GATEWAY_OP_ETCD_TXN, &txn.base);
+}
+
+static void submit_ops(struct keyspace *keyspace, struct keyspace_client *client,
+                       Etcdserverpb__RequestOp *ops, size_t count)
+{
+    Etcdserverpb__RequestOp *pointers[KEYSPACE_KEYS];
+    for (size_t i = 0; i < count; i++) {
+        pointers[i] = &ops[i];
+    }
+    Etcdserverpb__TxnRequest txn = ETCDSERVERPB__TXN_REQUEST__INIT;
+    txn.success = pointers;
+    txn.n_success = count;
+    submit(keyspace, client, GATEWAY_OP_ETCD_TXN, &txn.base);
+}
+
+static Etcdserverpb__RequestOp op_of_range(Etcdserverpb__RangeRequest *range)
+{
+    Etcdserverpb__RequestOp op = ETCDSERVERPB__REQUEST_OP__INIT;
+    op.request_case = ETCDSERVERPB__REQUEST_OP__REQUEST_REQUEST_RANGE;
+    op.request_range = range;
+    return op;
+}
+
+/* Reads all keys, and then either puts or deletes the group. The deletion takes several steps, and
+ * so does the expiration of a lease that has the group. */
+static void send_group_txn(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    client->txn_kind = KEYSPACE_UPDATES_GROUP;
+    client->puts = (struct keyspace_changes){0};
+    Etcdserverpb__RangeRequest range = range_of_all_keys();
+    Etcdserverpb__RequestOp ops[KEYSPACE_KEYS] = {op_of_range(&range),
+                                                  ETCDSERVERPB__REQUEST_OP__INIT};
+    if (draw_below(keyspace, 2) == 0) {
+        Etcdserverpb__DeleteRangeRequest deletion = ETCDSERVERPB__DELETE_RANGE_REQUEST__INIT;
+        deletion.key = key_name(KEYSPACE_GROUP - draw_below(keyspace, 2));
+        deletion.range_end = key_name(KEYSPACE_KEYS);
+        deletion.prev_kv = true;
+        ops[1].request_case = ETCDSERVERPB__REQUEST_OP__REQUEST_REQUEST_DELETE_RANGE;
+        ops[1].request_delete_range = &deletion;
+        submit_ops(keyspace, client, ops, 2);
+        return;
+    }
+    uint8_t value[4];
+    nk_put_u32(value, ++keyspace->last_value);
+    int64_t lease = draw_below(keyspace, 2) == 0 ? client->lease : 0;
+    Etcdserverpb__PutRequest puts[KEYSPACE_KEYS];
+    size_t count = 1;
+    for (size_t key = KEYSPACE_GROUP; key < KEYSPACE_KEYS; key++, count++) {
+        client->puts.values[key] = keyspace->last_value;
+        etcdserverpb__put_request__init(&puts[key]);
+        puts[key].key = key_name(key);
+        puts[key].value = (ProtobufCBinaryData){sizeof value, value};
+        puts[key].lease = lease;
+        etcdserverpb__request_op__init(&ops[count]);
+        ops[count].request_case = ETCDSERVERPB__REQUEST_OP__REQUEST_REQUEST_PUT;
+        ops[count].request_put = &puts[key];
+    }
+    submit_ops(keyspace, client, ops, count);
+}
+
+/* Reads a page or a count, which the leader may derive, and all keys at the same revision. */
+static void send_count(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    client->txn_kind = KEYSPACE_COUNTS;
+    Etcdserverpb__RangeRequest all = range_of_all_keys();
+    all.revision = client->revision = draw_below(keyspace, 2) ? draw_recent_revision(keyspace) : 0;
+    Etcdserverpb__RangeRequest page = all;
+    client->key = draw_below(keyspace, KEYSPACE_GROUP + 2);
+    page.key = key_name(client->key);
+    page.limit = client->limit = (int64_t)draw_below(keyspace, 4);
+    page.count_only = page.limit == 0;
+    submit_ops(keyspace, client, (Etcdserverpb__RequestOp[]){op_of_range(&page), op_of_range(&all)},
+               2);
 }
 
 static void send_lease_request(struct keyspace *keyspace, struct keyspace_client *client)
@@ -166,10 +240,14 @@ static void send_keyspace_request(struct keyspace *keyspace, struct keyspace_cli
     if (keyspace->is_replaced && client == &keyspace->clients[KEYSPACE_CLIENTS - 1] &&
         choice < 10) {
         send_replacement_step(keyspace, client);
-    } else if (choice < 45) {
+    } else if (choice < 30) {
         send_txn(keyspace, client);
+    } else if (choice < 45) {
+        send_group_txn(keyspace, client);
     } else if (choice < 70) {
         send_lease_request(keyspace, client);
+    } else if (choice < 90 && draw_below(keyspace, 2) == 0) {
+        send_count(keyspace, client);
     } else if (choice < 90) {
         Etcdserverpb__RangeRequest range = range_of_all_keys();
         range.revision = client->revision = choice < 80 ? draw_recent_revision(keyspace) : 0;
@@ -187,10 +265,35 @@ static void send_keyspace_request(struct keyspace *keyspace, struct keyspace_cli
 
 /* ---- Responses ---- */
 
+static void check_counted_range(struct keyspace *keyspace, const struct keyspace_client *client,
+                                const Etcdserverpb__TxnResponse *txn)
+{
+    const Etcdserverpb__RangeResponse *page = txn->responses[0]->response_range;
+    const Etcdserverpb__RangeResponse *all = txn->responses[1]->response_range;
+    keyspace_observe(keyspace, client->sent, txn->header->revision);
+    keyspace_check_range(keyspace, client->revision != 0 ? client->revision : txn->header->revision,
+                         all);
+    int64_t count = 0;
+    for (size_t i = 0; i < all->n_kvs; i++) {
+        count += all->kvs[i]->key.data[0] >= key_name(client->key).data[0];
+    }
+    if (page->count != count || page->more != (client->limit > 0 && count > client->limit)) {
+        sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE,
+                 "a range with %" PRId64 " keys has the count %" PRId64, count, page->count);
+    }
+}
+
 static void check_txn(struct keyspace *keyspace, struct keyspace_client *client,
                       const Etcdserverpb__TxnResponse *txn)
 {
-    int64_t before = txn->header->revision - txn->succeeded;
+    const Etcdserverpb__ResponseOp *last = txn->responses[txn->n_responses - 1];
+    const Etcdserverpb__DeleteRangeResponse *deletion =
+        last->response_case == ETCDSERVERPB__RESPONSE_OP__RESPONSE_RESPONSE_DELETE_RANGE
+            ? last->response_delete_range
+            : NULL;
+    bool has_changes =
+        txn->succeeded && (deletion == NULL || txn->n_responses > 2 || deletion->deleted > 0);
+    int64_t before = txn->header->revision - has_changes;
     const Etcdserverpb__RangeResponse *range = txn->responses[0]->response_range;
     keyspace_observe(keyspace, client->sent, before);
     keyspace_observe(keyspace, client->sent, txn->header->revision);
@@ -202,17 +305,19 @@ static void check_txn(struct keyspace *keyspace, struct keyspace_client *client,
             mod_revision = range->kvs[i]->mod_revision;
         }
     }
-    if (txn->succeeded != (mod_revision < client->revision)) {
+    if (txn->succeeded !=
+        (client->txn_kind != KEYSPACE_UPDATES_KEY || mod_revision < client->revision)) {
         sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE, "a transaction took the wrong branch");
     }
-    if (txn->n_responses == 3) {
-        const Etcdserverpb__DeleteRangeResponse *deletion =
-            txn->responses[2]->response_delete_range;
+    if (deletion != NULL) {
+        if (deletion->deleted != (int64_t)deletion->n_prev_kvs) {
+            sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE, "a deletion has miscounted its keys");
+        }
         for (size_t i = 0; i < deletion->n_prev_kvs; i++) {
             keyspace_add_change(keyspace, deletion->prev_kvs[i], true, &client->puts);
         }
     }
-    if (txn->succeeded) {
+    if (has_changes) {
         keyspace_learn(keyspace, txn->header->revision, &client->puts);
     }
     client->served_us = client->sent.time_us;
@@ -252,8 +357,13 @@ static void handle_response(struct keyspace *keyspace, struct keyspace_client *c
 {
     const struct call *call = client->call;
     if (client->op == GATEWAY_OP_ETCD_TXN) {
-        check_txn(keyspace, client,
-                  call_unpack(call, &etcdserverpb__txn_response__descriptor, arena));
+        const Etcdserverpb__TxnResponse *txn =
+            call_unpack(call, &etcdserverpb__txn_response__descriptor, arena);
+        if (client->txn_kind == KEYSPACE_COUNTS) {
+            check_counted_range(keyspace, client, txn);
+        } else {
+            check_txn(keyspace, client, txn);
+        }
     } else if (client->op == GATEWAY_OP_ETCD_RANGE) {
         const Etcdserverpb__RangeResponse *range =
             call_unpack(call, &etcdserverpb__range_response__descriptor, arena);

@@ -110,5 +110,9 @@ void keyspace_check_range(struct keyspace *keyspace, int64_t revision,
     }
     for (size_t key = 0; key < KEYSPACE_KEYS; key++) {
         check_key(keyspace, revision, key, puts[key], found.values[key]);
+        if (key > KEYSPACE_GROUP && found.values[key] != found.values[KEYSPACE_GROUP]) {
+            sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE,
+                     "a read of revision %" PRId64 " has a part of a deletion", revision);
+        }
     }
 }

@@ -208,6 +208,10 @@ static void configure_node(struct swarm *swarm, struct nk_config *config, uint64
         config->limits.time_slice_us = 1;
     }
 
+    /* The few keys of the keyspace then suffice for deletions in several steps, and for derived
+     * counts. */
+    config->limits.step_keys = swarm->scenario.world->seed % 8 < 6 ? 1 : 3;
+
     /* The corruption must find the counter in the tables. */
     if (swarm_has(swarm, FEATURE_DIVERGENCE)) {
         config->lsm.compression = NK_CONFIG_COMPRESSION_NONE;

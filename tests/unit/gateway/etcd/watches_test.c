@@ -49,6 +49,10 @@ struct client {
     int64_t highest_revision;
     int64_t progress_revision;
     bool is_stalled;
+
+    /* Whether the last response was a fragment, and its watch. */
+    bool is_fragmented;
+    int64_t last_id;
 };
 
 static struct etcd_rig rig;
@@ -106,6 +110,9 @@ static void receive_response(struct gateway_watch *stream, struct nk_bytes packe
     struct client *client = NK_CONTAINER_OF(stream, struct client, stream);
     const etcd_watch_response *response =
         (const void *)nk_unpack(&etcdserverpb__watch_response__descriptor, packed, &rig.arena);
+    cr_assert(!client->is_fragmented || response->watch_id == client->last_id);
+    client->is_fragmented = response->fragment;
+    client->last_id = response->watch_id;
     if (response->watch_id < 0) {
         check_progress(client, response->header->revision);
     } else if (response->created) {
@@ -487,7 +494,9 @@ Test(etcd_watches, divides_the_copies_of_one_large_revision_among_several_steps)
 
 Test(etcd_watches, cancels_only_the_watch_for_which_a_revision_is_too_large)
 {
-    struct model_watch *all = watch_all(&clients[0], 0);
+    create_watch(&clients[0], (struct model_watch){.first_key = 'a', 'z', true}, false);
+    serve_all(1);
+    const struct model_watch *all = &clients[0].watches[0];
     create_watch(&clients[0], (struct model_watch){.first_key = 'a', 'a'}, false);
     serve_all(1);
     value_bytes = NK_MIB;
@@ -495,6 +504,24 @@ Test(etcd_watches, cancels_only_the_watch_for_which_a_revision_is_too_large)
     serve_all(1);
     cr_expect(!all->is_open && all->event_count == 0);
     cr_expect_eq(clients[0].watches[1].event_count, 1);
+}
+
+/* The revision exceeds the whole budget. Other watches are created while it is being sent. */
+Test(etcd_watches, sends_a_revision_of_any_size_in_fragments)
+{
+    struct client *client = &clients[0];
+    const struct model_watch *all = watch_all(client, 0);
+    value_bytes = NK_MIB;
+    write_keys("abcdefghijklmnopqrstuvwxyzabcdefghijklmnopqrstuvwxyz");
+    while (!client->is_fragmented) {
+        serve_request(is_held(rig.requests[0].read), 1);
+    }
+    create_watch(client, (struct model_watch){.first_key = 'a', 'a'}, false);
+    write_keys("a");
+    serve_all(1);
+    cr_expect(all->is_open);
+    cr_expect_eq(all->event_count, 53);
+    cr_expect_eq(client->watch_count, 2);
 }
 
 Test(etcd_watches, notifies_idle_watches_that_have_started)

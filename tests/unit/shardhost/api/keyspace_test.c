@@ -331,3 +331,59 @@ Test(shardhost_keyspace, an_early_collection_waits_for_the_requests_in_progress)
     }
     test_host_close(&node);
 }
+
+/* ---- Large deletions ---- */
+
+/* Puts `count` keys that start with "n" and have `lease`, in one revision for every thousand. */
+static void send_puts(struct test_host *node, size_t count, int64_t lease)
+{
+    static struct test_op ops[1000];
+    for (size_t i = 0; i < count; i++) {
+        ops[i % 1000] = (struct test_op){
+            .put = test_keyspace_printf("n%05zu", i), .value = "v", .lease = lease};
+        if (i % 1000 == 999 || i == count - 1) {
+            (void)send_write(node, test_write_txn(ops, i % 1000 + 1));
+        }
+    }
+}
+
+static uint64_t send_deletion(struct test_host *node)
+{
+    write_message *deletion = WRITE({.remove = "n", .end = "o"});
+    deletion->step_keys = node->fake.config.limits.step_keys;
+    return send_write(node, deletion);
+}
+
+Test(shardhost_keyspace, the_writes_behind_a_deletion_follow_it)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.limits.step_keys = 2;
+    node.timeout_ms = 10000;
+    send_puts(&node, 100, 0);
+    run_for(&node, 100);
+    uint64_t deletion = send_deletion(&node);
+    uint64_t put = send_write(&node, WRITE({.put = "n00050", .value = "w"}));
+    run_for(&node, 10000);
+    cr_expect_str_eq(result_of(&node, deletion), "3: -100");
+    cr_expect_str_eq(result_of(&node, put), "4:");
+    cr_expect_str_eq(await_result(&node, send_read(&node, READ({.get = "n", .end = ""}))),
+                     "4: [n00050=w@4]");
+    test_host_close(&node);
+}
+
+Test(shardhost_keyspace, a_deletion_is_rejected_if_its_events_would_fill_the_disk)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.timeout_ms = 10000;
+    send_puts(&node, 20000, 0);
+    run_for(&node, 2000);
+    for (size_t fits = 0; fits < 2; fits++) {
+        limit_free_space(&node, (fits ? 20 : 2) * NK_MIB);
+        uint64_t id = send_deletion(&node);
+        run_for(&node, 3000);
+        cr_expect_str_eq(result_of(&node, id), fits ? "22: -20000" : "NO_SPACE");
+    }
+    test_host_close(&node);
+}

@@ -82,8 +82,9 @@ static enum nk_err check_event(struct check *check, const struct keyspace_event 
     check->bytes += keyspace_event_bytes(event->key.size, event->value.size);
     int64_t revision = event->head.position.revision;
     int64_t oldest = keyspace_oldest_revision(&check->view);
-    enum nk_err err =
-        require(check, revision <= check->view.meta.revision, "an event is in the future");
+    bool is_written = revision <= check->view.meta.revision ||
+                      keyspace_is_before(event->head.position, check->view.meta.deletion.position);
+    enum nk_err err = require(check, is_written, "an event is in the future");
     bool needs_previous =
         event->previous_bytes != 0 ? revision > oldest : event->previous.revision > oldest;
     if (err != NK_OK || !needs_previous) {

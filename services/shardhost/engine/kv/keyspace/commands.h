@@ -11,6 +11,18 @@
  * range only receives its position, at which range.h reads it later. */
 NK_MUST_CHECK enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn);
 
+/* ---- Deletions of any size (deletion.c) ---- */
+
+/* Starts to revoke an existing lease, or to delete a range if `lease` is 0. The deletion has a
+ * revision of its own, and ends in this command if it needs only one step. */
+NK_MUST_CHECK enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease,
+                                                 struct nk_bytes key, struct nk_bytes range_end);
+
+/* Continues the deletion in progress, if there is one. `space_bytes` is the available disk
+ * space. */
+NK_MUST_CHECK enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan,
+                                                      uint64_t space_bytes);
+
 /* ---- Leases (lease.c) ---- */
 
 /* Looks up a lease, and rejects the request if the lease is missing or has been revoked. */
@@ -66,7 +78,7 @@ NK_MUST_CHECK enum nk_err keyspace_plan_copy(struct keyspace_plan *plan,
 NK_MUST_CHECK enum nk_err keyspace_plan_restore(struct keyspace_plan *plan,
                                                 const chunk_message *chunk);
 
-/* ---- Deletions (discard.c) ---- */
+/* ---- Discarded keyspaces (discard.c) ---- */
 
 /* Marks the records of a keyspace or a copy for removal. Does nothing if `id` is 0. */
 void keyspace_plan_discard(struct keyspace_plan *plan, uint64_t id);

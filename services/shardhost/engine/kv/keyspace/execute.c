@@ -8,6 +8,7 @@
 #include "common/base/injected_bug.h"
 
 #include "commands.h"
+#include "counts.h"
 
 /* ---- Planning ---- */
 
@@ -26,6 +27,8 @@ static enum nk_err plan_update(struct keyspace_plan *plan, const write_message *
         return keyspace_plan_renewal(plan, request->renew_lease);
     case KEYSPACE_COMMAND(REVOKE_LEASE):
         return keyspace_plan_revocation(plan, request->revoke_lease);
+    case KEYSPACE_COMMAND(CONTINUE_DELETION):
+        return keyspace_plan_deletion_step(plan, request->continue_deletion);
     case KEYSPACE_COMMAND(EXPIRE_LEASES):
         return keyspace_plan_expiration(plan, request->expire_leases->ids,
                                         request->expire_leases->n_ids);
@@ -35,9 +38,23 @@ static enum nk_err plan_update(struct keyspace_plan *plan, const write_message *
     }
 }
 
+/* Returns whether a command may be applied during a deletion. The others could change the keyspace.
+ * A restore skips a keyspace that it has not created itself. */
+static bool may_overtake_deletion(const write_message *request)
+{
+    return request->command_case == KEYSPACE_COMMAND(CONTINUE_DELETION) ||
+           request->command_case == KEYSPACE_COMMAND(PURGE) ||
+           request->command_case == KEYSPACE_COMMAND(CHUNK) ||
+           request->command_case == KEYSPACE_COMMAND(DISCARD_COPY);
+}
+
 static enum nk_err plan_command(struct keyspace_plan *plan, const write_message *request)
 {
     struct keyspace_meta *meta = &plan->view.meta;
+    if (keyspace_is_deleting(meta) && !may_overtake_deletion(request)) {
+        plan->outcome.progress = KV_KEYSPACE_POSTPONED;
+        return NK_OK;
+    }
     if (request->copy_id != 0) {
         return keyspace_plan_copy(plan, request);
     }
@@ -51,6 +68,7 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
     /* Any other command that changes something creates the keyspace. */
     meta->id = meta->id != 0 ? meta->id : plan->outcome.shard.last_id + 1;
     plan->is_full = request->disk_full || keyspace_exceeds_quota(meta, request->quota_bytes);
+    plan->step_keys = request->step_keys;
     enum nk_err err = plan_update(plan, request);
     plan->changes_meta |= plan->batch.size > 0;
     return err;
@@ -75,6 +93,18 @@ static void assert_plan_is_complete(const struct keyspace_plan *plan, const writ
     }
 }
 
+static uint64_t reserved_bytes_of(const struct keyspace_meta *meta)
+{
+    return meta->deletion.phase == KEYSPACE_DELETING ? meta->deletion.bytes : 0;
+}
+
+static void count_deletions(struct kv_keyspaces *shard, const struct keyspace_meta *before,
+                            const struct keyspace_meta *after)
+{
+    shard->deletion_count += (uint64_t)keyspace_is_deleting(after) - keyspace_is_deleting(before);
+    shard->deletion_bytes += reserved_bytes_of(after) - reserved_bytes_of(before);
+}
+
 /* Stores the finished plan in the empty buffer `out`, as its batch, its results and its outcome.
  * The batch comes first so that it is not copied, because it can have 30 MB. */
 static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach reach,
@@ -90,6 +120,7 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
     err = err == NK_OK ? plan_command(&plan, request) : err;
     if (err == NK_OK) {
         assert_plan_is_complete(&plan, request, &before);
+        count_deletions(&plan.outcome.shard, &before, &plan.view.meta);
         if (plan.changes_meta) {
             keyspace_plan_meta(&plan, KV_SPACE_KEYSPACE_NAME, &plan.view.meta,
                                !plan.view.has_record);
@@ -196,7 +227,13 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     keyspace_report_leases(kv, version, outcome, batch);
     result->keyspace = outcome;
     result->keyspace_name = nk_bytes_of_binary(request->keyspace);
+    result->keyspace_request = packed;
+    result->keyspace_id = outcome->meta.id;
+    result->keyspace_progress = outcome->progress;
     result->rewritten_bytes = batch.size;
+    if (outcome->has_discarded) {
+        keyspace_counts_forget(&kv->counts, result->keyspace_name);
+    }
     return NK_OK;
 }
 
@@ -239,6 +276,16 @@ enum nk_err keyspace_find_any(const struct kv_reader *reader)
 bool kv_has_keyspaces(const struct kv *kv)
 {
     return kv->keyspaces.last_id != 0;
+}
+
+uint64_t kv_deletion_count(const struct kv *kv)
+{
+    return kv->keyspaces.deletion_count;
+}
+
+uint64_t kv_deletion_bytes(const struct kv *kv)
+{
+    return kv->keyspaces.deletion_bytes;
 }
 
 uint64_t kv_keyspace_change_index(const struct kv *kv)

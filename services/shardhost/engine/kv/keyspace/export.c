@@ -78,12 +78,28 @@ static enum nk_err export_lease(struct keyspace_export *export)
     return err;
 }
 
+/* Replaces a head with its previous state if an unfinished deletion has written it. */
+static enum nk_err undo_deletion(struct keyspace_view *view, struct keyspace_head *head)
+{
+    if (head->position.revision != view->meta.deletion.position.revision) {
+        return NK_OK;
+    }
+    struct keyspace_event event;
+    enum nk_err err = keyspace_get_event(view, head->position, &event);
+    err = err == NK_OK ? keyspace_get_event(view, event.previous, &event) : err;
+    if (err == NK_OK) {
+        *head = event.head;
+    }
+    return err;
+}
+
 static enum nk_err export_key(struct keyspace_export *export)
 {
     NK_ASSERT(export->chunk.n_kvs < NK_KEYSPACE_CHUNK_KEYS_MAX);
     struct nk_bytes key;
     struct keyspace_head head;
     enum nk_err err = keyspace_next_head(&export->records, &key, &head);
+    err = err == NK_OK ? undo_deletion(&export->view, &head) : err;
     if (err != NK_OK || head.version == 0) {
         return err;
     }

@@ -41,6 +41,10 @@ struct kv_keyspaces {
     /* The last ID at the last recovery. The keyspaces up to it may contain writes that were never
      * committed, so none of their keys appears older than the floor (keyspace_mod_revision). */
     uint64_t recovered_id;
+
+    /* The number of deletions in progress, and the disk space that is reserved for them. */
+    uint64_t deletion_count;
+    uint64_t deletion_bytes;
 };
 
 /* Returns whether the shard has ever stored a keyspace. */
@@ -69,6 +73,33 @@ bool kv_take_discard(struct kv *kv);
 /* Returns the revision floor (struct kv_keyspaces), which rises with every restore and recovery. */
 int64_t kv_revision_floor(const struct kv *kv);
 
+/* ---- Deletions that span several commands (deletion.c) ---- */
+
+/* The size of the records that the deletion of a key writes, apart from two copies of the key. */
+#define KV_DELETED_KEY_BYTES ((size_t)128)
+
+/* What remains to be done for the request of a command that has been applied. */
+enum kv_keyspace_progress {
+    KV_KEYSPACE_DONE,
+
+    /* The command has had no effect, and must be proposed again after the current deletion. */
+    KV_KEYSPACE_POSTPONED,
+
+    /* The command has started a deletion. Its response is incomplete until a later command of the
+     * same keyspace reports KV_KEYSPACE_DELETION_ENDED. */
+    KV_KEYSPACE_DELETION_STARTED,
+    KV_KEYSPACE_DELETION_ENDED,
+};
+
+/* These functions return the fields of struct kv_keyspaces. */
+uint64_t kv_deletion_count(const struct kv *kv);
+uint64_t kv_deletion_bytes(const struct kv *kv);
+
+/* Adds the outcome of a deletion's last command to the response of its first one. Returns false if
+ * a restore or a recovery has intervened, so that the response cannot be completed. */
+NK_MUST_CHECK bool kv_complete_deletion_response(const struct keyspace_outcome *outcome,
+                                                 Norikv__Internal__V1__KeyspaceResponse *response);
+
 /* ---- Leases (lease.c) ---- */
 
 /* The maximum number of leases in a command that revokes expired leases. */
@@ -88,6 +119,10 @@ struct kv_lease_report {
     int64_t revision;
     int64_t compacted_revision;
     uint64_t bytes;
+
+    /* Whether a deletion is in progress, and the lease that it revokes, or 0. */
+    bool is_deleting;
+    int64_t revoked_lease;
 
     /* The lease, or 0. The TTL is 0 while the lease is being revoked, and -1 afterward. */
     int64_t id;
@@ -128,13 +163,20 @@ const Norikv__Internal__V1__KeyspaceRead *kv_query_request(const struct kv_query
  * kv_query_run with LSM_DISK. */
 bool kv_query_is_lookup(const struct kv_query *query);
 
+/* These functions let a query use the counts of earlier queries of `kv`, and add its own count if
+ * that is at least `count_min`. Call the first before the query runs, and the second once it is
+ * complete, both on the event loop thread. */
+void kv_query_recall_count(struct kv_query *query, const struct kv *kv);
+void kv_query_remember_count(const struct kv_query *query, struct kv *kv, size_t count_min);
+
 /* Performs a few milliseconds of work at most, unless a single step takes longer. Returns NK_OK if
  * the response is complete, or a read error. After NK_WOULD_BLOCK, the function must be called
  * again on a worker, with LSM_DISK. An attempt with LSM_MEMORY then starts over.
  *
  * The query retains nothing of `reader`, so each call may have a newer snapshot of the shard. If
  * the keyspace has been replaced or the history that the query needs has been collected, the
- * response has the error COMPACTED. */
+ * response has the error COMPACTED. If it has the error DELETING, the request must be repeated with
+ * a newer snapshot. */
 NK_MUST_CHECK enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
                                        enum lsm_reach reach);
 

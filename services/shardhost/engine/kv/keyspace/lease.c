@@ -61,10 +61,9 @@ enum nk_err keyspace_plan_renewal(struct keyspace_plan *plan, int64_t id)
     return err;
 }
 
-/* Deletes the keys of a lease in one revision, and then the lease. If it has too many keys, the
- * lease remains with a deadline of 0, so that the gateway or the leader continues the
- * revocation. */
-static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
+/* Revokes a lease like version 0.11.0. If it has too many keys for one revision, the lease remains
+ * with a deadline of 0, so that the gateway or the leader continues the revocation. */
+static enum nk_err revoke_lease_without_steps(struct keyspace_plan *plan, int64_t id)
 {
     NK_ASSERT(plan->event_count == 0);
     struct keyspace_cursor cursor;
@@ -84,14 +83,18 @@ static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
     if (err == NK_OK) {
         keyspace_plan_lease(plan, id, 0, false);
     } else if (err == NK_NOT_FOUND) {
-        struct kv_key name;
-        keyspace_lease_key(&name, plan->view.meta.id, id);
-        keyspace_plan_remove(plan, &name, 0);
-        plan->view.meta.lease_count--;
+        keyspace_plan_remove_lease(plan, id);
     }
     plan->read_keys += plan->event_count;
     keyspace_plan_end_revision(plan);
     return keyspace_cursor_finish(&cursor, err);
+}
+
+static enum nk_err revoke_lease(struct keyspace_plan *plan, int64_t id)
+{
+    return plan->step_keys > 0
+               ? keyspace_plan_deletion(plan, id, (struct nk_bytes){0}, (struct nk_bytes){0})
+               : revoke_lease_without_steps(plan, id);
 }
 
 enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id)
@@ -105,7 +108,9 @@ enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id)
 
 enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids, size_t count)
 {
-    for (size_t i = 0; i < count && plan->read_keys < EXPIRED_KEYS_SOFT; i++) {
+    for (size_t i = 0; i < count && plan->read_keys < EXPIRED_KEYS_SOFT &&
+                       !keyspace_is_deleting(&plan->view.meta);
+         i++) {
         /* Each lease is checked again, because it may have been written or revoked since the leader
          * found it. */
         struct keyspace_lease lease;
@@ -129,7 +134,9 @@ static struct kv_lease_report describe_keyspace(struct nk_bytes name,
                                      .keyspace_id = meta->id,
                                      .revision = meta->revision,
                                      .compacted_revision = meta->compacted,
-                                     .bytes = meta->bytes};
+                                     .bytes = meta->bytes,
+                                     .is_deleting = keyspace_is_deleting(meta),
+                                     .revoked_lease = meta->deletion.lease};
     NK_ASSERT(name.size <= sizeof report.name);
     memcpy(report.name, name.data, name.size);
     return report;

@@ -70,6 +70,12 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
     const struct keyspace_meta *meta = &view->meta;
     review->keyspace_count++;
     review->keyspace_bytes += meta->bytes;
+    if (keyspace_is_deleting(meta)) {
+        /* Any command would be postponed, so the review is repeated soon. */
+        review->history_due_ms =
+            nk_min_u64(review->history_due_ms, review->now_ms + KV_EARLY_COLLECTION_DELAY_MS);
+        return NK_OK;
+    }
     if (meta->collecting == meta->collected) {
         return review->history_ms != 0 ? review_compaction(review, view, name) : NK_OK;
     }

@@ -173,6 +173,14 @@ void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
     keyspace_plan_event(plan, key, old, &head, (struct nk_bytes){0});
 }
 
+void keyspace_plan_remove_lease(struct keyspace_plan *plan, int64_t id)
+{
+    struct kv_key name;
+    keyspace_lease_key(&name, plan->view.meta.id, id);
+    keyspace_plan_remove(plan, &name, 0);
+    plan->view.meta.lease_count--;
+}
+
 void keyspace_plan_end_revision(struct keyspace_plan *plan)
 {
     if (plan->event_count > 0) {

@@ -29,6 +29,11 @@ struct keyspace_outcome {
     struct keyspace_meta meta;
     bool raises_revision;
 
+    /* The last deletion that the command has ended, or zeros. It is in the phase KEYSPACE_MEASURED
+     * if it has failed for lack of space. */
+    struct keyspace_deletion deletion;
+    enum kv_keyspace_progress progress;
+
     /* Set if the command has marked an ID as garbage. */
     bool has_discarded;
 
@@ -76,6 +81,9 @@ struct keyspace_plan {
 
     /* Set if the keyspace is above its quota, or the leader's disk is full. */
     bool is_full;
+
+    /* KeyspaceWrite.step_keys. */
+    size_t step_keys;
 
     /* The keys that the plan has written. Only commands that might repeat a key use the set. */
     struct nk_map written;
@@ -128,6 +136,9 @@ void keyspace_plan_put(struct keyspace_plan *plan, struct nk_bytes key,
                        const struct keyspace_head *old, struct nk_bytes value, int64_t lease);
 void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
                           const struct keyspace_head *old);
+
+/* Removes an existing lease whose keys have been deleted. */
+void keyspace_plan_remove_lease(struct keyspace_plan *plan, int64_t id);
 
 /* Completes the next revision if it has any events. */
 void keyspace_plan_end_revision(struct keyspace_plan *plan);

@@ -26,6 +26,10 @@ struct kv_query {
     struct keyspace_range range;
     bool range_is_open;
     bool ends_early;
+
+    /* The first range of the request, whose count may be derived and remembered, or NULL. */
+    const op_message *counted_op;
+    struct keyspace_counting counting;
 };
 
 static struct kv_query *new_query(void)
@@ -75,6 +79,7 @@ void kv_query_close(struct kv_query **query)
         return;
     }
     stop_query(*query);
+    keyspace_counting_deinit(&(*query)->counting);
     nk_arena_deinit(&(*query)->request_arena);
     nk_free(*query);
     *query = NULL;
@@ -94,6 +99,28 @@ bool kv_query_is_lookup(const struct kv_query *query)
     const op_message *op = request->txn->ops[0];
     return op->op_case == KEYSPACE_OP(RANGE) && op->position == NULL && op->range->revision <= 0 &&
            op->range->range_end.len == 0;
+}
+
+void kv_query_recall_count(struct kv_query *query, const struct kv *kv)
+{
+    const read_message *request = query->request;
+    for (size_t i = 0; request->query_case == KEYSPACE_QUERY(TXN) && i < request->txn->n_ops; i++) {
+        const op_message *op = request->txn->ops[i];
+        if (op->op_case == KEYSPACE_OP(RANGE) && op->range->range_end.len > 0) {
+            query->counted_op = op;
+            keyspace_counts_recall(&kv->counts, nk_bytes_of_binary(request->keyspace), op->range,
+                                   &query->counting);
+            return;
+        }
+    }
+}
+
+void kv_query_remember_count(const struct kv_query *query, struct kv *kv, size_t count_min)
+{
+    if (query->counted_op != NULL) {
+        keyspace_counts_remember(&kv->counts, nk_bytes_of_binary(query->request->keyspace),
+                                 query->counted_op->range, &query->counting, (int64_t)count_min);
+    }
 }
 
 void kv_query_end_early(struct kv_query *query)
@@ -135,10 +162,15 @@ static enum nk_err read_pages(struct kv_query *query)
     for (; query->next_result < query->response.n_results; query->next_result++) {
         result_message *result = query->response.results[query->next_result];
         struct keyspace_position position = {result->position->revision, result->position->event};
-        if (!query->range_is_open &&
-            !keyspace_range_open(&query->range, &query->plan.view, query->txn->ops[result->op],
-                                 position, &query->output)) {
-            continue;
+        const op_message *op = query->txn->ops[result->op];
+        if (!query->range_is_open) {
+            if (!keyspace_range_open(&query->range, &query->plan.view, op, position,
+                                     &query->output)) {
+                continue;
+            }
+            if (op == query->counted_op) {
+                keyspace_range_share_count(&query->range, &query->counting);
+            }
         }
         query->range_is_open = true;
         enum nk_err err = keyspace_range_run(&query->range);
@@ -176,8 +208,7 @@ static bool selects_key(const Norikv__Internal__V1__KeyspaceEventsQuery *request
     if (end.size == 0) {
         return start.size == 0 || nk_bytes_equal(key, start);
     }
-    return nk_bytes_compare(key, start) >= 0 &&
-           (keyspace_is_unbounded(end) || nk_bytes_compare(key, end) < 0);
+    return keyspace_is_in_range(key, start, end);
 }
 
 /* Returns NK_RESPONSE_FULL if the event does not fit. */
@@ -218,6 +249,11 @@ static enum nk_err add_events(struct kv_query *query, struct keyspace_position *
     enum nk_err err = NK_OK;
     for (bool is_first = true; err == NK_OK; is_first = false) {
         if ((err = keyspace_next_event(&cursor, &event)) != NK_OK) {
+            break;
+        }
+        if (event.head.position.revision > view->meta.revision) {
+            /* The event belongs to a deletion that has not been published. */
+            err = NK_NOT_FOUND;
             break;
         }
         *next = event.head.position;
@@ -266,6 +302,10 @@ static void describe_lease(struct kv_query *query, const struct keyspace_lease *
 static enum nk_err read_lease(struct kv_query *query)
 {
     const Norikv__Internal__V1__KeyspaceLeaseQuery *request = query->request->lease;
+    if (request->keys && query->plan.view.meta.deletion.position.event > 0) {
+        /* Attachments have no history. */
+        return keyspace_reject(&query->plan, KEYSPACE_ERROR(DELETING));
+    }
     struct keyspace_lease lease;
     enum nk_err err = keyspace_require_lease(&query->plan, request->id, &lease);
     if (err != NK_OK) {
@@ -303,7 +343,7 @@ static void describe_status(struct kv_query *query)
     const struct keyspace_view *view = &query->plan.view;
     Norikv__Internal__V1__KeyspaceStatus *status =
         keyspace_output_new(&query->output, &norikv__internal__v1__keyspace_status__descriptor);
-    status->keys = view->meta.key_count;
+    status->keys = keyspace_published_key_count(&view->meta);
     status->leases = view->meta.lease_count;
     status->applied_index = lsm_snapshot_index(view->reader->snapshot);
     query->response.status = status;
@@ -322,7 +362,7 @@ static enum nk_err list_keyspaces(struct kv_query *query)
         item->name = memcpy(nk_arena_alloc(&output->arena, name.size + 1), name.data, name.size);
         item->name[name.size] = '\0';
         item->revision = meta->revision;
-        item->keys = meta->key_count;
+        item->keys = keyspace_published_key_count(meta);
         item->leases = meta->lease_count;
         item->bytes = meta->bytes;
         keyspace_output_append(output, item);
@@ -350,6 +390,12 @@ static enum nk_err evaluate_request(struct kv_query *query)
     enum nk_err err = keyspace_view_select(&query->plan.view, query->plan.name);
     if (err != NK_OK) {
         return err;
+    }
+
+    /* Once the floor has passed a deletion, no readable revision precedes it. */
+    const struct keyspace_meta *meta = &query->plan.view.meta;
+    if (keyspace_is_deleting(meta) && meta->deletion.position.revision <= meta->revision) {
+        return keyspace_reject(&query->plan, KEYSPACE_ERROR(DELETING));
     }
     switch (request->query_case) {
     case KEYSPACE_QUERY(TXN):
@@ -446,6 +492,8 @@ struct kv_query *kv_query_of_write(struct kv *kv, const struct keyspace_outcome 
     if (outcome->result_count > 0) {
         NK_ASSERT(request->command_case == KEYSPACE_COMMAND(TXN));
         add_results(query, request->txn, keyspace_results(outcome), outcome->result_count);
+    }
+    if (outcome->progress == KV_KEYSPACE_DONE && outcome->result_count > 0) {
         read_pages_of_write(query, kv, &outcome->meta);
     }
     return query;

@@ -4,13 +4,26 @@
  * count a large range, to skip its tombstones, or to follow the events of a key that has been
  * written often since that position. */
 
+#include "counts.h"
 #include "output.h"
+#include "selection.h"
 #include "view.h"
 
 /* The work of one slice (see struct keyspace_view). */
 #define KEYSPACE_SLICE_WORK ((size_t)4096)
 
+enum keyspace_range_stage {
+    /* Advances the known count to the revision of the range. */
+    KEYSPACE_RANGE_DERIVING,
+    KEYSPACE_RANGE_SCANNING,
+
+    /* Adds the selected keys to the page. */
+    KEYSPACE_RANGE_SELECTED,
+    KEYSPACE_RANGE_COMPLETE,
+};
+
 struct keyspace_range {
+    enum keyspace_range_stage stage;
     Etcdserverpb__RangeRequest request;
     struct keyspace_position position;
     bool skips_count;
@@ -20,6 +33,26 @@ struct keyspace_range {
 
     /* The number of keys so far that satisfy the bounds on revisions. */
     int64_t match_count;
+
+    /* The counts of the range, or NULL. */
+    struct keyspace_counting *counting;
+
+    /* While `uses_known` is set, the known count with the effects of the events before `history`,
+     * and the work that those events have taken. */
+    bool uses_known;
+    int64_t known_count;
+    struct keyspace_position history;
+    size_t history_work;
+
+    /* The number of keys before the start of the known count, or -1 until the scan reaches it. */
+    int64_t count_before_known;
+
+    /* The number of keys before the first one that the limit has excluded. */
+    int64_t count_before_rest;
+
+    /* The keys that KeyspaceOp.select_count requests, and the number of them on the page. */
+    struct keyspace_selection selection;
+    size_t added_count;
 
     /* The current key. While `is_rewinding` is set, only head.position is valid, and names the next
      * event to visit. */
@@ -37,6 +70,9 @@ struct keyspace_range {
 bool keyspace_range_open(struct keyspace_range *range, struct keyspace_view *view,
                          const op_message *op, struct keyspace_position position,
                          struct keyspace_output *output);
+
+/* Lets a range that has just been opened use and fill `counting`, which must outlive it. */
+void keyspace_range_share_count(struct keyspace_range *range, struct keyspace_counting *counting);
 
 /* A zeroed or closed range is also accepted. */
 void keyspace_range_close(struct keyspace_range *range);

@@ -1,6 +1,8 @@
 #include "records.h"
 
-#define META_VERSION 1
+/* The second version is used only during a deletion. */
+#define META_VERSION          1
+#define META_VERSION_DELETING 2
 
 static_assert(KEYSPACE_PREFIX_BYTES + 8 + NK_KEYSPACE_KEY_BYTES_MAX + 1 <= 1 + NK_KEY_BYTES_MAX,
               "an attachment must fit in a tree key");
@@ -117,7 +119,7 @@ void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
     if (meta->collecting != 0) {
         NK_ASSERT(meta->collecting <= meta->compacted);
     }
-    add_varint(out, META_VERSION);
+    add_varint(out, keyspace_is_deleting(meta) ? META_VERSION_DELETING : META_VERSION);
     add_varint(out, meta->id);
     add_varint(out, (uint64_t)meta->revision);
     add_varint(out, (uint64_t)(meta->compacted + 1));
@@ -130,14 +132,34 @@ void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
     add_varint(out, meta->bytes);
     add_varint(out, meta->copy_id);
     add_varint(out, meta->copied_ms);
+    if (keyspace_is_deleting(meta)) {
+        add_varint(out, meta->deletion.phase);
+        add_position(out, meta->deletion.position);
+        add_varint(out, (uint64_t)meta->deletion.lease);
+        add_varint(out, meta->deletion.key_count);
+        add_varint(out, meta->deletion.bytes);
+    }
+}
+
+static struct keyspace_deletion read_deletion(struct nk_reader *reader, int64_t revision)
+{
+    struct keyspace_deletion deletion;
+    deletion.phase = (enum keyspace_deletion_phase)read_bounded(reader, KEYSPACE_DELETING);
+    deletion.position = read_position(reader);
+    deletion.lease = (int64_t)nk_read_varint(reader);
+    deletion.key_count = nk_read_varint(reader);
+    deletion.bytes = nk_read_varint(reader);
+    reader->failed |= deletion.phase == KEYSPACE_NOT_DELETING || deletion.position.revision == 0 ||
+                      deletion.position.revision > revision + 1;
+    return deletion;
 }
 
 enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *out)
 {
     struct nk_reader reader = nk_reader_of(value);
     uint64_t version = nk_read_varint(&reader);
-    if (version != META_VERSION) {
-        return version > META_VERSION ? NK_FORMAT_TOO_NEW : NK_CORRUPT;
+    if (version != META_VERSION && version != META_VERSION_DELETING) {
+        return version > META_VERSION_DELETING ? NK_FORMAT_TOO_NEW : NK_CORRUPT;
     }
     out->id = nk_read_varint(&reader);
     out->revision = read_bounded(&reader, KEYSPACE_REVISION_MAX);
@@ -152,6 +174,8 @@ enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *ou
     out->bytes = nk_read_varint(&reader);
     out->copy_id = nk_read_varint(&reader);
     out->copied_ms = nk_read_varint(&reader);
+    out->deletion = version == META_VERSION_DELETING ? read_deletion(&reader, out->revision)
+                                                     : (struct keyspace_deletion){0};
     return finish_reading(&reader);
 }
 

@@ -7,6 +7,7 @@
 /* The byte that follows the ID of the keyspace in a tree key. */
 enum keyspace_table {
     KEYSPACE_ATTACHMENTS = 'a',
+    KEYSPACE_DELETION = 'd',
     KEYSPACE_HEADS = 'h',
     KEYSPACE_LEASES = 'l',
     KEYSPACE_EVENTS = 'r',
@@ -33,6 +34,31 @@ static inline bool keyspace_is_same(struct keyspace_position a, struct keyspace_
 {
     return a.revision == b.revision && a.event == b.event;
 }
+
+/* The values are stored, and must not change. */
+enum keyspace_deletion_phase {
+    KEYSPACE_NOT_DELETING = 0,
+    KEYSPACE_MEASURING = 1,
+    KEYSPACE_MEASURED = 2,
+    KEYSPACE_DELETING = 3,
+};
+
+/* A deletion that spans several commands (deletion.c), or zeros. */
+struct keyspace_deletion {
+    enum keyspace_deletion_phase phase;
+
+    /* The position of the next event, so `event` is the number of keys deleted so far. The revision
+     * follows that of the keyspace, unless the floor has been raised since the deletion began. */
+    struct keyspace_position position;
+
+    /* The lease that is being revoked, or 0 if a range is being deleted. */
+    int64_t lease;
+
+    /* The number of keys that have been measured, and the disk space that those of them need which
+     * have yet to be deleted. */
+    uint64_t key_count;
+    uint64_t bytes;
+};
 
 /* The record of a keyspace or of its copy. */
 struct keyspace_meta {
@@ -61,7 +87,19 @@ struct keyspace_meta {
      * TTL is measured from an earlier time. Both are 0 for other keyspaces. */
     uint64_t copy_id;
     uint64_t copied_ms;
+    struct keyspace_deletion deletion;
 };
+
+static inline bool keyspace_is_deleting(const struct keyspace_meta *meta)
+{
+    return meta->deletion.phase != KEYSPACE_NOT_DELETING;
+}
+
+/* Returns the number of keys at the keyspace's revision. */
+static inline uint64_t keyspace_published_key_count(const struct keyspace_meta *meta)
+{
+    return meta->key_count + meta->deletion.position.event;
+}
 
 /* The state of a key after the event at `position`. A zeroed head stands for a missing key. */
 struct keyspace_head {

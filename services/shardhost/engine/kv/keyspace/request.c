@@ -109,7 +109,7 @@ bool keyspace_request_is_valid(const write_message *request, size_t packed_size,
                          request->command_case == KEYSPACE_COMMAND(START_COPY) ||
                          request->command_case == KEYSPACE_COMMAND(FINISH_COPY) ||
                          request->command_case == KEYSPACE_COMMAND(DISCARD_COPY);
-    if (!name_is_valid(request->keyspace) ||
+    if (!name_is_valid(request->keyspace) || request->step_keys > NK_KEYSPACE_READ_KEYS_MAX ||
         packed_size > NK_KEYSPACE_PACKED_BYTES_MAX + (is_chunk ? KEYSPACE_CHUNK_BYTES : 0) ||
         (in_restore && !is_chunk) || needs_copy_id != (request->copy_id != 0)) {
         return false;
@@ -120,6 +120,8 @@ bool keyspace_request_is_valid(const write_message *request, size_t packed_size,
     case KEYSPACE_COMMAND(GRANT_LEASE):
         return request->grant_lease->id != 0 && request->grant_lease->ttl > 0 &&
                request->grant_lease->ttl <= NK_KEYSPACE_LEASE_TTL_S_MAX;
+    case KEYSPACE_COMMAND(CONTINUE_DELETION):
+        return request->step_keys > 0;
     case KEYSPACE_COMMAND(EXPIRE_LEASES):
         return expired_leases_are_valid(request->expire_leases);
     case KEYSPACE_COMMAND(CHUNK):

@@ -3,6 +3,8 @@
 
 #include "commands.h"
 
+#include <stdlib.h>
+
 #include "common/base/alloc.h"
 
 #include "scanner.h"
@@ -152,6 +154,10 @@ static enum nk_err compare_range(struct keyspace_plan *plan, const Etcdserverpb_
 static enum nk_err evaluate_condition(struct keyspace_plan *plan, const op_message *op,
                                       bool *out_succeeded)
 {
+    /* A comparison reads the current heads, which must not include a part of a revision. */
+    if (op->condition->n_compare > 0 && plan->view.meta.deletion.position.event > 0) {
+        return keyspace_reject(plan, KEYSPACE_ERROR(DELETING));
+    }
     enum nk_err err = NK_OK;
     *out_succeeded = true;
     for (size_t i = 0; i < op->condition->n_compare && err == NK_OK && *out_succeeded; i++) {
@@ -243,6 +249,32 @@ static keyspace_error locate_range(const struct keyspace_view *view, const op_me
                                                     : KEYSPACE_ERROR(NONE);
 }
 
+/* Returns whether the operation at `index` deletes a range in a revision of its own, so that it may
+ * take several commands. `selected` has the guards of the branches that have been selected. */
+static bool is_lone_deletion(const struct keyspace_plan *plan, const txn_message *txn, size_t index,
+                             const int32_t *selected)
+{
+    const op_message *op = txn->ops[index];
+    bool is_lone = op->op_case == KEYSPACE_OP(DELETE_RANGE) &&
+                   op->delete_range->range_end.len > 0 && plan->step_keys > 0 &&
+                   plan->event_count == 0;
+    for (size_t i = index + 1; is_lone && i < txn->n_ops; i++) {
+        is_lone = selected[abs(txn->ops[i]->guard)] != txn->ops[i]->guard;
+    }
+    return is_lone;
+}
+
+static enum nk_err plan_lone_deletion(struct keyspace_plan *plan, const op_message *op,
+                                      struct keyspace_result *result)
+{
+    result->position = (struct keyspace_position){plan->view.meta.revision + 1, 0};
+    enum nk_err err = keyspace_plan_deletion(plan, 0, nk_bytes_of_binary(op->delete_range->key),
+                                             nk_bytes_of_binary(op->delete_range->range_end));
+    result->deleted = plan->outcome.deletion.position.event;
+    result->revision = plan->view.meta.revision;
+    return err;
+}
+
 /* Plans one operation. The first error of a range is only recorded in *range_error, because etcd
  * checks all puts before any range. */
 static enum nk_err plan_op(struct keyspace_plan *plan, const op_message *op, bool is_alone,
@@ -283,7 +315,9 @@ enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn
             continue;
         }
         struct keyspace_result result = {.op = (uint32_t)i};
-        err = plan_op(plan, op, txn->n_ops == 1, &result, &range_error);
+        err = is_lone_deletion(plan, txn, i, selected)
+                  ? plan_lone_deletion(plan, op, &result)
+                  : plan_op(plan, op, txn->n_ops == 1, &result, &range_error);
         nk_buf_append(&plan->results, nk_bytes_of(&result, sizeof result));
         int32_t number = (int32_t)i + 1;
         selected[number] = result.succeeded ? number : -number;

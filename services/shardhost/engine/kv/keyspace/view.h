@@ -147,3 +147,11 @@ static inline bool keyspace_is_unbounded(struct nk_bytes range_end)
 {
     return range_end.size == 1 && range_end.data[0] == 0;
 }
+
+/* Returns whether `key` is in a range whose `end` is not empty. */
+static inline bool keyspace_is_in_range(struct nk_bytes key, struct nk_bytes start,
+                                        struct nk_bytes end)
+{
+    return nk_bytes_compare(key, start) >= 0 &&
+           (keyspace_is_unbounded(end) || nk_bytes_compare(key, end) < 0);
+}

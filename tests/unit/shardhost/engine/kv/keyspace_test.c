@@ -2,6 +2,7 @@
  * has no block cache and applies as the shardhost does. The digests must remain equal. */
 
 #include <criterion/criterion.h>
+#include <inttypes.h>
 
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/engine/kv/keyspace/commands.h"
@@ -26,6 +27,9 @@ static size_t slice_count;
 
 /* The work of the last command that the follower has applied. */
 static size_t command_work;
+
+/* The size of the smallest range whose count the follower remembers. */
+static size_t remembered_count_min = INT64_MAX;
 
 static void start_stores(void)
 {
@@ -140,6 +144,7 @@ static response_message *run_interrupted_read(const read_message *request,
 {
     struct kv_query *query;
     cr_assert_eq(kv_query_open(test_keyspace_pack(request), &query), NK_OK);
+    kv_query_recall_count(query, follower.kv);
     enum nk_err err = run_slice(query, LSM_MEMORY);
     for (slice_count = 0; err == NK_WOULD_BLOCK; slice_count++) {
         err = run_slice(query, LSM_DISK);
@@ -148,6 +153,7 @@ static response_message *run_interrupted_read(const read_message *request,
         }
     }
     cr_assert_eq(err, NK_OK, "%s", nk_err_name(err));
+    kv_query_remember_count(query, follower.kv, remembered_count_min);
     return take_response(query);
 }
 
@@ -1206,4 +1212,238 @@ KEYSPACE_TEST(every_revision_remains_readable_until_it_is_compacted)
         }
     }
     cr_expect_gt(deferred_count, 0);
+}
+
+/* ---- Large deletions ---- */
+
+static write_message *in_steps(write_message *request, uint32_t step_keys)
+{
+    request->step_keys = step_keys;
+    return request;
+}
+
+static struct kv_result apply_step(uint32_t step_keys, uint64_t space_bytes)
+{
+    write_message *step = in_steps(COMMAND(CONTINUE_DELETION, 0), step_keys);
+    step->continue_deletion = space_bytes;
+    return apply_request(KV_OP_KEYSPACE, test_keyspace_pack(step));
+}
+
+/* Applies the remaining steps of a deletion, and returns the completed `response`. Calls
+ * `between_steps` before each step, unless it is NULL. */
+static const char *finish_deletion(response_message *response, uint32_t step_keys,
+                                   uint64_t space_bytes, void (*between_steps)(void))
+{
+    for (;;) {
+        cr_assert_eq(kv_deletion_count(store.kv), 1);
+        if (between_steps != NULL) {
+            between_steps();
+        }
+        struct kv_result result = apply_step(step_keys, space_bytes);
+        if (result.keyspace_progress == KV_KEYSPACE_DELETION_ENDED) {
+            cr_assert_eq(kv_deletion_count(store.kv) + kv_deletion_bytes(store.kv), 0);
+            return kv_complete_deletion_response(result.keyspace, response)
+                       ? test_keyspace_format(response)
+                       : "unknown";
+        }
+    }
+}
+
+static size_t count_backup_keys(void)
+{
+    struct backup backup = create_backup();
+    size_t count = 0;
+    for (size_t i = 0; i < backup.count; i++) {
+        count += backup.chunks[i].keyspace_key_count;
+    }
+    return count;
+}
+
+static void expect_revision_3_with_101_keys(void)
+{
+    expect_invariants();
+    const response_message *range = run_read(READ_ALL(0));
+    cr_assert_eq(range->revision, 3);
+    cr_assert_eq(range->results[0]->page->n_kvs, 101);
+    cr_assert_eq(run_read(test_read_status())->status->keys, 101);
+    cr_assert_eq(count_backup_keys(), 101);
+    const response_message *poll = run_read(test_read_events(3, 0));
+    cr_assert_eq(poll->events->n_events, 1);
+    cr_assert_eq(poll->events->next->revision, 4);
+    cr_assert_eq(poll->events->next->event, 0);
+    const char *compared =
+        test_keyspace_format(run_read(READ({.compare = "n00000", .value = "v"})));
+    cr_assert(strcmp(compared, "3: then") == 0 || strcmp(compared, "DELETING") == 0, "%s",
+              compared);
+    const response_message *lease = run_read(test_read_lease(1));
+    cr_assert(lease->error == KEYSPACE_ERROR(DELETING) || lease->lease->n_keys == 100);
+
+    write_message *writes[] = {WRITE({.put = "n00099", .value = "2"}), COMMAND(COMPACT, 3),
+                               COMMAND(REVOKE_LEASE, 1), test_write_grant(2, 5)};
+    for (size_t i = 0; i < NK_COUNT_OF(writes); i++) {
+        struct kv_result result = apply_request(KV_OP_KEYSPACE, test_keyspace_pack(writes[i]));
+        cr_assert_eq(result.keyspace_progress, KV_KEYSPACE_POSTPONED);
+        cr_assert_eq(result.rewritten_bytes, 0);
+    }
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+}
+
+static void put_101_keys(void)
+{
+    (void)apply_write(test_write_grant(1, 10));
+    put_many(100, 1);
+    (void)put("z", "1");
+}
+
+KEYSPACE_TEST(nothing_sees_a_part_of_a_deletion)
+{
+    put_101_keys();
+    response_message *response = apply_write(
+        in_steps(WRITE({.compare = "z", .value = "1"}, {.guard = 1, .remove = "n", .end = "o"},
+                       {.guard = -1, .get = "z"}),
+                 3));
+    cr_expect_str_eq(finish_deletion(response, 3, 0, expect_revision_3_with_101_keys),
+                     "4: then -100");
+    EXPECT_READ(READ_ALL(0), "4: [z=1@3]");
+    cr_expect_eq(run_read(test_read_events(4, 0))->events->n_events, 100);
+    cr_expect_eq(apply_step(3, 0).rewritten_bytes, 0);
+}
+
+KEYSPACE_TEST(nothing_sees_a_part_of_a_revocation)
+{
+    put_101_keys();
+    response_message *response = apply_write(in_steps(COMMAND(REVOKE_LEASE, 1), 3));
+    cr_expect_str_eq(finish_deletion(response, 3, 0, expect_revision_3_with_101_keys), "4:");
+    EXPECT_READ(READ_ALL(0), "4: [z=1@3]");
+    EXPECT_READ(test_read_lease(1), "LEASE_NOT_FOUND");
+}
+
+KEYSPACE_TEST(a_small_deletion_needs_one_command)
+{
+    put_101_keys();
+    EXPECT_WRITE(in_steps(WRITE({.remove = "a", .end = "b"}), 3), "3:");
+    EXPECT_WRITE(in_steps(WRITE({.remove = "n00099", .end = "", .prev_kv = true}), 3),
+                 "4: -2 [n00099=v@2 z=1@3]");
+
+    /* A deletion that is not the last operation is not divided. */
+    EXPECT_WRITE(in_steps(WRITE({.remove = "n", .end = ""}, {.get = "n00050"}), 3), "5: -99 []");
+    cr_expect_eq(kv_deletion_count(store.kv), 0);
+
+    /* Deleted keys are skipped in steps too, and then no revision results. */
+    response_message *response = apply_write(in_steps(WRITE({.remove = "n", .end = ""}), 1));
+    cr_expect_str_eq(finish_deletion(response, 1, 0, NULL), "5:");
+}
+
+KEYSPACE_TEST(a_deletion_that_does_not_fit_on_disk_changes_nothing)
+{
+    put_many(NK_KEYSPACE_READ_KEYS_MAX + 1, 0);
+    write_message *request = in_steps(WRITE({.remove = "n", .end = ""}), 500);
+    uint64_t bytes =
+        (NK_KEYSPACE_READ_KEYS_MAX + 1) * (KV_DELETED_KEY_BYTES + 2 * strlen("n00000"));
+    cr_expect_str_eq(finish_deletion(apply_write(request), 500, bytes - 1, NULL), "NO_SPACE");
+    cr_expect_eq(run_read(test_read_status())->status->keys, NK_KEYSPACE_READ_KEYS_MAX + 1);
+    response_message *response = apply_write(request);
+    (void)apply_step(500, bytes);
+    cr_expect_gt(kv_deletion_bytes(store.kv), bytes / 2);
+    cr_expect_str_eq(finish_deletion(response, 500, 0, NULL), "13: -10001");
+}
+
+static void expect_reads_to_wait(void)
+{
+    expect_invariants();
+    EXPECT_READ(READ_ALL(0), "DELETING");
+    cr_assert_eq(count_backup_keys(), 101);
+}
+
+KEYSPACE_TEST(reads_wait_for_a_deletion_that_a_recovery_has_interrupted)
+{
+    put_101_keys();
+    response_message *response = apply_write(in_steps(WRITE({.remove = "n", .end = "o"}), 30));
+    apply_restore(STEP(RAISE_FLOOR), 0, NULL);
+    cr_expect_str_eq(finish_deletion(response, 30, 0, expect_reads_to_wait), "unknown");
+    EXPECT_READ(READ_ALL(0), "22216320000000: [z=1@22216320000000]");
+    (void)maintain(0, 0);
+    cr_expect_eq(store_count(&store, 'e'), 3);
+}
+
+/* ---- Large ranges ---- */
+
+static const page_message *read_page(const char *start, int64_t limit, int64_t revision)
+{
+    return run_read(READ({.get = start, .end = "o", .limit = limit, .revision = revision}))
+        ->results[0]
+        ->page;
+}
+
+KEYSPACE_TEST(later_pages_derive_their_counts)
+{
+    put_many(30000, 0);
+    remembered_count_min = 100;
+    cr_expect_eq(read_page("n", 10, 0)->count, 30000);
+    cr_expect_gt(slice_count, 5);
+    for (int64_t i = 1; i <= 100; i++) {
+        /* Keys are created and deleted on both sides of the page. */
+        (void)apply_write(WRITE({.put = test_keyspace_printf("n2%04" PRId64 "x", i), .value = "1"},
+                                {.put = test_keyspace_printf("n2%04" PRId64 "y", i), .value = "1"},
+                                {.put = test_keyspace_printf("m%" PRId64, i), .value = "1"},
+                                {.put = "n15000", .value = "2"},
+                                {.remove = test_keyspace_printf("n1%04" PRId64, i)}));
+        bool is_fixed = i % 3 == 0;
+        const char *start = test_keyspace_printf("n%05" PRId64 "!", 10 * i - 1);
+        cr_assert_eq(read_page(start, 10, is_fixed ? 31 : 0)->count,
+                     30000 - 10 * i + (is_fixed ? 0 : i));
+        cr_assert_leq(slice_count, 1);
+    }
+
+    /* The pages have not evicted the count of the whole range. */
+    cr_expect_eq(read_page("n", 1, 0)->count, 30100);
+    cr_expect_leq(slice_count, 1);
+}
+
+KEYSPACE_TEST(a_count_is_not_derived_from_collected_history_or_another_keyspace)
+{
+    put_many(300, 0);
+    remembered_count_min = 100;
+    cr_expect_eq(read_page("n", 1, 0)->count, 300);
+    struct backup backup = create_backup();
+    (void)apply_write(WRITE({.remove = "n00200"}));
+    (void)apply_write(COMMAND(COMPACT, put("a", "1")));
+    (void)maintain(KV_COLLECTION_DELAY_MS, 0);
+    cr_expect_eq(read_page("n", 1, 0)->count, 299);
+    restore_backup(&backup, true);
+    cr_expect_eq(read_page("n", 1, 0)->count, 300);
+}
+
+static read_message *select_keys(uint32_t count, int target, int order)
+{
+    read_message *request = READ({.get = "n", .end = "o"});
+    request->txn->ops[0]->select_count = count;
+    request->txn->ops[0]->range->sort_target = target;
+    request->txn->ops[0]->range->sort_order = order;
+    return request;
+}
+
+#define SELECT(count, target, order)                                                               \
+    select_keys(count, ETCDSERVERPB__RANGE_REQUEST__SORT_TARGET__##target,                         \
+                ETCDSERVERPB__RANGE_REQUEST__SORT_ORDER__##order)
+
+KEYSPACE_TEST(a_sorted_range_returns_only_its_first_keys)
+{
+    put_many(60000, 0);
+    (void)put("n30000", "w");
+    EXPECT_READ(SELECT(2, KEY, DESCEND), "62: [n59998=v@61 n59999=v@61]");
+    EXPECT_READ(SELECT(2, MOD, DESCEND), "62: [n30000=w@62 n59000=v@61]");
+    EXPECT_READ(SELECT(2, VERSION, DESCEND), "62: [n00000=v@2 n30000=w@62]");
+    EXPECT_READ(SELECT(2, CREATE, ASCEND), "62: [n00000=v@2 n00001=v@2]");
+
+    /* A selection that would need too much memory is left to the gateway. */
+    for (uint32_t count = 20000; count <= 60000; count += 40000) {
+        const page_message *page = run_read(SELECT(count, KEY, DESCEND))->results[0]->page;
+        cr_expect_eq(page->count, 60000);
+        cr_expect_eq(page->is_selection, count == 20000);
+        cr_expect_eq(page->kvs[0]->key.data[1], count == 20000 ? '4' : '0');
+        cr_expect_eq(page->remaining_bytes, (count - page->n_kvs) * keyspace_event_bytes(6, 1));
+    }
 }

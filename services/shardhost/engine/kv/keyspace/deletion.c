@@ -1,0 +1,252 @@
+/* A *deletion* removes the keys of a range or of a lease in one revision, which may span any number
+ * of commands. Each command performs one *step* of bounded work. The first steps only measure the
+ * keys, so that a deletion whose events do not fit on disk fails without a change. The last step
+ * publishes the revision. README.md, "Large deletions", states the rules for other requests. */
+
+#include "commands.h"
+
+/* A step may delete `step_keys` short keys. Visiting a key without deleting it is this many times
+ * cheaper, and a long key counts once more for each KEY_UNIT_BYTES. */
+#define VISITS_PER_DELETION ((size_t)16)
+#define KEY_UNIT_BYTES      ((size_t)256)
+
+/* The range of a deletion, and the key at which its current phase continues. The keys of a lease
+ * have no `end`. */
+struct deletion_bounds {
+    struct nk_buf start;
+    struct nk_buf next;
+    struct nk_buf end;
+};
+
+static void set_bound(struct nk_buf *bound, struct nk_bytes key)
+{
+    /* The truncation does not change the bound's order relative to any stored key. */
+    key.size = nk_min_size(key.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);
+    nk_buf_clear(bound);
+    nk_buf_append(bound, key);
+}
+
+static void free_bounds(struct deletion_bounds *bounds)
+{
+    nk_buf_deinit(&bounds->start);
+    nk_buf_deinit(&bounds->next);
+    nk_buf_deinit(&bounds->end);
+}
+
+static void write_bounds(struct keyspace_plan *plan, const struct deletion_bounds *bounds,
+                         bool is_new)
+{
+    const struct nk_buf *keys[] = {&bounds->start, &bounds->next, &bounds->end};
+    for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
+        nk_put_u16(nk_buf_extend(&plan->record, 2), (uint16_t)keys[i]->size);
+        nk_buf_append(&plan->record, nk_buf_bytes(keys[i]));
+    }
+    struct kv_key name;
+    keyspace_table_key(&name, plan->view.meta.id, KEYSPACE_DELETION);
+    keyspace_plan_write(plan, &name, is_new);
+}
+
+static enum nk_err read_bounds(struct keyspace_view *view, const struct kv_key *name,
+                               struct deletion_bounds *bounds)
+{
+    enum nk_err err = keyspace_get(view, name);
+    if (err != NK_OK) {
+        return err == NK_NOT_FOUND ? NK_CORRUPT : err;
+    }
+    struct nk_reader reader = nk_reader_of(nk_buf_bytes(&view->value));
+    struct nk_buf *keys[] = {&bounds->start, &bounds->next, &bounds->end};
+    for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
+        set_bound(keys[i], nk_read_bytes(&reader, nk_read_u16(&reader)));
+    }
+    return !reader.failed && nk_reader_remaining(&reader) == 0 ? NK_OK : NK_CORRUPT;
+}
+
+/* ---- Steps ---- */
+
+/* Returns the disk space for the event, the head and the removed attachment of a deleted key. */
+static uint64_t space_of(struct nk_bytes key)
+{
+    return KV_DELETED_KEY_BYTES + 2 * key.size;
+}
+
+static void measure_key(struct keyspace_deletion *deletion, struct deletion_bounds *bounds,
+                        struct nk_bytes key)
+{
+    if (deletion->key_count++ == 0) {
+        set_bound(&bounds->start, key);
+    }
+    deletion->bytes += space_of(key);
+}
+
+/* `head` is only valid if the deletion has a range. */
+static enum nk_err delete_key(struct keyspace_plan *plan, struct nk_bytes key,
+                              struct keyspace_head head)
+{
+    struct keyspace_deletion *deletion = &plan->view.meta.deletion;
+    if (deletion->lease != 0) {
+        enum nk_err err = keyspace_get_head(&plan->view, key, &head);
+        if (err != NK_OK || head.lease != deletion->lease || head.version == 0) {
+            return err == NK_OK ? NK_CORRUPT : err;
+        }
+    }
+    keyspace_plan_event(plan, key, &head, &(struct keyspace_head){.position = deletion->position},
+                        (struct nk_bytes){0});
+    deletion->position.event++;
+    deletion->bytes -= nk_min_u64(space_of(key), deletion->bytes);
+    plan->read_keys++;
+    return NK_OK;
+}
+
+/* Measures or deletes the keys from bounds->next on. Returns NK_NOT_FOUND after the last key, or
+ * NK_OK if the work of a step has been done before that. */
+static enum nk_err visit_keys(struct keyspace_plan *plan, struct deletion_bounds *bounds)
+{
+    struct keyspace_deletion *deletion = &plan->view.meta.deletion;
+    struct keyspace_cursor cursor;
+    if (deletion->lease != 0) {
+        keyspace_open_attachments(&cursor, &plan->view, deletion->lease,
+                                  nk_buf_bytes(&bounds->next));
+    } else {
+        keyspace_open_heads(&cursor, &plan->view, nk_buf_bytes(&bounds->next),
+                            nk_buf_bytes(&bounds->end));
+    }
+    enum nk_err err = NK_OK;
+    for (size_t work = 0; err == NK_OK;) {
+        struct nk_bytes key;
+        struct keyspace_head head = {.version = 1};
+        err = deletion->lease != 0 ? keyspace_next_key(&cursor, &key)
+                                   : keyspace_next_head(&cursor, &key, &head);
+        if (err != NK_OK) {
+            break;
+        }
+        if (work >= plan->step_keys * VISITS_PER_DELETION) {
+            set_bound(&bounds->next, key);
+            break;
+        }
+        bool deletes = head.version != 0 && deletion->phase == KEYSPACE_DELETING;
+        work += (deletes ? VISITS_PER_DELETION : 1) * (1 + key.size / KEY_UNIT_BYTES);
+        if (deletes) {
+            err = delete_key(plan, key, head);
+        } else if (head.version != 0) {
+            measure_key(deletion, bounds, key);
+        }
+    }
+    keyspace_cursor_close(&cursor);
+    return err;
+}
+
+/* Publishes the revision if it has any events. If the floor has been raised since the deletion
+ * began, the events are below the floor, and the completed deletion is part of the floor's
+ * state. */
+static void end_deletion(struct keyspace_plan *plan)
+{
+    struct keyspace_meta *meta = &plan->view.meta;
+    if (meta->deletion.lease != 0) {
+        keyspace_plan_remove_lease(plan, meta->deletion.lease);
+    }
+    if (meta->deletion.position.event > 0 && meta->deletion.position.revision > meta->revision) {
+        meta->revision = meta->deletion.position.revision;
+        plan->outcome.raises_revision = true;
+    }
+    plan->outcome.deletion = meta->deletion;
+    meta->deletion = (struct keyspace_deletion){0};
+}
+
+/* Performs one step. A deletion that has been measured remains in that phase if it does not fit
+ * into `space_bytes`. A revocation never does, because a lease must be able to expire. Neither does
+ * a deletion that any transaction could perform, because deleting is the way to free a full
+ * disk. */
+static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_bounds *bounds,
+                                    uint64_t space_bytes)
+{
+    struct keyspace_deletion *deletion = &plan->view.meta.deletion;
+    enum nk_err err = deletion->phase == KEYSPACE_MEASURING ? visit_keys(plan, bounds) : NK_OK;
+    if (err == NK_NOT_FOUND && deletion->key_count > 0) {
+        deletion->phase = KEYSPACE_MEASURED;
+        set_bound(&bounds->next, nk_buf_bytes(&bounds->start));
+        err = NK_OK;
+    }
+    if (deletion->phase == KEYSPACE_MEASURED &&
+        (deletion->bytes <= space_bytes || deletion->lease != 0 ||
+         deletion->key_count <= NK_KEYSPACE_READ_KEYS_MAX)) {
+        deletion->phase = KEYSPACE_DELETING;
+    }
+    if (deletion->phase == KEYSPACE_DELETING) {
+        err = visit_keys(plan, bounds);
+    }
+    if (err == NK_NOT_FOUND) {
+        end_deletion(plan);
+        return NK_OK;
+    }
+    return err;
+}
+
+enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease, struct nk_bytes key,
+                                   struct nk_bytes range_end)
+{
+    struct keyspace_meta *meta = &plan->view.meta;
+    NK_ASSERT(plan->step_keys > 0);
+    NK_ASSERT(plan->event_count == 0);
+    NK_ASSERT(!keyspace_is_deleting(meta));
+    NK_ASSERT((lease == 0) == (range_end.size > 0));
+    meta->deletion = (struct keyspace_deletion){
+        .phase = KEYSPACE_MEASURING, .position = {meta->revision + 1, 0}, .lease = lease};
+    struct deletion_bounds bounds = {0};
+    set_bound(&bounds.next, key);
+    set_bound(&bounds.end, range_end);
+    enum nk_err err = advance_deletion(plan, &bounds, 0);
+    if (err == NK_OK && keyspace_is_deleting(meta)) {
+        write_bounds(plan, &bounds, true);
+        plan->outcome.progress = KV_KEYSPACE_DELETION_STARTED;
+    }
+    free_bounds(&bounds);
+    return err;
+}
+
+enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan, uint64_t space_bytes)
+{
+    struct keyspace_meta *meta = &plan->view.meta;
+    if (!keyspace_is_deleting(meta)) {
+        return NK_OK;
+    }
+    struct kv_key name;
+    keyspace_table_key(&name, meta->id, KEYSPACE_DELETION);
+    struct deletion_bounds bounds = {0};
+    enum nk_err err = read_bounds(&plan->view, &name, &bounds);
+    err = err == NK_OK ? advance_deletion(plan, &bounds, space_bytes) : err;
+    if (err == NK_OK && meta->deletion.phase == KEYSPACE_MEASURED) {
+        end_deletion(plan);
+    }
+    if (err == NK_OK && keyspace_is_deleting(meta)) {
+        write_bounds(plan, &bounds, false);
+    } else if (err == NK_OK) {
+        keyspace_plan_remove(plan, &name, 0);
+        plan->outcome.progress = KV_KEYSPACE_DELETION_ENDED;
+    }
+    free_bounds(&bounds);
+    return err;
+}
+
+/* ---- Responses ---- */
+
+bool kv_complete_deletion_response(const struct keyspace_outcome *outcome,
+                                   response_message *response)
+{
+    NK_ASSERT(outcome->progress == KV_KEYSPACE_DELETION_ENDED);
+    const struct keyspace_deletion *deletion = &outcome->deletion;
+    if (deletion->position.revision != response->revision + 1 ||
+        outcome->meta.revision > deletion->position.revision) {
+        return false;
+    }
+    response->revision = outcome->meta.revision;
+    response->bytes = outcome->meta.bytes;
+    if (deletion->phase == KEYSPACE_MEASURED) {
+        response->error = KEYSPACE_ERROR(NO_SPACE);
+        response->n_results = 0;
+    } else if (response->n_results > 0) {
+        result_message *result = response->results[response->n_results - 1];
+        result->deleted = deletion->position.event;
+        result->revision = outcome->meta.revision;
+    }
+    return true;
+}
