@@ -163,6 +163,7 @@ func newOperation(caller int) func() {
 			}
 		}
 	case "delete":
+		*duration = 0
 		return func() {
 			require(must(client.Delete(ctx, prefix, clientv3.WithPrefix())).Deleted == int64(*keys))
 		}

@@ -4,7 +4,8 @@ victim may fail with a deadline of two seconds, no live lease may be lost, an ab
 end within three seconds after its TTL, and no process may be killed.
 
 As root, each node runs in a real cgroup. Otherwise, the test compares the resident memory of each
-node with the limit. The attack lasts for 30 minutes in the long test, or for NK_HOSTILE_SECONDS."""
+node with the limit. The attack lasts for 30 minutes in the long test, or for NK_HOSTILE_SECONDS.
+A second test deletes a million keys with one request beside the same victims."""
 
 import collections
 import contextlib
@@ -29,6 +30,7 @@ MIB = 1 << 20
 LIMIT_BYTES = 512 * MIB
 QUOTA = "256MiB"
 SECONDS = os.environ.get("NK_HOSTILE_SECONDS", "1800" if harness.LONG else "20")
+DELETED_KEYS = 1_000_000 if harness.LONG else 30_000
 SHARDS = 4
 DEADLINE_S = 2
 TTL_S = 5
@@ -252,6 +254,10 @@ class HostileTenant(unittest.TestCase):
         if any(cgroup.kills() for cgroup in self.cgroups):
             self.failures.append("a node has exceeded the memory limit of its cgroup")
 
+    def sample_processes(self):
+        self.check_processes()
+        time.sleep(0.1)
+
     def longest_iteration(self, role):
         """Returns the bounds in seconds of the highest bucket that is in use on any node."""
         counts = collections.Counter()
@@ -265,18 +271,15 @@ class HostileTenant(unittest.TestCase):
         return (max((bound for bound in counts if counts[bound] < total), default=0),
                 min(bound for bound in counts if counts[bound] == total))
 
-    def test_the_victims_see_no_error(self):
-        token = self.add_tenant(keyspace_in(0, "hostile"), "--quota", QUOTA)
+    @contextlib.contextmanager
+    def observe_victims(self):
+        """Runs the victims during the context, and then reports and checks their results."""
         victims = self.add_victims()
         with contextlib.ExitStack() as activities:
             for victim in victims:
                 for activity in victim.activities:
                     activities.enter_context(self.repeat(victim, activity))
-            attacker = self.start_attacker(token)
-            while attacker.poll() is None and not self.failures:
-                self.check_processes()
-                time.sleep(0.1)
-            attacker.kill()
+            yield
         self.check_processes()
         print(*(victim.describe() for victim in victims),
               f"peak private memory of a node: {self.peak_bytes // MIB} MiB "
@@ -288,7 +291,44 @@ class HostileTenant(unittest.TestCase):
                 print(f"longest event loop iteration of a {role}: {low_s} to {high_s} s",
                       flush=True)
         self.assertEqual(self.failures, [])
+
+    def test_the_victims_see_no_error(self):
+        token = self.add_tenant(keyspace_in(0, "hostile"), "--quota", QUOTA)
+        with self.observe_victims():
+            attacker = self.start_attacker(token)
+            while attacker.poll() is None and not self.failures:
+                self.sample_processes()
+            attacker.kill()
         self.assertEqual(attacker.wait(), 0)
+
+    def delete_keys(self, client, method, **fields):
+        """Puts the keys with lease 1, and deletes them with one request, in one revision."""
+        def put_keys(first):
+            puts = [{"request_put": {"key": b"many/%07d" % (number * 7919 % DELETED_KEYS),
+                                     "lease": 1}} for number in range(first, first + 125)]
+            return client.call("Txn", success=puts).header.revision
+        revision = max(harness.concurrently(put_keys, range(0, DELETED_KEYS, 125), 4))
+        watch = client.open("Watch")
+        watch.send(create_request={**etcd.prefix(b"many"), "fragment": True})
+        self.assertTrue(watch.receive().created)
+        started = time.monotonic()
+        self.assertEqual(client.call(method, **fields).header.revision, revision + 1)
+        print(f"{method} of {DELETED_KEYS:,} keys: {time.monotonic() - started:.1f} s", flush=True)
+        revisions = collections.Counter()
+        for response in iter(watch.receive, None):
+            revisions.update(event.kv.mod_revision for event in response.events)
+            if not response.fragment:
+                break
+        watch.close()
+        self.assertEqual(revisions, {revision + 1: DELETED_KEYS})
+        self.assertEqual(client.call("Range", **etcd.ALL_KEYS, count_only=True).count, 0)
+
+    def test_large_deletions_harm_no_victim(self):
+        client = self.connect(self.nodes[0], self.add_tenant(keyspace_in(0, "large")))
+        client.call("LeaseGrant", ID=1, TTL=3600)
+        with self.observe_victims(), harness.repeating(self.sample_processes):
+            self.delete_keys(client, "DeleteRange", **etcd.prefix(b"many"))
+            self.delete_keys(client, "LeaseRevoke", ID=1)
 
 
 if __name__ == "__main__":
