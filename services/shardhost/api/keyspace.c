@@ -303,7 +303,9 @@ static void query_slice_done(struct nk_job *job)
         }
     }
     const struct request *request = table_read_request(read);
-    if (request != NULL && err != NK_OK) {
+    if (request != NULL && err == NK_WOULD_BLOCK) {
+        scheduler_enqueue(request, SCHEDULER_SLOT);
+    } else if (request != NULL && err != NK_OK) {
         read_reject(request, err, message);
     } else if (request != NULL && read->discarded_bytes > 0) {
         replies_withhold(host->replies, request->caller, read->discarded_bytes);

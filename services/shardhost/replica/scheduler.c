@@ -81,6 +81,10 @@ struct tenant {
 
     struct window jobs;
     size_t slot_count;
+
+    /* Set once the tenant has been logged as busy, which is repeated only after it has been
+     * idle. */
+    bool is_reported;
 };
 
 struct scheduler {
@@ -298,6 +302,11 @@ bool scheduler_slot_is_wanted(const struct host *host, const struct tenant *tena
         }
     }
     return scheduler->scan_is_waiting && may_claim_slot(&scheduler->native, tenant);
+}
+
+size_t tenant_slot_count(const struct tenant *tenant)
+{
+    return tenant->slot_count;
 }
 
 void scheduler_take_slot(struct host *host, struct tenant *tenant)
@@ -560,6 +569,19 @@ static void decay_tenant(struct tenant *tenant, uint64_t shift)
     set_recent_count(&tenant->jobs, tenant->jobs.recent_count >> shift);
 }
 
+/* Logs a keyspace whose requests are waiting while it uses about half of a core or more. No metric
+ * has the names of keyspaces. */
+static void report_busy_keyspace(struct host *host, struct tenant *tenant, struct nk_bytes name)
+{
+    if (!tenant->is_reported && tenant->usage_us >= USAGE_HALF_LIFE_US && has_requests(tenant)) {
+        char text[NK_KEYSPACE_NAME_BYTES_MAX + 1] = {0};
+        memcpy(text, name.data, nk_min_size(name.size, NK_KEYSPACE_NAME_BYTES_MAX));
+        nk_log_info(&host->env->log, "shardhost", "keyspace is using its whole share",
+                    NK_LOG_TEXT("keyspace", text));
+        tenant->is_reported = true;
+    }
+}
+
 /* Halves the usage `count` times, and forgets the tenants that have become idle. */
 static void decay_usage(struct host *host, uint64_t count)
 {
@@ -569,6 +591,7 @@ static void decay_usage(struct host *host, uint64_t count)
     struct nk_map_entry *entry;
     for (size_t position = 0; (entry = nk_map_next(&scheduler->keyspaces, &position)) != NULL;) {
         struct tenant *tenant = entry->value;
+        report_busy_keyspace(host, tenant, nk_bytes_of(entry->key, entry->key_size));
         decay_tenant(tenant, shift);
         release_entries(host, tenant);
         if (tenant->usage_us == 0 && !has_requests(tenant) && tenant->log.item_count == 0 &&

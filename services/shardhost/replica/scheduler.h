@@ -113,5 +113,6 @@ void scheduler_set_scan_waiting(struct host *host, bool is_waiting);
 /* Returns whether another tenant that precedes `tenant` is waiting for a slot, and holds none. */
 bool scheduler_slot_is_wanted(const struct host *host, const struct tenant *tenant);
 
+size_t tenant_slot_count(const struct tenant *tenant);
 void scheduler_take_slot(struct host *host, struct tenant *tenant);
 void scheduler_release_slot(struct host *host, struct tenant *tenant);

@@ -95,8 +95,12 @@ enum nk_err table_read_continue(struct table_read *read)
     tenant_charge(read->tenant, read->duration_us);
     read->duration_us = 0;
 
-    /* A transaction can have thousands of ranges. The gateway requests the remaining ones later. */
+    /* A tenant's last slot is not taken away, so that the tenant makes progress. A transaction can
+     * have thousands of ranges, so the gateway then requests the remaining ones later. */
     if (scheduler_slot_is_wanted(host, read->tenant)) {
+        if (tenant_slot_count(read->tenant) > 1 && !scheduler_has_free_slot(host)) {
+            return NK_WOULD_BLOCK;
+        }
         kv_query_end_early(read->query);
     }
     kv_reader_release(&read->reader);
@@ -109,6 +113,7 @@ const struct request *table_read_request(struct table_read *read)
     if (read->pending == NULL) {
         return NULL;
     }
+    read->resumed_us = nk_mono_us(read->clock);
     pending_resume(read->pending);
     return &read->pending->request;
 }
@@ -117,6 +122,9 @@ void table_read_end(struct table_read *read)
 {
     struct host *host = read->replica->host;
     NK_ASSERT(read->replica->readers.count > 0);
+    if (read->resumed_us != 0) {
+        tenant_charge(read->tenant, nk_mono_us(read->clock) - read->resumed_us);
+    }
     if (read->key_count > 0) {
         tenant_end_job(read->tenant, read->key_count, read->duration_us);
     } else {

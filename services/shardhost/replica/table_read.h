@@ -2,7 +2,7 @@
 
 /* Reads from a snapshot of the tables on a read worker, on behalf of one request. A copy of the
  * request waits in replica->requests.awaiting_tables, where it can expire or be canceled. The time
- * on the worker is charged to the request's tenant. */
+ * on the worker and for the response is charged to the request's tenant. */
 
 #include "services/shardhost/replica/scheduler.h"
 
@@ -34,6 +34,9 @@ struct table_read {
     size_t key_count;
     const struct nk_clock *clock;
     uint64_t duration_us;
+
+    /* The time at which the event loop took the request back to respond to it, or 0. */
+    uint64_t resumed_us;
 };
 
 /* Submits a read that looks up `key_count` keys. `run` is called on the worker. `done` is then
@@ -52,7 +55,8 @@ NK_MUST_CHECK enum nk_err table_read_begin_query(const struct request *request,
                                                  void (*done)(struct nk_job *job));
 
 /* Submits the next slice of a query from `done`, with a new snapshot. The replica must be running.
- * Returns NK_BUSY if the workers' queue is full. */
+ * Returns NK_BUSY if the workers' queue is full, or NK_WOULD_BLOCK if the query must give its slot
+ * to another tenant, and wait for a slot again. */
 NK_MUST_CHECK enum nk_err table_read_continue(struct table_read *read);
 
 /* Removes the request from replica->requests.awaiting_tables and returns it, or returns NULL if it

@@ -216,6 +216,36 @@ Test(shardhost_scheduler, long_reads_leave_a_slot_to_other_tenants)
     test_host_close(&node);
 }
 
+Test(shardhost_scheduler, a_tenant_with_several_slots_gives_one_to_a_tenant_with_none)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.memory.scan_bytes = 0;
+    const char *names[] = {"first", "second", "third", "light"};
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
+        fill_keyspace(&node, names[i], 0);
+    }
+
+    /* Each key is rewound through many events, so that a single range takes many slices. */
+    for (size_t i = 0; i < 3 * 20; i++) {
+        fill_keyspace(&node, names[i % 3], 0);
+    }
+    fake_env_advance(&node.fake, 10000);
+    test_host_settle(&node);
+    read_message *count = READ({.get = "k", .end = "", .limit = 1, .revision = 2});
+    uint64_t first = send_reads(&node, "first", 2, count);
+    (void)send_reads(&node, "second", 1, count);
+    (void)send_reads(&node, "third", 1, count);
+    uint64_t light = send_reads(&node, "light", 1, count);
+    (void)fake_env_run_jobs(&node.fake);
+    test_host_tick(&node);
+    cr_expect_eq(count_replies(&node, first, 2, NK_OK), 1);
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, first, 4, NK_OK), 4);
+    cr_expect_eq(response_of(&node, light)->results[0]->page->count, 2000);
+    test_host_close(&node);
+}
+
 Test(shardhost_scheduler, a_long_transaction_returns_its_slot_between_ranges_if_others_wait)
 {
     struct test_host node;
