@@ -1,3 +1,4 @@
+add_subdirectory(etcd)
 add_subdirectory(json)
 add_subdirectory(loadgen)
 nk_program(norikvctl
@@ -17,7 +18,7 @@ nk_program(norikvctl
     commands/compare.c record_diff.c commands/release_data.c
     commands/idempotency.c commands/touch.c commands/version.c commands/watch.c
     commands/cluster_version.c commands/top.c commands/keyspace.c commands/import_keyspace.c
-  DEPS checkpoint_reader ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_registry nk_service
-    loadgen nk_proto nk_config nk_env nk_base
+  DEPS checkpoint_reader ctl_etcd ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_registry
+    nk_service loadgen nk_proto nk_config nk_env nk_base
   SYSTEM grpc gpr curl)
 install(TARGETS norikvctl)

@@ -26,6 +26,7 @@ nk_fuzz(command DEPS kv sim_fs)
 nk_fuzz(config DEPS nk_config)
 nk_fuzz(connection SOURCES ../unit/gateway/grpc/bridge_rig.c ../unit/tls/authority.c
   DEPS gateway_grpc SYSTEM ssl crypto)
+nk_fuzz(etcd_snapshot DEPS ctl_etcd nk_proto)
 nk_fuzz(etcd_txn DEPS gateway nk_proto)
 nk_fuzz(filter DEPS lsm)
 nk_fuzz(frame DEPS nk_proto)

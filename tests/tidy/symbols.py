@@ -27,7 +27,8 @@ EXTERNAL_APIS = (
                 ("common/data_json", "services/program/run_dir.c", "services/ctl/json")),
     ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
     ExternalApi("OpenSSL", r"openssl/.*", r"SSL_.*|EVP_.*|X509_.*",
-                ("common/tls", "services/admin/backup/archive", "tests/unit")),
+                ("common/tls", "services/admin/backup/archive", "services/ctl/etcd",
+                 "tests/unit")),
     # Only other libraries use GnuTLS.
     ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*", ()),
     ExternalApi("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*",

@@ -38,19 +38,18 @@ static const char help[] =
     "An import is not atomic. It retries transient failures, and stops at the first invalid line\n"
     "or failed write. It then reports which lines were not imported. An import can be repeated.\n"
     "\n"
-    "With --keyspace, the input must come from etcd, and is imported for the etcd API instead of\n"
-    "the native API. The keys keep their revisions, versions and lease IDs. Such an import is\n"
-    "atomic, and skips no keys. The revision of the keyspace then jumps ahead, so that its "
-    "clients\n"
-    "read their keys again.\n"
+    "With --keyspace, FILE is a snapshot of etcd 3.4 to 3.6 or the db file of a stopped member,\n"
+    "and is imported for the etcd API. The keys keep their revisions and versions, and the leases\n"
+    "their IDs and TTLs. The command first checks the file, the quota and the free space. Such an\n"
+    "import is atomic, and skips no keys. The revision of the keyspace then jumps ahead, so that\n"
+    "its clients read their keys again.\n"
     "\n"
     "  --keyspace NAME   create this keyspace from the input\n"
     "  --replace         with --keyspace, replace an existing keyspace; on a terminal, the\n"
     "                    command asks for confirmation\n"
     "  --yes             do not ask for confirmation\n"
     "  --dry-run         check the input and print the report, but write nothing\n"
-    "  --lease-ttl TIME  import the keys of leases and locks, with this TTL; with --keyspace,\n"
-    "                    the TTL of all leases, by default 1h\n" CTL_BULK_HELP "\n"
+    "  --lease-ttl TIME  import the keys of leases and locks, with this TTL\n" CTL_BULK_HELP "\n"
     "Exit status: 0 if every key was imported, except for those of leases and locks; 1 if the\n"
     "keyspace already exists; 2 otherwise.\n"
     "\n"
@@ -58,7 +57,7 @@ static const char help[] =
     "  norikvctl import --dry-run users.jsonl\n"
     "  norikvctl export users/ | norikvctl --addr other:7447 import\n"
     "  norikvctl import <(etcdctl get --prefix app/ -w json)\n"
-    "  norikvctl import --keyspace kube-a <(etcdctl get '' --prefix -w json)\n"
+    "  norikvctl import --keyspace kube-a snapshot.db\n"
     "  norikvctl import <(consul kv export app/)\n";
 
 /* Ascending ranges of line numbers, such as "3, 7-12". For etcd and Consul, the entries are
@@ -349,9 +348,13 @@ enum ctl_exit ctl_import(int argc, char **argv)
     enum ctl_exit code;
     if (ctl_kv_parse(&command, "import", help, options, NK_COUNT_OF(options), argc, argv, 1,
                      &code)) {
-        code = given.replace && given.keyspace == NULL
-                   ? ctl_fail(command.name, "--replace requires --keyspace")
-                   : import_path(&command, command.argument_count > 0 ? argv[0] : "-", &given);
+        if (given.replace && given.keyspace == NULL) {
+            code = ctl_fail(command.name, "--replace requires --keyspace");
+        } else if (given.lease_ttl_ms != 0 && given.keyspace != NULL) {
+            code = ctl_fail(command.name, "--lease-ttl cannot be combined with --keyspace");
+        } else {
+            code = import_path(&command, command.argument_count > 0 ? argv[0] : "-", &given);
+        }
     }
     ctl_kv_end(&command);
     return code;

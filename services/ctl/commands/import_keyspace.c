@@ -3,192 +3,142 @@
 #include <stdio.h>
 
 #include "common/base/limits.h"
-#include "common/base/map.h"
+#include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
-#include "proto/binary.h"
+#include "common/service/version.h"
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/client/interrupt.h"
-#include "services/ctl/import_input.h"
+#include "services/ctl/etcd/etcd.h"
 #include "services/ctl/progress.h"
+#include "services/ctl/view.h"
 
-#define STEP(name)          NORIKV__V1__IMPORT_KEYSPACE_REQUEST__STEP__##name
+#define STEP(name)             NORIKV__V1__IMPORT_KEYSPACE_REQUEST__STEP__##name
 
-#define TEXT_BYTES_MAX      1024
+#define TEXT_BYTES_MAX         1024
 
 /* The part of a key that an error message shows. */
-#define QUOTED_BYTES_MAX    ((size_t)80)
+#define QUOTED_BYTES_MAX       ((size_t)80)
 
 /* A request is sent once it has this size. It then has room for one more key of any size. */
-#define BATCH_BYTES         ((size_t)(192 * NK_KIB))
+#define BATCH_BYTES            ((size_t)(192 * NK_KIB))
 
-/* This is the TTL of the events of Kubernetes, which are most of its leased keys. */
-#define LEASE_TTL_S_DEFAULT ((uint64_t)3600)
+/* See Keyspace.bytes in admin.proto. */
+#define VERSION_OVERHEAD_BYTES 64
 
 struct import {
     struct ctl_admin command;
     const struct ctl_import_options *options;
-    uint64_t lease_ttl_s;
-    struct ctl_import_input input;
+    struct etcd_snapshot snapshot;
     struct ctl_progress progress;
 
-    /* The next request, the storage for its keys, and their packed size. */
+    /* The cause of a failure, which is empty if ctl_admin_call has printed it. */
+    struct nk_text reason;
+
+    /* The size of the keyspace after the import. */
+    uint64_t bytes;
+
+    /* The next request, the storage for its keys and leases, and the packed size of its keys. */
     Norikv__V1__ImportKeyspaceRequest request;
     Norikv__V1__ImportedKey *keys[NK_KEYSPACE_CHUNK_KEYS_MAX];
+    Norikv__V1__ImportedLease *leases[NK_KEYSPACE_CHUNK_KEYS_MAX];
     struct nk_arena arena;
     size_t batch_bytes;
 
-    /* The set of lease IDs, and the revision from the last response. */
-    struct nk_map leases;
-    int64_t revision;
+    /* The response to the latest step. */
+    Norikv__V1__ImportKeyspaceResponse response;
 };
-
-/* These functions return false after printing an error. */
 
 static bool send_step(struct import *import, Norikv__V1__ImportKeyspaceRequest__Step step)
 {
     Norikv__V1__ImportKeyspaceRequest *request = &import->request;
     request->step = step;
-    if (!import->options->dry_run) {
-        const Norikv__V1__ImportKeyspaceResponse *response =
-            ctl_admin_call(&import->command, "ImportKeyspace", &request->base,
-                           &norikv__v1__import_keyspace_response__descriptor);
-        if (response == NULL) {
-            return false;
-        }
-        import->revision = response->revision;
-        nk_arena_reset(&import->command.arena);
+    const Norikv__V1__ImportKeyspaceResponse *response =
+        ctl_admin_call(&import->command, "ImportKeyspace", &request->base,
+                       &norikv__v1__import_keyspace_response__descriptor);
+    if (response == NULL) {
+        return false;
     }
+    import->response = *response;
+    nk_arena_reset(&import->command.arena);
     request->previous_keys += (uint32_t)request->n_keys;
     request->n_keys = 0;
+    request->n_leases = 0;
     import->batch_bytes = 0;
     nk_arena_reset(&import->arena);
     return true;
 }
 
-static bool fail_entry(struct import *import, uint64_t number, const char *reason)
+/* ---- Checking the file ---- */
+
+static void show_progress(void *ctx, const char *step, int percent)
 {
-    ctl_progress_clear(&import->progress);
-    (void)fprintf(stderr, CTL_PROGRAM " import: entry %" PRIu64 ": %s; nothing was imported\n",
-                  number, reason);
-    import->command.exit = CTL_FAILURE;
-    return false;
+    struct ctl_progress *progress = ctx;
+    if (ctl_progress_is_due(progress)) {
+        char line[TEXT_BYTES_MAX];
+        (void)snprintf(line, sizeof line, "%s (%d%%)", step, percent);
+        ctl_progress_draw(progress, percent >= 0 ? line : step);
+    }
 }
 
-/* Returns why an entry cannot be imported, or NULL. An entry is never skipped, because the clients
- * of the keyspace could not tell that it is incomplete. */
-static const char *find_problem(const struct ctl_import_entry *entry)
+/* Returns why a key cannot be imported, or NULL. A key is never skipped, because the clients of the
+ * keyspace could not tell that it is incomplete. */
+static const char *find_problem(const struct import *import, const Mvccpb__KeyValue *kv)
 {
-    if (entry->key.size > NK_KEYSPACE_KEY_BYTES_MAX) {
+    if (kv->key.len > NK_KEYSPACE_KEY_BYTES_MAX) {
         return "the key is longer than 1,000 bytes";
     }
-    if (entry->key.size + entry->value.size > NK_ETCD_REQUEST_BYTES_MAX) {
+    if (kv->key.len + kv->value.len > NK_ETCD_REQUEST_BYTES_MAX) {
         return "the key and its value are larger than 1.5 MiB";
     }
-    if (entry->version < 1 || entry->create_revision < 1 ||
-        entry->create_revision > entry->mod_revision || entry->version > entry->mod_revision ||
-        entry->mod_revision > NK_KEYSPACE_IMPORT_REVISION_MAX) {
-        return "create_revision, mod_revision or version is missing or invalid";
+    if (kv->lease != 0 && etcd_snapshot_lease_ttl_s(&import->snapshot, kv->lease) == 0) {
+        return "the lease of the key does not exist; delete the key in etcd, or put it again";
     }
     return NULL;
 }
 
-static bool add_entry(struct import *import, const struct ctl_import_entry *entry)
+static bool check_key(void *ctx, const Mvccpb__KeyValue *kv)
 {
-    const char *problem = find_problem(entry);
+    struct import *import = ctx;
+    show_progress(&import->progress, "Checking the keys", -1);
+    import->bytes += kv->key.len + kv->value.len + VERSION_OVERHEAD_BYTES;
+    const char *problem = find_problem(import, kv);
     if (problem != NULL) {
-        struct nk_buf reason = {0};
-        ctl_append_printable(
-            &reason, nk_bytes_of(entry->key.data, nk_min_size(entry->key.size, QUOTED_BYTES_MAX)));
-        nk_buf_printf(&reason, "%s: %s", entry->key.size > QUOTED_BYTES_MAX ? "..." : "", problem);
-        (void)fail_entry(import, import->input.number, (const char *)reason.data);
-        nk_buf_deinit(&reason);
+        nk_text_add_escaped(&import->reason,
+                            nk_bytes_of(kv->key.data, nk_min_size(kv->key.len, QUOTED_BYTES_MAX)));
+        nk_text_printf(&import->reason, "%s: %s", kv->key.len > QUOTED_BYTES_MAX ? "..." : "",
+                       problem);
+    }
+    return problem == NULL;
+}
+
+static bool check_file(struct import *import, int fd)
+{
+    const struct etcd_snapshot_options options = {
+        .records_per_pass = ETCD_SNAPSHOT_RECORDS_PER_PASS,
+        .on_progress = show_progress,
+        .ctx = &import->progress,
+    };
+    bool ok = etcd_snapshot_open(&import->snapshot, fd, &options, &import->reason) &&
+              etcd_snapshot_visit(&import->snapshot, check_key, import, &import->reason);
+    ctl_progress_clear(&import->progress);
+    if (ok && import->snapshot.revision > NK_KEYSPACE_IMPORT_REVISION_MAX) {
+        nk_text_add(&import->reason, "the revision of etcd has more than 15 digits");
         return false;
     }
-    Norikv__V1__ImportedKey *key = nk_arena_alloc(&import->arena, sizeof *key);
-    norikv__v1__imported_key__init(key);
-    key->key = nk_binary_of(entry->key);
-    key->value = nk_binary_of(entry->value);
-    key->create_revision = entry->create_revision;
-    key->mod_revision = entry->mod_revision;
-    key->version = entry->version;
-    key->lease = entry->lease;
-    if (entry->lease != 0) {
-        key->lease_ttl_s = (int64_t)import->lease_ttl_s;
-        (void)nk_map_put(&import->leases, nk_bytes_of(&key->lease, sizeof key->lease), import);
+    if (ok && !import->snapshot.has_checksum) {
+        (void)fputs(CTL_PROGRAM
+                    " import: warning: a db file has no checksum, and can lack the "
+                    "member's latest writes; prefer a file from etcdctl snapshot save\n",
+                    stderr);
     }
-    import->keys[import->request.n_keys++] = key;
-    import->batch_bytes += protobuf_c_message_get_packed_size(&key->base);
-    ctl_progress_update(&import->progress, import->input.number, -1);
-    return (import->request.n_keys < NK_COUNT_OF(import->keys) &&
-            import->batch_bytes < BATCH_BYTES) ||
-           send_step(import, STEP(ADD));
+    return ok;
 }
 
-static bool add_all_entries(struct import *import)
-{
-    for (;;) {
-        char memory[TEXT_BYTES_MAX];
-        struct nk_text reason;
-        nk_text_init(&reason, memory, sizeof memory);
-        struct ctl_import_entry entry;
-        enum ctl_import_result result =
-            ctl_import_input_next(&import->input, &import->arena, &entry, &reason);
-        uint64_t number =
-            import->input.number + (result == CTL_IMPORT_END || result == CTL_IMPORT_FAILED);
-        if (ctl_is_interrupted()) {
-            return fail_entry(import, number, "interrupted");
-        }
-        if (import->input.format != CTL_IMPORT_ETCD) {
-            return fail_entry(import, 1, "--keyspace requires the output of etcdctl get -w json");
-        }
-        if (result == CTL_IMPORT_END) {
-            return import->request.n_keys == 0 || send_step(import, STEP(ADD));
-        }
-        if (result != CTL_IMPORT_ENTRY) {
-            return fail_entry(import, number, memory);
-        }
-        if (!add_entry(import, &entry)) {
-            return false;
-        }
-    }
-}
+/* ---- Checking the cluster ---- */
 
-static void print_result(const struct import *import)
-{
-    bool dry_run = import->options->dry_run;
-    uint32_t key_count = import->request.previous_keys;
-    if (import->leases.count > 0) {
-        (void)fprintf(stderr,
-                      CTL_PROGRAM
-                      " import: the export has no TTLs, so all leases get a TTL of %" PRIu64
-                      " seconds (see --lease-ttl)\n",
-                      import->lease_ttl_s);
-    }
-    (void)fputs(CTL_PROGRAM
-                " import: the export does not include the history, leases without keys, or users\n",
-                stderr);
-    if (import->command.common.json) {
-        struct nk_buf memory;
-        struct nk_json json;
-        ctl_json_begin(&json, &memory);
-        ctl_json_number(&json, dry_run ? "valid" : "imported", key_count);
-        ctl_json_number(&json, "leases", import->leases.count);
-        ctl_json_number(&json, "lease_ttl_s", import->lease_ttl_s);
-        if (!dry_run) {
-            ctl_json_number(&json, "revision", (uint64_t)import->revision);
-        }
-        ctl_json_end(&json);
-        return;
-    }
-    (void)printf("%s %" PRIu32 " key%s and %zu lease%s into keyspace %s\n",
-                 dry_run ? "would import" : "imported", key_count, key_count == 1 ? "" : "s",
-                 import->leases.count, import->leases.count == 1 ? "" : "s",
-                 import->options->keyspace);
-}
-
-/* Fails a dry run like the first step of the import if the keyspace exists. That step cannot be
- * used, because it would cancel any other import or restore of the keyspace. */
+/* Fails like the first step of the import if the keyspace exists. A dry run cannot use that step,
+ * because it would cancel any other import or restore of the keyspace. */
 static bool check_keyspace_is_new(struct import *import)
 {
     Norikv__V1__ListKeyspacesRequest request = NORIKV__V1__LIST_KEYSPACES_REQUEST__INIT;
@@ -206,32 +156,217 @@ static bool check_keyspace_is_new(struct import *import)
         }
     }
     if (response->n_unavailable_shards > 0) {
-        import->command.exit = ctl_fail(
-            "import", "cannot check whether the keyspace exists, because shards are unavailable");
+        nk_text_add(&import->reason,
+                    "cannot check whether the keyspace exists, because shards are unavailable");
     }
     return response->n_unavailable_shards == 0;
 }
 
-static void run_import(struct import *import)
+static const Norikv__V1__Placement *fetch_placement(struct import *import)
 {
-    if (import->options->dry_run && !import->options->replace && !check_keyspace_is_new(import)) {
-        return;
+    Norikv__V1__GetPlacementRequest request = NORIKV__V1__GET_PLACEMENT_REQUEST__INIT;
+    return ctl_admin_call(&import->command, "GetPlacement", &request.base,
+                          &norikv__v1__placement__descriptor);
+}
+
+/* The gateways of 0.11.0 would ignore the revision of the source and the leases without keys. */
+static bool check_cluster_version(struct import *import)
+{
+    const Norikv__V1__Placement *placement = fetch_placement(import);
+    if (placement != NULL &&
+        (placement->cluster_version == NULL ||
+         nk_version_parse(placement->cluster_version->version) < NK_VERSION_0_12)) {
+        nk_text_add(&import->reason, "--keyspace requires cluster version 0.12.0 or later");
+        return false;
+    }
+    return placement != NULL;
+}
+
+static bool check_quota(struct import *import, uint64_t quota_bytes)
+{
+    if (quota_bytes == 0 || import->bytes <= quota_bytes) {
+        return true;
+    }
+    char cells[2][CTL_CELL_SIZE];
+    nk_text_printf(&import->reason,
+                   "the keys need %s, but the quota of the keyspace is %s; raise the quota",
+                   ctl_bytes(import->bytes, cells[0]), ctl_bytes(quota_bytes, cells[1]));
+    return false;
+}
+
+static bool has_replica(const Norikv__V1__ClusterView *cluster, uint32_t shard, const char *node_id)
+{
+    for (size_t i = 0; i < cluster->n_shards; i++) {
+        const Norikv__V1__ShardInfo *info = cluster->shards[i];
+        for (size_t j = 0; info->id == shard && j < info->n_replicas; j++) {
+            if (strcmp(info->replicas[j]->node_id, node_id) == 0) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
+/* Checks that the keys fit below the high watermark on each running node of the shard, even if they
+ * cannot be compressed. A replaced keyspace keeps its space until the import has finished. */
+static bool check_space(struct import *import, uint32_t shard)
+{
+    const Norikv__V1__Placement *placement = fetch_placement(import);
+    if (placement == NULL) {
+        return false;
+    }
+    struct client client = ctl_bulk_client(&import->command.common, NULL);
+    struct ctl_view view;
+    bool ok = ctl_view_fetch(&client, NULL, &view, &import->reason);
+    if (ok) {
+        /* The reason can describe a node that was tried first. */
+        nk_text_init(&import->reason, import->reason.data, import->reason.capacity);
+    }
+    for (size_t i = 0; i < placement->n_nodes && ok; i++) {
+        const Norikv__V1__PlacementNode *node = placement->nodes[i];
+        uint64_t free_bytes =
+            node->capacity_bytes - nk_min_u64(node->replica_bytes, node->capacity_bytes);
+        if (!node->down && import->bytes > free_bytes &&
+            has_replica(&view.cluster, shard, node->node_id)) {
+            char cells[2][CTL_CELL_SIZE];
+            nk_text_printf(&import->reason,
+                           "the keys need %s, but node %s has %s below its high watermark; free "
+                           "disk space, or raise disk.high_watermark_percent",
+                           ctl_bytes(import->bytes, cells[0]), node->node_id,
+                           ctl_bytes(free_bytes, cells[1]));
+            ok = false;
+        }
+    }
+    ctl_view_deinit(&view);
+    return ok;
+}
+
+static bool check_cluster(struct import *import)
+{
+    const struct ctl_import_options *options = import->options;
+    return check_cluster_version(import) && send_step(import, STEP(CHECK)) &&
+           (!options->dry_run || options->replace || check_keyspace_is_new(import)) &&
+           check_quota(import, import->response.quota_bytes) &&
+           check_space(import, import->response.shard);
+}
+
+/* ---- Importing ---- */
+
+static bool send_batch(struct import *import)
+{
+    if (ctl_is_interrupted()) {
+        nk_text_add(&import->reason, "interrupted");
+        return false;
+    }
+    return send_step(import, STEP(ADD));
+}
+
+static bool send_batch_if_full(struct import *import)
+{
+    return (import->request.n_keys + import->request.n_leases < NK_KEYSPACE_CHUNK_KEYS_MAX &&
+            import->batch_bytes < BATCH_BYTES) ||
+           send_batch(import);
+}
+
+static ProtobufCBinaryData copy_to_arena(struct nk_arena *arena, ProtobufCBinaryData binary)
+{
+    if (binary.len > 0) {
+        binary.data = memcpy(nk_arena_alloc(arena, binary.len), binary.data, binary.len);
+    }
+    return binary;
+}
+
+static bool add_key(void *ctx, const Mvccpb__KeyValue *kv)
+{
+    struct import *import = ctx;
+    Norikv__V1__ImportedKey *key = nk_arena_alloc(&import->arena, sizeof *key);
+    norikv__v1__imported_key__init(key);
+    key->key = copy_to_arena(&import->arena, kv->key);
+    key->value = copy_to_arena(&import->arena, kv->value);
+    key->create_revision = kv->create_revision;
+    key->mod_revision = kv->mod_revision;
+    key->version = kv->version;
+    key->lease = kv->lease;
+    key->lease_ttl_s = etcd_snapshot_lease_ttl_s(&import->snapshot, kv->lease);
+    import->keys[import->request.n_keys++] = key;
+    import->batch_bytes += protobuf_c_message_get_packed_size(&key->base);
+    uint64_t count = import->request.previous_keys + import->request.n_keys;
+    ctl_progress_update(&import->progress, count, (int)(100 * count / import->snapshot.key_count));
+    return send_batch_if_full(import);
+}
+
+static bool add_leases(struct import *import)
+{
+    bool ok = true;
+    for (size_t i = 0; i < import->snapshot.lease_count && ok; i++) {
+        Norikv__V1__ImportedLease *lease = nk_arena_alloc(&import->arena, sizeof *lease);
+        norikv__v1__imported_lease__init(lease);
+        lease->id = import->snapshot.leases[i].id;
+        lease->ttl_s = import->snapshot.leases[i].ttl_s;
+        import->leases[import->request.n_leases++] = lease;
+        ok = send_batch_if_full(import);
+    }
+    return ok;
+}
+
+static bool run_import(struct import *import)
+{
+    if (import->options->replace &&
+        !ctl_admin_confirm(&import->command, import->options->yes,
+                           "All keys in the keyspace will be replaced.")) {
+        return false;
     }
     if (!send_step(import, STEP(START))) {
-        return;
+        return false;
     }
     ctl_handle_interrupts();
+    ctl_progress_init(&import->progress, "Imported", false);
     import->command.waiting = true;
-    bool is_complete = add_all_entries(import);
+    import->request.revision = import->snapshot.revision;
+
+    /* The last batch is sent even if it is empty, because it may be the only one that carries the
+     * revision. */
+    client_keep_connection(true);
+    bool ok = add_leases(import) &&
+              etcd_snapshot_visit(&import->snapshot, add_key, import, &import->reason) &&
+              send_batch(import);
+    client_keep_connection(false);
     ctl_progress_clear(&import->progress);
-    if (is_complete && send_step(import, STEP(FINISH))) {
-        print_result(import);
-    } else {
-        /* The cluster would otherwise keep the keys for an hour. A finished import is not
-         * undone. */
-        import->request.n_keys = 0;
-        (void)send_step(import, STEP(CANCEL));
+    if (ok && send_step(import, STEP(FINISH))) {
+        return true;
     }
+
+    /* The cluster would otherwise keep the keys for an hour. A finished import is not undone. */
+    import->request.n_keys = 0;
+    import->request.n_leases = 0;
+    (void)send_step(import, STEP(CANCEL));
+    return false;
+}
+
+static void print_result(const struct import *import)
+{
+    bool dry_run = import->options->dry_run;
+    const struct etcd_snapshot *snapshot = &import->snapshot;
+    if (import->command.common.json) {
+        struct nk_buf memory;
+        struct nk_json json;
+        ctl_json_begin(&json, &memory);
+        ctl_json_number(&json, dry_run ? "valid" : "imported", snapshot->key_count);
+        ctl_json_number(&json, "leases", snapshot->lease_count);
+        ctl_json_number(&json, "bytes", import->bytes);
+        ctl_json_number(&json, "source_revision", (uint64_t)snapshot->revision);
+        if (!dry_run) {
+            ctl_json_number(&json, "revision", (uint64_t)import->response.revision);
+        }
+        ctl_json_end(&json);
+        return;
+    }
+    char size[CTL_CELL_SIZE];
+    (void)printf(
+        "%s %" PRIu32 " key%s (%s) and %zu lease%s from revision %" PRId64 " into keyspace %s\n",
+        dry_run ? "would import" : "imported", snapshot->key_count,
+        snapshot->key_count == 1 ? "" : "s", ctl_bytes(import->bytes, size), snapshot->lease_count,
+        snapshot->lease_count == 1 ? "" : "s", snapshot->revision, import->options->keyspace);
 }
 
 enum ctl_exit ctl_import_keyspace(const struct ctl_common *common,
@@ -242,26 +377,26 @@ enum ctl_exit ctl_import_keyspace(const struct ctl_common *common,
                     .common = *common,
                     .default_timeout_ms = CTL_BULK_TIMEOUT_MS_DEFAULT},
         .options = options,
-        .lease_ttl_s =
-            options->lease_ttl_ms != 0 ? (options->lease_ttl_ms + 999) / 1000 : LEASE_TTL_S_DEFAULT,
         .request = NORIKV__V1__IMPORT_KEYSPACE_REQUEST__INIT,
     };
     import.request.name = (char *)options->keyspace;
     import.request.import_id = env_posix_random_seed() | 1;
     import.request.replace = options->replace;
     import.request.keys = import.keys;
+    import.request.leases = import.leases;
+    char reason[TEXT_BYTES_MAX];
+    nk_text_init(&import.reason, reason, sizeof reason);
     nk_arena_init(&import.command.arena, NK_KIB, 0);
     nk_arena_init(&import.arena, BATCH_BYTES, 0);
-    nk_map_init(&import.leases);
-    ctl_import_input_init(&import.input, fd, CTL_IMPORT_LINE_BYTES_MAX);
-    ctl_progress_init(&import.progress, options->dry_run ? "Checked" : "Imported", false);
-    if (!options->replace || options->dry_run ||
-        ctl_admin_confirm(&import.command, options->yes,
-                          "All keys in the keyspace will be replaced.")) {
-        run_import(&import);
+    ctl_progress_init(&import.progress, NULL, false);
+    if (check_file(&import, fd) && check_cluster(&import) &&
+        (options->dry_run || run_import(&import))) {
+        print_result(&import);
+    } else if (import.reason.size > 0) {
+        nk_text_add(&import.reason, "; nothing was imported");
+        import.command.exit = ctl_fail("import", reason);
     }
-    ctl_import_input_deinit(&import.input);
-    nk_map_deinit(&import.leases);
+    etcd_snapshot_deinit(&import.snapshot);
     nk_arena_deinit(&import.arena);
     return ctl_admin_end(&import.command);
 }

@@ -9,13 +9,13 @@ struct ctl_import_options {
     /* NULL for an import of native keys. */
     const char *keyspace;
 
-    /* The TTL of all leases, or 0 for the default. */
+    /* The TTL of native keys that have a lease or a lock, or 0 to skip them. */
     uint64_t lease_ttl_ms;
     bool replace;
     bool yes;
     bool dry_run;
 };
 
-/* Imports the output of "etcdctl get -w json" from `fd`, and prints the result or the error. */
+/* Imports the snapshot or db file of etcd in `fd`, and prints the result or the error. */
 enum ctl_exit ctl_import_keyspace(const struct ctl_common *common,
                                   const struct ctl_import_options *options, int fd);

@@ -48,11 +48,7 @@ static bool unpack_entry(enum ctl_import_format format, json_t *object, json_err
             json_unpack_ex(object, error, JSON_STRICT, "{s:s, s?s, s?I, s?I, s?I, s?I}", "key",
                            out_key, "value", out_value, "lease", &numbers[0], "create_revision",
                            &numbers[1], "mod_revision", &numbers[2], "version", &numbers[3]) == 0;
-        entry->lease = numbers[0];
-        entry->create_revision = numbers[1];
-        entry->mod_revision = numbers[2];
-        entry->version = numbers[3];
-        entry->is_leased = entry->lease != 0;
+        entry->is_leased = numbers[0] != 0;
         return is_valid;
     }
 

@@ -127,12 +127,6 @@ struct ctl_import_entry {
 
     /* Set if the key has nonzero Consul flags. */
     bool has_flags;
-
-    /* The fields of a key from etcd. */
-    int64_t create_revision;
-    int64_t mod_revision;
-    int64_t version;
-    int64_t lease;
 };
 
 /* Parses one element of etcd's array "kvs" or of Consul's array, and decodes its base64 fields

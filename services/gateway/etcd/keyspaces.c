@@ -187,17 +187,26 @@ static void delete_keyspace(struct call *call, const Norikv__V1__DeleteKeyspaceR
     send_write(call, request->name, &write);
 }
 
-/* Sends the keys of an ADD step. The number of each event is that of its key within the import,
- * which is unique, because an export does not record the order of the events within a revision. */
+static void add_lease(Norikv__Internal__V1__KeyspaceChunk *chunk, int64_t id, int64_t ttl_s)
+{
+    chunk->lease_id[chunk->n_lease_id++] = id;
+
+    /* A TTL of 0 becomes -1, which the shardhost rejects, because 0 would mark the lease as
+     * revoked. */
+    chunk->lease_ttl_s[chunk->n_lease_ttl_s++] = ttl_s != 0 ? ttl_s : -1;
+}
+
+/* Sends the keys and leases of an ADD step. The number of each event is that of its key within the
+ * import, which is unique. */
 static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceRequest *request)
 {
-    NK_ASSERT(request->n_keys <= NK_KEYSPACE_CHUNK_KEYS_MAX);
+    NK_ASSERT(request->n_keys + request->n_leases <= NK_KEYSPACE_CHUNK_KEYS_MAX);
     etcd_key_value *kvs[NK_KEYSPACE_CHUNK_KEYS_MAX];
     uint32_t events[NK_KEYSPACE_CHUNK_KEYS_MAX];
     int64_t lease_ids[NK_KEYSPACE_CHUNK_KEYS_MAX];
     int64_t lease_ttls_s[NK_KEYSPACE_CHUNK_KEYS_MAX];
     Norikv__Internal__V1__KeyspaceChunk chunk = KEYSPACE_PB(CHUNK__INIT);
-    chunk.revision = 1;
+    chunk.revision = request->revision > 1 ? request->revision : 1;
     chunk.kvs = kvs;
     chunk.event = events;
     chunk.lease_id = lease_ids;
@@ -216,12 +225,11 @@ static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceReques
         events[chunk.n_event++] = request->previous_keys + (uint32_t)i;
         chunk.revision = kv->mod_revision > chunk.revision ? kv->mod_revision : chunk.revision;
         if (key->lease != 0) {
-            lease_ids[chunk.n_lease_id++] = key->lease;
-
-            /* A TTL of 0 becomes -1, which the shardhost rejects, because 0 would mark the lease as
-             * revoked. */
-            lease_ttls_s[chunk.n_lease_ttl_s++] = key->lease_ttl_s != 0 ? key->lease_ttl_s : -1;
+            add_lease(&chunk, key->lease, key->lease_ttl_s);
         }
+    }
+    for (size_t i = 0; i < request->n_leases; i++) {
+        add_lease(&chunk, request->leases[i]->id, request->leases[i]->ttl_s);
     }
     if (chunk.revision > NK_KEYSPACE_IMPORT_REVISION_MAX) {
         complete_call(call, ETCD_ERROR(NK_INVALID, "a revision may have at most 15 digits"), NULL);
@@ -234,6 +242,18 @@ static void send_chunk(struct call *call, const Norikv__V1__ImportKeyspaceReques
     send_write(call, request->name, &write);
 }
 
+static void check_import(struct call *call, const char *name)
+{
+    Norikv__V1__ImportKeyspaceResponse response = NORIKV__V1__IMPORT_KEYSPACE_RESPONSE__INIT;
+    response.shard = gateway_router_shard_of_key(
+        gateway_dispatcher_router(call->calls->client->dispatcher), nk_bytes_of_string(name));
+    response.quota_bytes = gateway_authorizer_quota_bytes(call->calls->authorizer, name);
+    complete_call(call,
+                  nk_cluster_node_id_valid(name) ? ETCD_OK
+                                                 : ETCD_ERROR(NK_INVALID, NK_KEYSPACE_NAME_TEXT),
+                  &response.base);
+}
+
 static void import_keyspace(struct call *call, const Norikv__V1__ImportKeyspaceRequest *request)
 {
     keyspace_write write = KEYSPACE_PB(WRITE__INIT);
@@ -241,13 +261,19 @@ static void import_keyspace(struct call *call, const Norikv__V1__ImportKeyspaceR
     Norikv__Internal__V1__KeyspaceCopyOptions options = KEYSPACE_PB(COPY_OPTIONS__INIT);
     options.replace = request->replace;
     options.key_count = request->previous_keys;
-    if (request->import_id == 0 || request->step < STEP(START) || request->step > STEP(CANCEL) ||
-        request->n_keys > (request->step == STEP(ADD) ? NK_KEYSPACE_CHUNK_KEYS_MAX : 0)) {
+    if (request->import_id == 0 || request->step < STEP(START) || request->step > STEP(CHECK) ||
+        request->n_keys + request->n_leases >
+            (request->step == STEP(ADD) ? NK_KEYSPACE_CHUNK_KEYS_MAX : 0)) {
         complete_call(
             call,
-            ETCD_ERROR(NK_INVALID,
-                       "import_id and step are required, and only ADD may have up to 512 keys"),
+            ETCD_ERROR(
+                NK_INVALID,
+                "import_id and step are required, and only ADD may have up to 512 keys and leases"),
             NULL);
+        return;
+    }
+    if (request->step == STEP(CHECK)) {
+        check_import(call, request->name);
         return;
     }
     if (request->step == STEP(ADD)) {

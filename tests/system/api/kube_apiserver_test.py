@@ -1,6 +1,6 @@
 """Runs kube-apiserver with a client certificate on a keyspace of a secured cluster, through faults,
-restores, a recovery and a migration from etcd. The commands and flags are taken from the guides.
-The tests run only in `tests/run long`."""
+restores, a recovery and a migration from etcd and back. The commands and flags are taken from the
+guides. The tests run only in `tests/run long`."""
 
 import os
 import re
@@ -25,7 +25,7 @@ USER = "prod-apiserver"
 def code_block(guide, heading, language):
     """Returns the only code block in this language under a heading of a guide."""
     text = (harness.SOURCE / "deploy/docs/how-to" / guide).read_text("utf-8")
-    blocks = [block for section in text.split("\n## ") if section.startswith(f"{heading}\n")
+    blocks = [block for section in re.split("\n###? ", text) if section.startswith(f"{heading}\n")
               for block in re.findall(rf"(?ms)^```{language}\n(.*?)^```", section)]
     assert len(blocks) == 1, f"{guide} has {len(blocks)} {language} blocks under {heading!r}"
     return blocks[0]
@@ -72,9 +72,9 @@ class ApiServerTest(unittest.TestCase):
             text = text.replace(example, actual)
         return text
 
-    def follow(self, guide, heading, **variables):
+    def follow(self, guide, heading, preamble="", **variables):
         """Runs the commands under a heading of a guide as root, and returns their output."""
-        script = self.localize(code_block(guide, heading, "sh"))
+        script = self.localize(preamble + code_block(guide, heading, "sh"))
         result = command("bash", "-e", "-o", "pipefail", "-c", script, cwd=self.directory, env={
             **os.environ, "PATH": f"{harness.CTL.parent}:{os.environ['PATH']}",
             "NORIKV_ADDR": ",".join(self.cluster.addresses()), "NORIKVCTL_CA_FILE": self.keys.ca,
@@ -122,6 +122,8 @@ class ApiServerTest(unittest.TestCase):
         watch.wait_for_version(version)
         self.assertEqual([(each["type"], version_of(each["object"])) for each in watch.events],
                          [("ADDED", version)])
+        # An open watch would delay the shutdown of the server by a minute.
+        watch.close()
 
 
 class Faults(ApiServerTest):
@@ -253,11 +255,12 @@ class Rollbacks(ApiServerTest):
 
 
 class Migration(ApiServerTest):
-    def test_a_control_plane_moves_from_etcd(self):
+    def test_a_control_plane_moves_from_etcd_and_back(self):
         self.start_cluster()
         address = etcd.start_server(self, "etcd")
         self.replacements["10.0.1.1:2379"] = address
-        self.replacements["etcdctl "] = f"'{etcd.program('3.5', 'etcdctl')}' "
+        for name in ("etcdctl", "etcdutl"):
+            self.replacements[f"{name} "] = f"'{etcd.program('3.5', name)}' "
         self.server.start(f"--etcd-servers=http://{address}")
         created = self.create_objects("old")
         self.server.call("PUT", f"{CONFIG_MAPS}/old-0", config_map("old-0", "changed"))
@@ -266,7 +269,7 @@ class Migration(ApiServerTest):
         namespaces = self.server.call("GET", "/api/v1/namespaces")["items"]
 
         self.server.stop()
-        self.follow(MIGRATION_GUIDE, "Export the keys")
+        self.follow(MIGRATION_GUIDE, "Save a snapshot")
         report(self.follow(MIGRATION_GUIDE, "Import the keys").strip())
         self.assertEqual(self.follow(MIGRATION_GUIDE, "Verify the copy"), "")
         self.start_server()
@@ -277,7 +280,8 @@ class Migration(ApiServerTest):
         client = self.client()
         stored, = client.call("Range", key=b"/registry/events/default/expiring").kvs
         lease = client.call("LeaseTimeToLive", ID=stored.lease, keys=True)
-        self.assertEqual((lease.grantedTTL, stored.key in lease.keys), (3600, True), lease)
+        ttl_s = etcd.Client(self, address).call("LeaseTimeToLive", ID=stored.lease).grantedTTL
+        self.assertEqual((lease.grantedTTL, stored.key in lease.keys), (ttl_s, True), lease)
 
         # Clients can still make conditional updates with the versions that they read from etcd.
         self.assertEqual(self.server.request("PUT", f"{CONFIG_MAPS}/old-0", created[0])[0], 409)
@@ -286,6 +290,44 @@ class Migration(ApiServerTest):
         self.expect_watched_write(version_of(before))
         apiserver.expect_same_versions(self.listed_versions(), apiserver.stored_versions(client),
                                        "the list differs from the keys in NoriKV")
+        self.server.expect_only_transient_errors()
+        self.return_to_etcd(client)
+
+    def return_to_etcd(self, client):
+        self.server.call("DELETE", f"{CONFIG_MAPS}/old-2")
+        before = self.server.call("GET", CONFIG_MAPS)
+        self.server.stop()
+        stored = client.call("Range", **etcd.ALL_KEYS)
+
+        member = etcd.Member(self, "new-etcd")
+        self.replacements["10.0.2.1:2379"] = member.address
+        preamble = re.match(r"(?s)keyspace=\(.*?\)\n",
+                            code_block(MIGRATION_GUIDE, "Verify the copy", "sh"))[0]
+        self.follow(MIGRATION_GUIDE, "Raise the revision of an empty etcd", preamble)
+        member.stop()
+        member.data_dir = self.directory / "restored.etcd"
+        member.start()
+        self.follow(MIGRATION_GUIDE, "Copy the keys", preamble)
+        self.follow(MIGRATION_GUIDE, "Delete the keys that had leases")
+        copied = member.client.call("Range", **etcd.ALL_KEYS).kvs
+        self.assertEqual({each.key: each.value for each in copied},
+                         {each.key: each.value for each in stored.kvs if each.lease == 0})
+        self.assertGreater(min(each.mod_revision for each in copied),
+                           client.call("Range", key=b"k").header.revision)
+        report(f"etcd has {len(copied)} keys")
+
+        def without_versions(items):
+            return [{**item, "metadata": {**item["metadata"], "resourceVersion": None}}
+                    for item in items]
+
+        self.server.start(f"--etcd-servers=http://{member.address}")
+        self.assertEqual(without_versions(self.server.first_list(CONFIG_MAPS)["items"]),
+                         without_versions(before["items"]))
+        self.expect_expired(version_of(before))
+        self.assertEqual(self.server.request("PUT", f"{CONFIG_MAPS}/new", before["items"][0])[0],
+                         409)
+        self.server.call("DELETE", f"{CONFIG_MAPS}/new")
+        self.expect_watched_write(stored.header.revision)
         self.server.expect_only_transient_errors()
 
 

@@ -1,13 +1,16 @@
 """Tests how keyspaces are listed, deleted, restored one at a time, and imported from etcd."""
 
-import json
 import os
+import pathlib
+import shutil
+import struct
 import subprocess
 
 import grpc
 
 from support import backups, clients, etcd, harness
 from support.cluster import Cluster
+from support.commands import command, report
 from support.etcd import ALL_KEYS
 from support.faulty_s3 import FaultyS3
 from support.keys import Keys
@@ -144,52 +147,211 @@ class Restores(KeyspaceTest):
 
 
 class Imports(KeyspaceTest):
-    def run_import(self, export, *flags):
-        path = self.target / "export.json"
-        path.write_text(json.dumps(export) if isinstance(export, dict) else export, "utf-8")
-        return self.cluster.ctl("import", "--keyspace", "a", path, *flags)
+    def run_import(self, source, *flags):
+        """Imports a path or the contents of a file into the keyspace "a"."""
+        if isinstance(source, bytes):
+            (self.target / "input").write_bytes(source)
+            source = self.target / "input"
+        return self.cluster.ctl("import", "--keyspace", "a", source, *flags)
 
-    def test_an_export_of_etcd_is_imported_completely_or_not_at_all(self):
-        address = etcd.start_server(self, "etcd")
-        source = etcd.Client(self, address)
-        lease = source.call("LeaseGrant", TTL=600, ID=(1 << 63) - 1).ID
-        fill(source, 1200)
-        fill(source, 100, lease)
-        source.call("Put", key=b"\xff", value=bytes(1_400_000))
-        text = subprocess.check_output([etcd.program("3.5", "etcdctl"), "--endpoints", address,
-                                        "get", "", "--prefix", "-w", "json"], text=True)
-        export = json.loads(text)
+    def expect_import(self, path, client, expected, leases):
+        """Replaces the keyspace, and checks its keys and the TTLs of its leases by ID."""
+        result = self.cluster.json("import", "--keyspace", "a", path, "--replace")
+        self.assertEqual(contents(client), list(expected.kvs))
+        self.assertEqual({each.ID: client.call("LeaseTimeToLive", ID=each.ID).grantedTTL
+                          for each in client.call("LeaseLeases").leases}, leases)
+        listed, = self.cluster.json("keyspace", "list")["keyspaces"]
+        self.assertEqual(result, {
+            "imported": expected.count, "leases": len(leases), "bytes": listed["bytes"],
+            "source_revision": expected.header.revision, "revision": listed["revision"]})
+        self.assertGreater(listed["revision"], expected.header.revision)
+        self.expect_status("OUT_OF_RANGE", "compacted", client.call, method="Range", key=b"k",
+                           revision=expected.header.revision)
+
+    def test_snapshots_and_db_files_of_each_version(self):
+        directories = [etcd.program(version, "etcd").parent for version in etcd.RELEASES]
+        directories += [pathlib.Path(each) for each in [os.environ.get("NK_ETCD_BIN")] if each]
         self.start_tenants()
         client = self.tenant("a")
+        for number, directory in enumerate(directories):
+            with self.subTest(directory):
+                member = etcd.Member(self, f"etcd-{number}", directory=directory)
+                source = member.client
+                self.expect_import(member.save_snapshot(), client,
+                                   source.call("Range", **ALL_KEYS), {})
 
-        last = export["kvs"][-1]
-        for broken, code, message in (
-                (text[:-100], 2, "entry 1201: the input is truncated; nothing was imported"),
-                ({"kvs": [*export["kvs"], {**last, "key": "AAAA" * 400}]}, 2, "1,000 bytes"),
-                ({"kvs": [*export["kvs"], last]}, 1, "a key occurs twice"),
-                ({"kvs": [{"key": "aw==", "value": ""}]}, 2, "mod_revision"),
-                ({"kvs": [{**last, "mod_revision": 1 << 60}]}, 2, "mod_revision"),
-                ("", 2, "requires the output of etcdctl")):
-            self.expect_error(self.run_import(broken), code, message)
-        self.assertIn("would import 1201 keys", self.run_import(text, "--dry-run").stdout)
-        self.assertEqual(self.listed(), {})
+                # Only the first two leases have keys. The others need more than one request.
+                leases = {(1 << 63) - 1: 600, -5: 700, **{n: 1000 + n for n in range(1, 520)}}
+                for lease, ttl_s in (*leases.items(), (1000, 600)):
+                    source.call("LeaseGrant", ID=lease, TTL=ttl_s)
+                fill(source, 1200)
+                fill(source, 300, 1000)
+                source.call("DeleteRange", key=b"k7", range_end=b"k8")
+                source.call("Compact", revision=source.call("Put", key=b"empty").header.revision,
+                            physical=True)
+                fill(source, 100, (1 << 63) - 1)
+                source.call("LeaseRevoke", ID=1000)
+                source.call("Put", key=b"k200", value=b"created again", lease=-5)
+                source.call("Put", key=b"\xff\0", value=os.urandom(1_400_000))
+                source.call("Put", key=b"x" * 1001)
+                source.call("DeleteRange", key=b"x" * 1001)
+                expected = source.call("Range", **ALL_KEYS)
+                self.expect_import(member.save_snapshot(), client, expected, leases)
 
-        result = self.run_import(text, "--lease-ttl", "90s")
-        self.assertEqual(result.stdout, "imported 1201 keys and 1 lease into keyspace a\n")
-        self.assertIn("TTL of 90 seconds", result.stderr)
-        self.assertEqual(contents(client), contents(source))
-        self.assertEqual(client.call("LeaseKeepAlive", ID=lease).TTL, 90)
-        self.expect_status("OUT_OF_RANGE", "compacted", client.call, method="Range", key=b"k",
-                           revision=export["header"]["revision"])
+                database = member.data_dir / "member/snap/db"
+                self.expect_error(self.run_import(database), 2, "etcd is using the file")
+                member.stop()
+                self.expect_import(database, client, expected, leases)
+                self.expect_error(self.run_import(database, "--replace", "--dry-run"), 0,
+                                  "warning: a db file has no checksum")
 
-        client.call("LeaseRevoke", ID=lease)
+    def test_the_revision_exceeds_a_raised_revision_of_etcd(self):
+        member = etcd.Member(self, "etcd")
+        member.client.call("Put", key=b"k")
+        snapshot = member.save_snapshot()
+        member.stop()
+        member.data_dir = member.directory / "raised"
+        command(member.programs / "etcdutl", "snapshot", "restore", snapshot, "--mark-compacted",
+                "--bump-revision", str(9 * 10**14), "--data-dir", member.data_dir)
+
+        # This file has an empty record with the new revision, which etcd compacts when it starts.
+        restored = shutil.copy(member.data_dir / "member/snap/db", self.target)
+        member.start()
+        expected = member.client.call("Range", **ALL_KEYS)
+        self.assertGreater(expected.header.revision, 9 * 10**14)
+        self.start_tenants()
+        client = self.tenant("a")
+        for path in (restored, member.save_snapshot()):
+            self.expect_import(path, client, expected, {})
+
+    def test_a_rejected_import_changes_nothing(self):
+        member = etcd.Member(self, "etcd")
+        fill(member.client, 1200)
+        snapshot = member.save_snapshot().read_bytes()
+        member.client.call("Put", key=b"x" * 1001)
+        self.start_tenants()
+        client = self.tenant("a")
+        client.call("Put", key=b"old")
+        before = client.call("Range", **ALL_KEYS)
+
+        def expect_rejection(source, message):
+            for flags in ([], ["--dry-run"]):
+                self.expect_error(self.run_import(source, "--replace", *flags), 2, message)
+
+        # The offsets are those of a record, and of the page that contains it.
+        database = snapshot[:-32]
+        page_bytes, = struct.unpack_from("=I", database, 24)
+        record = database.index(b"\x0a\x05k1100\x10")
+        page = next(start for start in range(record - record % page_bytes, 0, -page_bytes)
+                    if struct.unpack_from("=QH", database, start) == (start // page_bytes, 2))
+
+        def decrement(data, offset):
+            return data[:offset] + bytes([(data[offset] - 1) % 256]) + data[offset + 1:]
+
+        for source, message in (
+                (b"", "not an etcd snapshot"),
+                (b'{"header":{"revision":1},"kvs":[]}', "not an etcd snapshot"),
+                ("/dev/null", "must be a regular file"),
+                (snapshot[:-1], "truncated"),
+                (database[:-page_bytes], "truncated"),
+                (snapshot[:-page_bytes], "truncated"),
+                (decrement(snapshot, record + 100), "its checksum is invalid"),
+                (decrement(database, 64), "page 0 is invalid"),
+                (decrement(database, page + 10), f"page {page // page_bytes} is invalid"),
+                (database[:page] + bytes(page_bytes) + database[page + page_bytes:], "corrupt"),
+                (decrement(database, record + 10), "the record of a key is invalid"),
+                (member.save_snapshot(), "xxx...: the key is longer than 1,000 bytes")):
+            with self.subTest(message):
+                expect_rejection(source, message)
         for flags in ([], ["--dry-run"]):
-            self.expect_error(self.run_import(text, *flags), 1,
+            self.expect_error(self.run_import(snapshot, *flags), 1,
                               "import: the keyspace already exists")
-        self.assertEqual(self.run_import(text, "--dry-run", "--replace").returncode, 0)
-        self.assertEqual(self.listed(), {"a": 1101})
-        self.assertEqual(self.run_import(text, "--replace").returncode, 0)
-        self.assertEqual(contents(client), contents(source))
+        result = self.run_import(snapshot, "--replace", "--dry-run")
+        self.assertRegex(result.stdout, "^would import 1200 keys .* from revision 13 into")
+        self.assertEqual(result.stderr, "")
+
+        # The keyspace "b" has a quota, but does not exist.
+        self.cluster.json("user", "add", "b", "--keyspace", "b", "--quota", "512KiB")
+        check = ("import", "--keyspace", "b", self.target / "input")
+        harness.wait_for(lambda: self.cluster.ctl(*check, "--dry-run").returncode == 2,
+                         "the gateway to apply the quota")
+        self.expect_error(self.cluster.ctl(*check), 2, "the quota of the keyspace is 512")
+
+        node, = self.cluster.nodes
+        node.stop()
+        node.flags += ("--set", f"disk.reserve_bytes={shutil.disk_usage(node.data_dir).total}")
+        node.start(wait=False)
+        harness.wait_for(
+            lambda: "high watermark" in self.run_import(snapshot, "--replace", "--dry-run").stderr,
+            "the node to report its capacity")
+        expect_rejection(snapshot, "node n0 has 0 B below its high watermark")
+        after = clients.retry(lambda: client.call("Range", **ALL_KEYS))
+        self.assertEqual((after.kvs, after.header.revision), (before.kvs, before.header.revision))
+        self.assertEqual(self.listed(), {"a": 1})
+
+
+@harness.long_only("etcd-import")
+class LargeImport(KeyspaceTest):
+    def write_history(self, source):
+        """Writes 3 GiB in large values and a million small keys, and overwrites or deletes a part
+        of both. Returns the IDs of the leases."""
+        leases = [source.call("LeaseGrant", TTL=3600 + number).ID for number in range(100)]
+
+        def put(name, numbers, size, step):
+            def put_group(first):
+                source.call("Txn", success=[
+                    {"request_put": {"key": b"%s/%07d" % (name, number), "value": os.urandom(size),
+                                     "lease": leases[number // 50 % 100] * (number % 50 == 0)}}
+                    for number in numbers[first:first + step]])
+            harness.concurrently(put_group, range(0, len(numbers), step), 4)
+
+        put(b"large", range(32_000), 100_000, 10)
+        put(b"small", range(1_000_000), 50, 1000)
+        put(b"large", range(0, 32_000, 20), 100_000, 10)
+        put(b"small", range(0, 1_000_000, 7), 60, 1000)
+        source.call("DeleteRange", key=b"large/0001000", range_end=b"large/0002000")
+        source.call("DeleteRange", key=b"small/0100000", range_end=b"small/0150000")
+        put(b"small", range(100_000, 101_000), 70, 1000)
+        source.call("LeaseRevoke", ID=leases.pop())
+        return leases
+
+    def test_a_large_snapshot_needs_little_memory(self):
+        member = etcd.Member(self, "etcd", "--quota-backend-bytes=8589934592", "--unsafe-no-fsync",
+                             "--max-txn-ops=1000", "--snapshot-count=100")
+        self.addCleanup(shutil.rmtree, member.data_dir)
+        source = member.client
+        leases = self.write_history(source)
+        snapshot = member.save_snapshot()
+        self.addCleanup(snapshot.unlink)
+        report(f"the snapshot has {snapshot.stat().st_size >> 20} MiB")
+        self.assertGreaterEqual(snapshot.stat().st_size, 3 << 30)
+
+        self.start_tenants()
+        self.addCleanup(self.cluster.destroy)
+        client = self.tenant("a")
+        with subprocess.Popen(
+                [harness.CTL, "--addr", self.cluster.nodes[0].endpoint, "--ca-file", self.keys.ca,
+                 "--token-file", self.keys.root_file, "import", "--keyspace", "a",
+                 snapshot]) as process:
+            # The peak includes the resident pages of mapped files.
+            _, status, usage = os.wait4(process.pid, 0)
+        report(f"norikvctl needed at most {usage.ru_maxrss >> 10} MiB")
+        self.assertEqual(status, 0)
+        self.assertLessEqual(usage.ru_maxrss << 10, 1 << 30)
+
+        compared = 0
+        for name, count, step in ((b"large", 32_000, 20), (b"small", 1_000_000, 10_000)):
+            for first in range(0, count, step):
+                part = {"key": b"%s/%07d" % (name, first),
+                        "range_end": b"%s/%07d" % (name, first + step)}
+                expected = source.call("Range", **part).kvs
+                self.assertTrue(client.call("Range", **part).kvs == expected, part)
+                compared += len(expected)
+        for each in (source, client):
+            self.assertEqual(each.call("Range", **ALL_KEYS, count_only=True).count, compared)
+            ttls_s = [each.call("LeaseTimeToLive", ID=lease).grantedTTL for lease in leases]
+            self.assertEqual(ttls_s, list(range(3600, 3699)))
+        report(f"all {compared} keys match")
 
 
 if __name__ == "__main__":

@@ -238,6 +238,15 @@ class RecordedReleases(Fixture):
         self.ctl(cluster, "user", "remove", "reader")
         self.assertEqual(call(cluster, "Range").count, 1)
 
+    def test_an_import_from_etcd_requires_the_new_cluster_version(self):
+        snapshot = harness.SOURCE / "tests/fuzz/corpus/etcd_snapshot/snapshot_with_inline_buckets"
+        words = ("import", "--keyspace", "imported", snapshot)
+        self.unpack("0.11.0")
+        cluster = self.start_recorded_nodes(lambda held: self.assertIn(
+            "requires cluster version 0.12.0",
+            held.ctl(*words, "--secret-file", self.keys.secret_file).stderr))
+        self.assertEqual(self.ctl(cluster, *words)["imported"], 1)
+
     def test_the_backup_is_restored_into_a_new_cluster(self):
         self.for_each_release(lambda: self.check_backup(self.manifest["backup_id"]))
 

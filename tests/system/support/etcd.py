@@ -12,7 +12,7 @@ import threading
 
 import grpc
 
-from support import clients, golang, harness
+from support import clients, commands, golang, harness
 
 rpc = clients.stub_module("etcd.v3.rpc_pb2")
 
@@ -93,6 +93,44 @@ def start_cluster(case, name, *flags, size=3):
     client = Client(case, addresses[0])
     clients.retry(lambda: client.call("Range", key=b"ready"))
     return addresses, pids
+
+
+class Member:
+    """A single member that a test can stop and restart. `directory` contains its programs, and is
+    by default that of etcd 3.5."""
+
+    def __init__(self, case, name, *flags, directory=None):
+        self.case = case
+        self.programs = directory or program("3.5", "etcd").parent
+        self.directory = harness.make_directory(name)
+        self.data_dir = self.directory / "data"
+        self.address, peer = (f"127.0.0.1:{harness.free_port()}" for _ in range(2))
+        self._flags = (*flags, f"--listen-client-urls=http://{self.address}",
+                       f"--advertise-client-urls=http://{self.address}",
+                       f"--listen-peer-urls=http://{peer}")
+        self.start()
+
+    def start(self):
+        with open(self.directory / "etcd.txt", "ab") as log:
+            self.process = subprocess.Popen(
+                harness.with_parent_death_signal(self.programs / "etcd", *self._flags,
+                                                 f"--data-dir={self.data_dir}"),
+                stdout=log, stderr=log)
+        self.case.addCleanup(self.process.wait)
+        self.case.addCleanup(self.process.kill)
+        self.client = Client(self.case, self.address)
+        clients.retry(lambda: self.client.call("Range", key=b"ready"))
+
+    def stop(self):
+        self.client.channel.close()
+        self.process.terminate()
+        self.process.wait(harness.TIMEOUT_S)
+
+    def save_snapshot(self):
+        path = self.directory / "snapshot.db"
+        commands.command(self.programs / "etcdctl", "--endpoints", self.address, "snapshot", "save",
+                         path)
+        return path
 
 
 def start_server(case, name):

@@ -1,4 +1,4 @@
-/* Imports the chunks of a backup or of an export from etcd. A chunk includes the leases of its
+/* Imports the chunks of a backup or of a snapshot of etcd. A chunk includes the leases of its
  * keys, so the invariants hold no matter which chunks arrive, in which order, and how often.
  *
  * A shard that is closed for a restore writes the chunks directly to the keyspace. An open shard
