@@ -165,7 +165,10 @@ func newOperation(caller int) func() {
 	case "delete":
 		*duration = 0
 		return func() {
-			require(must(client.Delete(ctx, prefix, clientv3.WithPrefix())).Deleted == int64(*keys))
+			limited, cancel := context.WithTimeout(ctx, 5*time.Minute)
+			defer cancel()
+			deletion := must(client.Delete(limited, prefix, clientv3.WithPrefix()))
+			require(deletion.Deleted == int64(*keys))
 		}
 	}
 	log.Fatalf("unknown step %q", *step)
