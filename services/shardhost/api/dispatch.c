@@ -17,6 +17,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
+#include "services/shardhost/api/keyspace.h"
 #include "services/shardhost/api/leases.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/operations.h"
@@ -325,7 +326,20 @@ void dispatch_resume(struct host *host)
 
 bool dispatch_resume_tenants(struct host *host)
 {
-    return scheduler_resume(host, write_can_proceed, dispatch_to_replica);
+    /* The steps of deletions wait in no queue, but take turns with the requests that do. */
+    bool resumed = false;
+    struct nk_buf packed = {0};
+    struct request step;
+    while (keyspace_api_next_step(host, &packed, &step)) {
+        resumed |= scheduler_resume(host, scheduler_tenant_of(&step), write_can_proceed,
+                                    dispatch_to_replica);
+        if (!write_propose_step(&step)) {
+            break;
+        }
+        resumed = true;
+    }
+    nk_buf_deinit(&packed);
+    return scheduler_resume(host, NULL, write_can_proceed, dispatch_to_replica) || resumed;
 }
 
 uint64_t dispatch_next_us(const struct host *host)

@@ -10,8 +10,9 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame);
 /* Resumes the requests that have finished waiting (work_queues.h). */
 void dispatch_resume(struct host *host);
 
-/* Serves the requests that wait in the queues of their tenants (scheduler.h). Returns whether there
- * were any, in which case there may be new records for the next group commit. */
+/* Serves the requests that wait in the queues of their tenants (scheduler.h), and proposes the
+ * steps of deletions. Returns whether there were any, in which case there may be new records for
+ * the next group commit. */
 bool dispatch_resume_tenants(struct host *host);
 
 /* Returns 0 if dispatch_resume_tenants must be called again at once, and otherwise UINT64_MAX. */

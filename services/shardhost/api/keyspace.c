@@ -18,6 +18,7 @@
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/replica/disk_pressure.h"
+#include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/replica/table_read.h"
 
 typedef Norikv__Internal__V1__KeyspaceWrite write_message;
@@ -26,9 +27,6 @@ typedef Norikv__Internal__V1__KeyspaceRead read_message;
 struct keyspace_api {
     /* No held poll has to be resumed before this monotonic time. */
     uint64_t resume_us;
-
-    /* Set if a leader with a deletion in progress has applied entries since the last tick. */
-    bool has_step_due;
 };
 
 static const char too_many_reads_text[] = "OVERLOADED: too many pending disk reads";
@@ -118,44 +116,59 @@ void keyspace_api_serve_write(const struct request *write)
 
 /* ---- Deletions ---- */
 
-/* Proposes as many steps of a leader's deletions as the turns of their tenants allow. A step that
+static bool may_propose_steps(const struct replica *replica)
+{
+    return replica->state == REPLICA_RUNNING && replica->is_leader &&
+           replica_check_open(replica, NULL) == NK_OK;
+}
+
+/* Returns the next step of a keyspace's deletion, whose bytes are stored in `packed`. A step that
  * follows the last one has no effect. */
-static void propose_deletion_steps(struct replica *replica)
+static struct request build_step(struct replica *replica, const struct lease_keyspace *keyspace,
+                                 struct nk_buf *packed)
 {
     write_message step = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+    step.keyspace = nk_binary_of(nk_bytes_of(keyspace->state.name, keyspace->state.name_size));
     step.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_CONTINUE_DELETION;
     step.continue_deletion = disk_pressure_deletion_space_bytes(replica);
     step.step_keys = replica->host->config->limits.step_keys;
-    struct nk_buf packed = {0};
-    const struct lease_keyspace *keyspace;
-    for (size_t at = 0; (keyspace = lease_table_next(replica, &at)) != NULL;) {
-        if (keyspace->state.is_deleting) {
-            step.keyspace =
-                nk_binary_of(nk_bytes_of(keyspace->state.name, keyspace->state.name_size));
-            nk_buf_clear(&packed);
-            nk_pack(&step.base, &packed);
-            while (write_propose_step(replica, nk_buf_bytes(&packed))) {
-                nk_counter_add(&replica->host->metrics.deletion_steps, 1);
+    nk_buf_clear(packed);
+    nk_pack(&step.base, packed);
+
+    /* The step goes ahead of the writes that wait for the deletion. */
+    return (struct request){.replica = replica,
+                            .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE,
+                            .bytes = nk_buf_bytes(packed),
+                            .awaited_resources = 1u << SCHEDULER_LOG};
+}
+
+bool keyspace_api_next_step(struct host *host, struct nk_buf *packed, struct request *out_step)
+{
+    struct replica *best_replica = NULL;
+    const struct lease_keyspace *best = NULL;
+    const struct tenant *best_tenant = NULL;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
+        work_queue_set(replica, WORK_DELETIONS, replica->state == REPLICA_RUNNING);
+        const struct lease_keyspace *keyspace;
+        for (size_t at = 0;
+             may_propose_steps(replica) && (keyspace = lease_table_next(replica, &at)) != NULL;) {
+            if (!keyspace->state.is_deleting) {
+                continue;
+            }
+            struct request step = build_step(replica, keyspace, packed);
+            const struct tenant *tenant = scheduler_tenant_of(&step);
+            if ((best == NULL || !tenant_precedes(best_tenant, tenant)) &&
+                write_admits_step(&step)) {
+                best_replica = replica;
+                best = keyspace;
+                best_tenant = tenant;
             }
         }
     }
-    nk_buf_deinit(&packed);
-}
-
-/* Returns the time of the next attempt, because the end of backpressure causes no tick. */
-static uint64_t continue_deletions(struct host *host)
-{
-    uint64_t due_us = UINT64_MAX;
-    host->keyspace_api->has_step_due = false;
-    WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
-        if (replica->state != REPLICA_RUNNING) {
-            work_queue_remove(replica, WORK_DELETIONS);
-        } else if (replica->is_leader && replica_check_open(replica, NULL) == NK_OK) {
-            propose_deletion_steps(replica);
-            due_us = host->tick_us + nk_max_u64(host->config->limits.time_slice_us, NK_US_PER_MS);
-        }
+    if (best != NULL) {
+        *out_step = build_step(best_replica, best, packed);
     }
-    return due_us;
+    return best != NULL;
 }
 
 /* ---- Polls ---- */
@@ -192,9 +205,7 @@ static bool hold_poll(const struct request *poll, struct kv_query *query, raft_i
  * the list. */
 void keyspace_api_observe(struct replica *replica)
 {
-    bool has_deletion = kv_deletion_count(replica->kv) > 0;
-    work_queue_set(replica, WORK_DELETIONS, has_deletion);
-    replica->host->keyspace_api->has_step_due |= has_deletion && replica->is_leader;
+    work_queue_set(replica, WORK_DELETIONS, kv_deletion_count(replica->kv) > 0);
     uint64_t changed = kv_take_changed_keyspaces(replica->kv);
     if (changed == 0) {
         return;
@@ -210,11 +221,11 @@ void keyspace_api_observe(struct replica *replica)
     }
 }
 
-static void resume_due_polls(struct host *host)
+uint64_t keyspace_api_tick(struct host *host)
 {
     struct keyspace_api *api = host->keyspace_api;
     if (host->tick_us < api->resume_us && !host->stopping) {
-        return;
+        return UINT64_MAX;
     }
     api->resume_us = UINT64_MAX;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_POLLS) {
@@ -227,17 +238,20 @@ static void resume_due_polls(struct host *host)
         }
         work_queue_set(replica, WORK_POLLS, !nk_list_empty(&replica->requests.awaiting_events));
     }
-}
-
-uint64_t keyspace_api_tick(struct host *host)
-{
-    resume_due_polls(host);
-    return continue_deletions(host);
+    return UINT64_MAX;
 }
 
 uint64_t keyspace_api_next_us(const struct host *host)
 {
-    return host->keyspace_api->has_step_due ? 0 : host->keyspace_api->resume_us;
+    uint64_t resume_us = host->keyspace_api->resume_us;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
+        if (may_propose_steps(replica)) {
+            /* Steps are attempted periodically, because the end of backpressure causes no tick. */
+            uint64_t period_us = nk_max_u64(host->config->limits.time_slice_us, NK_US_PER_MS);
+            return nk_min_u64(resume_us, host->tick_us + period_us);
+        }
+    }
+    return resume_us;
 }
 
 /* ---- Reads ---- */

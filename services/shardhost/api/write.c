@@ -116,23 +116,25 @@ bool write_can_proceed(const struct request *write)
            (!awaits_deletion(write) && shard_admits_write(write) && host_admits_write(write));
 }
 
-bool write_propose_step(struct replica *replica, struct nk_bytes packed)
+bool write_admits_step(const struct request *step)
 {
-    /* The step goes ahead of the writes that wait for the deletion. */
-    const struct request step = {.replica = replica,
-                                 .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE,
-                                 .bytes = packed,
-                                 .awaited_resources = 1u << SCHEDULER_LOG};
     const char *message;
+    return step->replica->state == REPLICA_RUNNING &&
+           check_write_admission(step, &message) == NK_OK && shard_admits_write(step) &&
+           host_admits_write(step);
+}
+
+bool write_propose_step(const struct request *step)
+{
+    struct host *host = step->replica->host;
     raft_index index;
-    if (check_write_admission(&step, &message) != NK_OK || !shard_admits_write(&step) ||
-        !host_admits_write(&step) ||
-        replica_propose_internal(replica, KV_OP_KEYSPACE, packed, &index) != NK_OK) {
+    if (!write_admits_step(step) ||
+        replica_propose_internal(step->replica, KV_OP_KEYSPACE, step->bytes, &index) != NK_OK) {
         return false;
     }
-    lsm_engine_admit_write(replica->host->engine,
-                           replica->host->config->limits.step_keys * KV_DELETED_KEY_BYTES);
-    scheduler_add_entry(&step, index, NK_KEYSPACE_READ_KEYS_MAX);
+    lsm_engine_admit_write(host->engine, host->config->limits.step_keys * KV_DELETED_KEY_BYTES);
+    scheduler_add_entry(step, index, NK_KEYSPACE_READ_KEYS_MAX);
+    nk_counter_add(&host->metrics.deletion_steps, 1);
     return true;
 }
 

@@ -33,9 +33,12 @@ void write_serve(const struct request *write);
 /* Returns whether write_serve would propose or reject a write, instead of deferring it. */
 bool write_can_proceed(const struct request *write);
 
-/* Proposes a packed KeyspaceWrite that continues a deletion, under the same backpressure as a write
- * of its tenant. Returns false, with no effect, if the step would have to wait or be rejected. */
-bool write_propose_step(struct replica *replica, struct nk_bytes packed);
+/* Returns whether a step of a deletion could be proposed now. A step is subject to the same
+ * backpressure as a write of its tenant. */
+bool write_admits_step(const struct request *step);
+
+/* Proposes a step. Returns false, with no effect, if the step is not admitted. */
+bool write_propose_step(const struct request *step);
 
 /* Defers a write for which disk_pressure_check_write has returned NK_BUSY. When that result
  * changes, write_resume serves the write again. */

@@ -538,13 +538,15 @@ static struct choice choose_queue(const struct host *host, scheduler_write_check
     return best;
 }
 
-bool scheduler_resume(struct host *host, scheduler_write_check *can_proceed,
+bool scheduler_resume(struct host *host, const struct tenant *last,
+                      scheduler_write_check *can_proceed,
                       void (*serve)(const struct request *request))
 {
     bool resumed = false;
     struct choice choice;
     while (host->scheduler->served_us < host->config->limits.time_slice_us &&
-           (choice = choose_queue(host, can_proceed)).tenant != NULL) {
+           (choice = choose_queue(host, can_proceed)).tenant != NULL &&
+           (last == NULL || tenant_precedes(choice.tenant, last))) {
         struct pending *pending = pending_first(&choice.tenant->queues[choice.resource].list);
         choice.tenant->next_resource = choice.resource + 1;
         pending_resume(pending);

@@ -70,8 +70,10 @@ uint64_t scheduler_tick(struct host *host);
 /* Returns whether a write that waits for SCHEDULER_LOG would now be proposed or rejected. */
 typedef bool scheduler_write_check(const struct request *write);
 
-/* Passes waiting requests to `serve` until the time slice ends. Returns whether there were any. */
-bool scheduler_resume(struct host *host, scheduler_write_check *can_proceed,
+/* Passes waiting requests to `serve` until the time slice ends. Unless `last` is NULL, only the
+ * tenants that precede it are served. Returns whether there were any such requests. */
+bool scheduler_resume(struct host *host, const struct tenant *last,
+                      scheduler_write_check *can_proceed,
                       void (*serve)(const struct request *request));
 
 /* Returns whether a waiting request could be served now. */

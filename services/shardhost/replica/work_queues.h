@@ -51,7 +51,7 @@ enum work_queue {
     /* Replicas that have a table of leases or a handover (lease_tables_tick). */
     WORK_LEASES,
 
-    /* Replicas with a keyspace whose deletion is in progress (keyspace_api_tick). */
+    /* Replicas with a keyspace whose deletion is in progress (keyspace_api_next_step). */
     WORK_DELETIONS,
 
     WORK_QUEUE_COUNT,

@@ -4,6 +4,7 @@
 #include <criterion/criterion.h>
 
 #include "services/shardhost/engine/kv/kv.h"
+#include "services/shardhost/engine/lsm/db.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/replica/replica.h"
 #include "tests/unit/shardhost/test_cluster.h"
@@ -385,5 +386,68 @@ Test(shardhost_keyspace, a_deletion_is_rejected_if_its_events_would_fill_the_dis
         run_for(&node, 3000);
         cr_expect_str_eq(result_of(&node, id), fits ? "22: -20000" : "NO_SPACE");
     }
+    test_host_close(&node);
+}
+
+static void run_one_tick(struct test_host *node)
+{
+    fake_env_advance(&node->fake, 1);
+    (void)fake_env_run_jobs(&node->fake);
+    test_host_tick(node);
+}
+
+/* Starts a deletion of ten steps, and returns its ID. */
+static uint64_t start_deletion(struct test_host *node)
+{
+    test_host_open(node);
+    node->fake.config.lsm.memtable_bytes = 8 * NK_MIB;
+    sim_fs_limit_space(node->fake.fs, 4096 * NK_MIB);
+    test_host_restart(node);
+    node->timeout_ms = 60000;
+    send_puts(node, 10 * node->fake.config.limits.step_keys, 0);
+    run_for(node, 5000);
+    uint64_t deletion = send_deletion(node);
+    while (nk_counter_get(&((struct host *)node->role)->metrics.deletion_steps) == 0) {
+        run_one_tick(node);
+    }
+    return deletion;
+}
+
+Test(shardhost_keyspace, a_deletion_shares_a_throttled_engine_with_other_keyspaces)
+{
+    struct test_host node;
+    uint64_t deletion = start_deletion(&node);
+    struct host *host = node.role;
+    host->engine->debt_bytes += 100 * node.fake.config.lsm.memtable_bytes;
+    for (size_t i = 0; i < 5; i++) {
+        run_one_tick(&node);
+    }
+    uint64_t steps = nk_counter_get(&host->metrics.deletion_steps);
+    write_message *request = WRITE({.put = "a", .value = "1"});
+    request->keyspace = test_host_key(&node, "neighbor");
+    uint64_t put = test_host_send_message(&node, OP(WRITE), &request->base);
+    cr_assert_eq(host->pending.deferred.count, 1);
+    while (test_host_reply(&node, put) == NULL) {
+        run_one_tick(&node);
+    }
+    cr_expect_leq(nk_counter_get(&host->metrics.deletion_steps), steps + 1);
+    cr_expect_null(test_host_reply(&node, deletion));
+    test_host_close(&node);
+}
+
+/* Native writes fill every group commit. */
+Test(shardhost_keyspace, a_bulk_load_does_not_stop_a_deletion)
+{
+    struct test_host node;
+    uint64_t deletion = start_deletion(&node);
+    node.fake.config.memory.pending_bytes = 4 * NK_MIB;
+    node.shard++;
+    for (size_t i = 0; i < 60 && test_host_reply(&node, deletion) == NULL; i++) {
+        for (size_t k = 0; k < 16; k++) {
+            (void)test_host_send_put(&node, "k", test_host_large_value() + 15 * (NK_MIB / 16));
+        }
+        run_one_tick(&node);
+    }
+    cr_expect_str_eq(result_of(&node, deletion), "23: -20480");
     test_host_close(&node);
 }
