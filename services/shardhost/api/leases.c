@@ -109,8 +109,13 @@ static void serve_renewal(struct request renewal, const struct lease_write *pars
     struct lease *lease =
         keyspace != NULL ? lease_table_find_lease(keyspace, parsed->renewed_id) : NULL;
     raft_index applied = replica_applied(replica).index;
-    if (lease != NULL && (lease->deadline_us == 0 || applied < keyspace->barrier_index ||
-                          lease->id == keyspace->state.revoked_lease)) {
+    if (lease != NULL && keyspace->state.is_deleting &&
+        (lease->deadline_us == 0 || lease->id == keyspace->state.revoked_lease)) {
+        /* Renewals are charged to no tenant, so they must not be served again after each step. */
+        replica_await_deletion(&renewal, keyspace->state.keyspace_id);
+        return;
+    }
+    if (lease != NULL && (lease->deadline_us == 0 || applied < keyspace->barrier_index)) {
         /* The lease is reported as missing only after its revocation has been applied, because the
          * next leader would otherwise restart its TTL if the entry were lost. */
         replica_await_applied(&renewal, nk_max_u64(keyspace->expiration_index, applied + 1));

@@ -57,7 +57,8 @@ struct replica_requests {
     struct nk_list awaiting_events;
 
     /* The writes that have started a deletion, each with its incomplete response as its bytes. They
-     * remain when leadership is lost, because every replica learns the outcome. */
+     * remain when leadership is lost, because every replica learns the outcome. The list also has
+     * the renewals that depend on a deletion, which are redirected instead. */
     struct nk_list awaiting_deletion;
 };
 
@@ -756,6 +757,9 @@ void replica_await_space(const struct request *write);
 /* Queues a copy of the request until the current or imminent election, or the current leader
  * transfer, has finished. */
 void replica_await_leader(const struct request *request);
+
+/* Queues a copy of the request until the deletion in the keyspace `keyspace_id` has ended. */
+void replica_await_deletion(const struct request *request, uint64_t keyspace_id);
 
 /* Queues and returns a copy of a request for which a worker is reading the tables. */
 struct pending *replica_await_tables(const struct request *request);

@@ -68,6 +68,14 @@ void replica_await_events(const struct request *poll, uint64_t keyspace_bit, uin
     work_queue_add(poll->replica, WORK_POLLS);
 }
 
+void replica_await_deletion(const struct request *request, uint64_t keyspace_id)
+{
+    struct pending_table *table = &request->replica->host->pending;
+    struct pending *pending = pending_new(table, request);
+    pending->keyspace_id = keyspace_id;
+    pending_wait(table, &request->replica->requests.awaiting_deletion, pending);
+}
+
 void replica_await_applied(const struct request *get, raft_index index)
 {
     replica_enqueue_by_index(pending_new(&get->replica->host->pending, get), index);
@@ -133,6 +141,15 @@ void replica_reject_deferred_writes(struct replica *replica)
     }
 }
 
+static void redirect_reads(struct replica *replica, struct nk_list *list)
+{
+    NK_LIST_FOR_EACH_SAFE (struct pending, pending, list, link) {
+        if (!request_is_write(&pending->request)) {
+            replica_redirect_pending(replica, pending);
+        }
+    }
+}
+
 void replica_reject_waiting_gets(struct replica *replica)
 {
     struct pending *poll;
@@ -140,11 +157,8 @@ void replica_reject_waiting_gets(struct replica *replica)
         replica_redirect_pending(replica, poll);
     }
     replica->log.clock_index = 0;
-    NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.awaiting_apply, link) {
-        if (!request_is_write(&pending->request)) {
-            replica_redirect_pending(replica, pending);
-        }
-    }
+    redirect_reads(replica, &replica->requests.awaiting_apply);
+    redirect_reads(replica, &replica->requests.awaiting_deletion);
 }
 
 void replica_reject_request(const struct replica *replica, struct caller caller)
@@ -178,8 +192,9 @@ static void fail_requests(struct replica *replica, struct nk_list *list)
     struct pending *pending;
     while ((pending = pending_first(list)) != NULL) {
         struct caller caller = pending->request.caller;
-        if (list == &replica->requests.awaiting_deletion ||
-            (list == &replica->requests.awaiting_apply && request_is_write(&pending->request))) {
+        if ((list == &replica->requests.awaiting_deletion ||
+             list == &replica->requests.awaiting_apply) &&
+            request_is_write(&pending->request)) {
             replies_add(host->replies, caller, NK_TIMEOUT,
                         "COMMIT_TIMEOUT: the replica was quarantined or removed", NULL);
         } else {

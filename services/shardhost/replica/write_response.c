@@ -235,9 +235,7 @@ static void await_deletion(const struct request *write, const struct kv_result *
     kv_query_close(&query);
     struct request waiting = *write;
     waiting.bytes = nk_buf_bytes(&packed);
-    struct pending *pending = pending_new(&replica->host->pending, &waiting);
-    pending->keyspace_id = result->keyspace_id;
-    pending_wait(&replica->host->pending, &replica->requests.awaiting_deletion, pending);
+    replica_await_deletion(&waiting, result->keyspace_id);
     nk_buf_deinit(&packed);
 }
 
@@ -245,6 +243,10 @@ void write_response_end_deletion(struct replica *replica, const struct kv_result
 {
     NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.awaiting_deletion, link) {
         if (pending->keyspace_id != result->keyspace_id) {
+            continue;
+        }
+        if (!request_is_write(&pending->request)) {
+            replica_resume_read(replica, pending);
             continue;
         }
         struct nk_arena arena;

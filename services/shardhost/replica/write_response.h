@@ -16,5 +16,5 @@ void write_response_send_txn(const struct request *write, const struct kv_result
 void write_response_send_query(const struct request *request, struct kv_query *query);
 
 /* Responds to the write that has started the deletion which `result` has ended, if that write is
- * waiting at this replica. */
+ * waiting at this replica. Resumes the renewals that have waited for the deletion. */
 void write_response_end_deletion(struct replica *replica, const struct kv_result *result);

@@ -102,7 +102,7 @@ struct pending {
     uint64_t resume_us;
     uint64_t keyspace_bit;
 
-    /* For a write that waits for its deletion, the ID of its keyspace. */
+    /* For a request that waits for a deletion, the ID of its keyspace. */
     uint64_t keyspace_id;
 
     /* For a get, the read index that Raft is confirming. */

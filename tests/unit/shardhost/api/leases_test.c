@@ -199,6 +199,35 @@ Test(shardhost_leases, a_renewal_after_the_decision_waits_for_the_revocation)
 
 /* The log has a revocation, a grant of the same ID, and a much later expiration of the first
  * lease, which also revokes the second one. */
+Test(shardhost_leases, a_renewal_is_not_served_again_until_a_large_revocation_has_ended)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)send_write(&node, test_write_grant(1, 100));
+    (void)send_write(&node, test_write_grant(2, 100));
+    for (int i = 0; i < 50; i++) {
+        (void)send_write(&node,
+                         WRITE({.put = test_keyspace_printf("%d", i), .value = "v", .lease = 1}));
+    }
+    run_for(&node, 100);
+    write_message *revocation = REVOKE(1);
+    revocation->step_keys = node.fake.config.limits.step_keys = 1;
+    (void)send_write(&node, revocation);
+    while (kv_deletion_count(replica_of(&node)->kv) == 0) {
+        (void)fake_env_run_jobs(&node.fake);
+        test_host_tick(&node);
+    }
+    uint64_t revoked = send_write(&node, RENEW(1));
+    uint64_t other = send_write(&node, RENEW(2));
+    test_host_tick(&node);
+    cr_expect_eq(response_of(&node, other)->lease->granted_ttl_s, 100);
+    cr_expect_null(test_host_reply(&node, revoked));
+    cr_expect(nk_list_empty(&replica_of(&node)->requests.awaiting_apply));
+    run_for(&node, 500);
+    cr_expect_str_eq(test_keyspace_format(response_of(&node, revoked)), "LEASE_NOT_FOUND");
+    test_host_close(&node);
+}
+
 Test(shardhost_leases, a_late_expiration_does_not_revoke_an_acknowledged_renewal)
 {
     struct test_host node;
