@@ -451,3 +451,49 @@ Test(shardhost_keyspace, a_bulk_load_does_not_stop_a_deletion)
     cr_expect_str_eq(result_of(&node, deletion), "23: -20480");
     test_host_close(&node);
 }
+
+Test(shardhost_keyspace, a_revocation_is_completed_on_a_full_disk)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.timeout_ms = 10000;
+    (void)send_write(&node, test_write_grant(1, 1000));
+    send_puts(&node, 40000, 1);
+    run_for(&node, 2000);
+    limit_free_space(&node, 4 * NK_MIB + NK_MIB / 2);
+    write_message *revocation = test_write_number(KEYSPACE_COMMAND(REVOKE_LEASE), 1);
+    revocation->step_keys = node.fake.config.limits.step_keys = 100;
+    uint64_t id = send_write(&node, revocation);
+    for (size_t i = 0; i < 9000 && test_host_reply(&node, id) == NULL; i++) {
+        run_one_tick(&node);
+    }
+    cr_expect_str_eq(result_of(&node, id), "42:");
+    test_host_close(&node);
+}
+
+/* The drop waits on the first leader, which then transfers its leadership. */
+Test(shardhost_keyspace, the_next_leader_completes_a_deletion)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *first = &cluster.hosts[0];
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        cluster.hosts[at].fake.config.limits.step_keys = 2;
+        cluster.hosts[at].timeout_ms = 20000;
+    }
+    send_puts(first, 1000, 0);
+    test_cluster_run(&cluster, 100);
+    uint64_t deletion = send_deletion(first);
+    uint64_t drop = send_write(first, test_write_number(KEYSPACE_COMMAND(DROP), 1));
+    test_cluster_run(&cluster, 200);
+    uint64_t comparison = send_read(first, READ({.compare = "n00000", .value = "v"}));
+    test_cluster_run(&cluster, 20);
+    cr_assert_null(test_host_reply(first, comparison));
+    struct replica *replica = ((struct host *)first->role)->by_shard[first->shard];
+    cr_assert_eq(replica_transfer_leadership(replica, 0), NK_OK);
+    test_cluster_run(&cluster, 5000);
+    cr_expect_str_eq(result_of(first, deletion), "3: -1000");
+    cr_expect_eq(test_host_err(first, drop), NK_NOT_LEADER);
+    cr_expect_eq(test_host_err(first, comparison), NK_NOT_LEADER);
+    test_cluster_close(&cluster);
+}
