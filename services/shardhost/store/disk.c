@@ -247,7 +247,9 @@ uint64_t disk_data_max_bytes(const struct disk *disk)
 {
     return disk->total_bytes == 0
                ? INT64_MAX
-               : saturating_subtract(disk->total_bytes - disk->other_bytes, disk->reserve_bytes);
+               : nk_min_u64(saturating_subtract(disk->total_bytes - disk->other_bytes,
+                                                disk->reserve_bytes),
+                            INT64_MAX);
 }
 
 uint64_t disk_margin_bytes(const struct disk *disk)

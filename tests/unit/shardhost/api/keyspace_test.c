@@ -452,22 +452,23 @@ Test(shardhost_keyspace, a_bulk_load_does_not_stop_a_deletion)
     test_host_close(&node);
 }
 
-Test(shardhost_keyspace, a_revocation_is_completed_on_a_full_disk)
+Test(shardhost_keyspace, a_large_lease_expires_only_once_its_events_fit_on_disk)
 {
     struct test_host node;
     test_host_open_leading(&node);
     node.timeout_ms = 10000;
-    (void)send_write(&node, test_write_grant(1, 1000));
-    send_puts(&node, 40000, 1);
-    run_for(&node, 2000);
-    limit_free_space(&node, 4 * NK_MIB + NK_MIB / 2);
-    write_message *revocation = test_write_number(KEYSPACE_COMMAND(REVOKE_LEASE), 1);
-    revocation->step_keys = node.fake.config.limits.step_keys = 100;
-    uint64_t id = send_write(&node, revocation);
-    for (size_t i = 0; i < 9000 && test_host_reply(&node, id) == NULL; i++) {
-        run_one_tick(&node);
+    (void)send_write(&node, test_write_grant(1, 5));
+    (void)send_write(&node, test_write_grant(2, 5));
+    (void)send_write(&node, WRITE({.put = "lock", .value = "1", .lease = 2}));
+    send_puts(&node, 20000, 1);
+    run_for(&node, 1000);
+    for (size_t fits = 0; fits < 2; fits++) {
+        limit_free_space(&node, (fits ? 20 : 2) * NK_MIB);
+        run_for(&node, 12000);
+        uint64_t id = send_read(&node, test_read_status());
+        test_host_settle(&node);
+        cr_expect_eq(response_of(&node, id)->status->keys, fits ? 0 : 20000);
     }
-    cr_expect_str_eq(result_of(&node, id), "42:");
     test_host_close(&node);
 }
 

@@ -29,9 +29,6 @@ NK_MUST_CHECK enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan
 NK_MUST_CHECK enum nk_err keyspace_require_lease(struct keyspace_plan *plan, int64_t id,
                                                  struct keyspace_lease *out_lease);
 
-/* Writes a lease with its full TTL. */
-void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, bool is_new);
-
 NK_MUST_CHECK enum nk_err keyspace_plan_grant(struct keyspace_plan *plan, int64_t id,
                                               int64_t ttl_s);
 NK_MUST_CHECK enum nk_err keyspace_plan_renewal(struct keyspace_plan *plan, int64_t id);

@@ -152,10 +152,27 @@ static void end_deletion(struct keyspace_plan *plan)
     meta->deletion = (struct keyspace_deletion){0};
 }
 
+/* Ends a deletion that does not fit on disk. A lease remains, and its TTL is restarted, so that its
+ * expiration is attempted again later without delaying that of other leases. */
+static enum nk_err reject_deletion(struct keyspace_plan *plan)
+{
+    struct keyspace_deletion *deletion = &plan->view.meta.deletion;
+    if (deletion->lease != 0) {
+        struct keyspace_lease lease;
+        enum nk_err err = keyspace_get_lease(&plan->view, deletion->lease, &lease);
+        if (err != NK_OK) {
+            return err == NK_NOT_FOUND ? NK_CORRUPT : err;
+        }
+        keyspace_plan_lease(plan, lease.id, lease.ttl_s, false);
+    }
+    plan->outcome.deletion = *deletion;
+    *deletion = (struct keyspace_deletion){0};
+    return NK_OK;
+}
+
 /* Performs one step. A deletion that has been measured remains in that phase if it does not fit
- * into `space_bytes`. A revocation never does, because a lease must be able to expire. Neither does
- * a deletion that any transaction could perform, because deleting is the way to free a full
- * disk. */
+ * into `space_bytes`, unless any transaction could perform it. Such deletions are the way to free a
+ * full disk. */
 static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_bounds *bounds,
                                     uint64_t space_bytes)
 {
@@ -167,8 +184,7 @@ static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_
         err = NK_OK;
     }
     if (deletion->phase == KEYSPACE_MEASURED &&
-        (deletion->bytes <= space_bytes || deletion->lease != 0 ||
-         deletion->key_count <= NK_KEYSPACE_READ_KEYS_MAX)) {
+        (deletion->bytes <= space_bytes || deletion->key_count <= NK_KEYSPACE_READ_KEYS_MAX)) {
         deletion->phase = KEYSPACE_DELETING;
     }
     if (deletion->phase == KEYSPACE_DELETING) {
@@ -215,7 +231,7 @@ enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan, uint64_t spa
     enum nk_err err = read_bounds(&plan->view, &name, &bounds);
     err = err == NK_OK ? advance_deletion(plan, &bounds, space_bytes) : err;
     if (err == NK_OK && meta->deletion.phase == KEYSPACE_MEASURED) {
-        end_deletion(plan);
+        err = reject_deletion(plan);
     }
     if (err == NK_OK && keyspace_is_deleting(meta)) {
         write_bounds(plan, &bounds, false);

@@ -4,8 +4,6 @@
 
 #include "commands.h"
 
-#include "services/shardhost/engine/kv/expire.h"
-
 /* An expiration does not start on another lease once it has deleted this many keys. */
 #define EXPIRED_KEYS_SOFT ((size_t)1024)
 
@@ -16,21 +14,6 @@ enum nk_err keyspace_require_lease(struct keyspace_plan *plan, int64_t id,
     return err == NK_NOT_FOUND || (err == NK_OK && out_lease->ttl_s == 0)
                ? keyspace_reject(plan, KEYSPACE_ERROR(LEASE_NOT_FOUND))
                : err;
-}
-
-void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, bool is_new)
-{
-    uint64_t ttl_ms = (uint64_t)ttl_s * NK_MS_PER_SEC;
-    plan->outcome.lease = (struct keyspace_lease){
-        .id = id,
-        .ttl_s = ttl_s,
-        .deadline_ms = ttl_s != 0 ? kv_expire_at(plan->time.log_ms, ttl_ms) : 0,
-    };
-    struct kv_key name;
-    keyspace_lease_key(&name, plan->view.meta.id, id);
-    keyspace_lease_encode(&plan->outcome.lease, &plan->record);
-    keyspace_plan_write(plan, &name, is_new);
-    plan->view.meta.lease_count += is_new;
 }
 
 enum nk_err keyspace_plan_grant(struct keyspace_plan *plan, int64_t id, int64_t ttl_s)

@@ -1,5 +1,7 @@
 #include "plan.h"
 
+#include "services/shardhost/engine/kv/expire.h"
+
 /* This bit of a value size marks a tombstone in a batch. The other bits are then the size of the
  * deleted value. */
 #define TOMBSTONE_BIT     ((uint32_t)1 << 31)
@@ -171,6 +173,21 @@ void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
     NK_ASSERT(old->version != 0);
     const struct keyspace_head head = {.position = take_position(plan)};
     keyspace_plan_event(plan, key, old, &head, (struct nk_bytes){0});
+}
+
+void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, bool is_new)
+{
+    uint64_t ttl_ms = (uint64_t)ttl_s * NK_MS_PER_SEC;
+    plan->outcome.lease = (struct keyspace_lease){
+        .id = id,
+        .ttl_s = ttl_s,
+        .deadline_ms = ttl_s != 0 ? kv_expire_at(plan->time.log_ms, ttl_ms) : 0,
+    };
+    struct kv_key name;
+    keyspace_lease_key(&name, plan->view.meta.id, id);
+    keyspace_lease_encode(&plan->outcome.lease, &plan->record);
+    keyspace_plan_write(plan, &name, is_new);
+    plan->view.meta.lease_count += is_new;
 }
 
 void keyspace_plan_remove_lease(struct keyspace_plan *plan, int64_t id)

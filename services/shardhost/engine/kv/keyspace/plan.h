@@ -137,6 +137,9 @@ void keyspace_plan_put(struct keyspace_plan *plan, struct nk_bytes key,
 void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
                           const struct keyspace_head *old);
 
+/* Writes a lease with its full TTL. */
+void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, bool is_new);
+
 /* Removes an existing lease whose keys have been deleted. */
 void keyspace_plan_remove_lease(struct keyspace_plan *plan, int64_t id);
 

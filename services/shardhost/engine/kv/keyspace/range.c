@@ -93,6 +93,7 @@ void keyspace_range_share_count(struct keyspace_range *range, struct keyspace_co
     }
     const struct keyspace_count *known = &counting->known;
     range->counting = counting;
+    counting->whole.id = counting->rest.id = 0;
     range->uses_known = known->id != 0 && known->id == range->cursor.view->meta.id &&
                         (range->request.count_only || range->request.limit > 0) &&
                         llabs(known->revision - revision_of(range)) <= known->count;
