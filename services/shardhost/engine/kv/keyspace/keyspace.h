@@ -171,7 +171,8 @@ void kv_query_remember_count(const struct kv_query *query, struct kv *kv, size_t
 
 /* Performs a few milliseconds of work at most, unless a single step takes longer. Returns NK_OK if
  * the response is complete, or a read error. After NK_WOULD_BLOCK, the function must be called
- * again on a worker, with LSM_DISK. An attempt with LSM_MEMORY then starts over.
+ * again on a worker, with LSM_DISK. An attempt with LSM_MEMORY starts over if it has needed the
+ * disk.
  *
  * The query retains nothing of `reader`, so each call may have a newer snapshot of the shard. If
  * the keyspace has been replaced or the history that the query needs has been collected, the

@@ -258,7 +258,7 @@ static enum nk_err add_events(struct kv_query *query, struct keyspace_position *
         }
         *next = event.head.position;
         uint32_t count_max = query->request->events->count_max;
-        if ((!is_first && view->work >= KEYSPACE_SLICE_WORK) ||
+        if ((!is_first && keyspace_slice_has_ended(view)) ||
             (count_max != 0 && query->output.list.size / sizeof(void *) == count_max)) {
             err = NK_RESPONSE_FULL;
         } else if (selects_key(query->request->events, event.key)) {
@@ -419,6 +419,7 @@ static enum nk_err resume_pages(struct kv_query *query, const struct kv_reader *
     struct keyspace_view *view = &query->plan.view;
     uint64_t id = view->meta.id;
     view->reader = reader;
+    view->reach = LSM_DISK;
     view->work = 0;
     enum nk_err err = keyspace_view_select(view, query->plan.name);
     if (err != NK_OK) {
@@ -457,10 +458,11 @@ enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
     NK_ASSERT(!query->has_started || (reach == LSM_DISK && query->range_is_open));
     enum nk_err err =
         query->has_started ? resume_pages(query, reader) : start_reading(query, reader, reach);
-    if (err != NK_OK && reach == LSM_MEMORY) {
-        stop_query(query);
-    } else if (err == NK_WOULD_BLOCK) {
+    if (err == NK_WOULD_BLOCK && query->range_is_open &&
+        query->range.stage != KEYSPACE_RANGE_FAILED) {
         keyspace_range_suspend(&query->range);
+    } else if (err != NK_OK && reach == LSM_MEMORY) {
+        stop_query(query);
     }
     return err;
 }

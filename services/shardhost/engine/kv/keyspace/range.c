@@ -142,7 +142,7 @@ static enum nk_err derive_count(struct keyspace_range *range)
         }
         range->history = event.head.position;
         range->history.event++;
-        if (work >= KEYSPACE_SLICE_WORK) {
+        if (keyspace_slice_has_ended(view)) {
             break;
         }
     }
@@ -276,7 +276,7 @@ static enum nk_err scan_keys(struct keyspace_range *range)
 {
     page_message *page = range->page;
     enum nk_err err = NK_OK;
-    while (err == NK_OK && range->cursor.view->work < KEYSPACE_SLICE_WORK) {
+    while (err == NK_OK && !keyspace_slice_has_ended(range->cursor.view)) {
         if (range->uses_known && range->count_before_known >= 0 &&
             (page->more || range->request.count_only)) {
             page->count = range->count_before_known + range->known_count;
@@ -311,7 +311,7 @@ enum nk_err keyspace_range_run(struct keyspace_range *range)
 {
     enum nk_err err = NK_OK;
     while (err == NK_OK && range->stage != KEYSPACE_RANGE_COMPLETE) {
-        if (range->cursor.view->work >= KEYSPACE_SLICE_WORK) {
+        if (keyspace_slice_has_ended(range->cursor.view)) {
             return NK_WOULD_BLOCK;
         }
         err = range->stage == KEYSPACE_RANGE_DERIVING   ? derive_count(range)
@@ -326,6 +326,7 @@ enum nk_err keyspace_range_run(struct keyspace_range *range)
     if (err == NK_OK && range->counting != NULL) {
         report_count(range);
     }
+    range->stage = err == NK_OK ? range->stage : KEYSPACE_RANGE_FAILED;
     keyspace_selection_clear(&range->selection);
     return keyspace_cursor_finish(&range->cursor, err);
 }

@@ -9,9 +9,6 @@
 #include "selection.h"
 #include "view.h"
 
-/* The work of one slice (see struct keyspace_view). */
-#define KEYSPACE_SLICE_WORK ((size_t)4096)
-
 enum keyspace_range_stage {
     /* Advances the known count to the revision of the range. */
     KEYSPACE_RANGE_DERIVING,
@@ -20,6 +17,7 @@ enum keyspace_range_stage {
     /* Adds the selected keys to the page. */
     KEYSPACE_RANGE_SELECTED,
     KEYSPACE_RANGE_COMPLETE,
+    KEYSPACE_RANGE_FAILED,
 };
 
 struct keyspace_range {
@@ -77,8 +75,8 @@ void keyspace_range_share_count(struct keyspace_range *range, struct keyspace_co
 /* A zeroed or closed range is also accepted. */
 void keyspace_range_close(struct keyspace_range *range);
 
-/* Returns NK_OK once range->page is finished, or NK_WOULD_BLOCK when the view's work has reached
- * KEYSPACE_SLICE_WORK. */
+/* Returns NK_OK once range->page is finished, or NK_WOULD_BLOCK at the end of a slice. The range is
+ * closed after an error of the view, which may also be NK_WOULD_BLOCK. */
 NK_MUST_CHECK enum nk_err keyspace_range_run(struct keyspace_range *range);
 
 /* Releases the view's snapshot after NK_WOULD_BLOCK. */

@@ -6,6 +6,17 @@
 #define MEMORY_WORK_MAX ((size_t)1024)
 #define WORK_UNIT_BYTES ((size_t)(2 * NK_KIB))
 
+/* The work of one slice on a worker. */
+#define SLICE_WORK      ((size_t)4096)
+
+/* A slice on the event loop ends this much earlier than it must, so that it can finish its key. */
+#define KEY_WORK        ((size_t)8)
+
+bool keyspace_slice_has_ended(const struct keyspace_view *view)
+{
+    return view->work >= (view->reach == LSM_MEMORY ? MEMORY_WORK_MAX - KEY_WORK : SLICE_WORK);
+}
+
 static bool must_leave_event_loop(const struct keyspace_view *view)
 {
     return view->reach == LSM_MEMORY && view->work >= MEMORY_WORK_MAX;

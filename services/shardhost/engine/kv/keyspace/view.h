@@ -34,6 +34,9 @@ struct keyspace_view {
 NK_MUST_CHECK enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name);
 void keyspace_view_deinit(struct keyspace_view *view);
 
+/* Returns whether a read that can be continued later has done the work of one slice. */
+bool keyspace_slice_has_ended(const struct keyspace_view *view);
+
 /* Reads the record of the keyspace or the copy `name`, depending on `space`. Returns NK_NOT_FOUND
  * if there is no such record. */
 NK_MUST_CHECK enum nk_err keyspace_get_meta(struct keyspace_view *view, enum kv_space space,
