@@ -39,7 +39,7 @@ void ctl_progress_update(struct ctl_progress *progress, uint64_t keys, int perce
     char memory[128];
     struct nk_text line;
     nk_text_init(&line, memory, sizeof memory);
-    nk_text_printf(&line, "%s %" PRIu64 " keys", progress->verb, keys);
+    nk_text_printf(&line, "%s %" PRIu64 " key%s", progress->verb, keys, keys == 1 ? "" : "s");
     if (percent >= 0) {
         nk_text_printf(&line, " (%d%%)", percent);
     }

@@ -9,6 +9,7 @@
 
 #include "services/ctl/client/batcher.h"
 #include "services/ctl/commands/import_keyspace.h"
+#include "services/ctl/etcd/etcd.h"
 #include "services/ctl/import_input.h"
 #include "services/ctl/import_losses.h"
 #include "services/ctl/client/interrupt.h"
@@ -266,6 +267,10 @@ static enum ctl_exit import_file(struct ctl_kv *command, int fd,
 {
     if (options->keyspace != NULL) {
         return ctl_import_keyspace(&command->common, options, fd);
+    }
+    if (bolt_has_magic(fd)) {
+        return ctl_fail(command->name,
+                        "the file is an etcd snapshot; import it with --keyspace NAME");
     }
     bool dry_run = options->dry_run;
     struct import import = {

@@ -311,9 +311,11 @@ static bool add_leases(struct import *import)
 
 static bool run_import(struct import *import)
 {
+    char warning[TEXT_BYTES_MAX];
+    (void)snprintf(warning, sizeof warning, "All keys in keyspace %s will be replaced.",
+                   import->options->keyspace);
     if (import->options->replace &&
-        !ctl_admin_confirm(&import->command, import->options->yes,
-                           "All keys in the keyspace will be replaced.")) {
+        !ctl_admin_confirm(&import->command, import->options->yes, warning)) {
         return false;
     }
     if (!send_step(import, STEP(START))) {

@@ -89,6 +89,13 @@ static bool read_meta(struct bolt_file *file, uint64_t number, uint64_t *out_tra
     return true;
 }
 
+bool bolt_has_magic(int fd)
+{
+    uint8_t magic[4];
+    return pread(fd, magic, sizeof magic, (off_t)PAGE_HEADER_BYTES) == (ssize_t)sizeof magic &&
+           nk_get_u32(magic) == MAGIC;
+}
+
 /* Both metadata pages must be intact. The older one is no substitute for the newer one, because it
  * would silently omit the last transaction. */
 bool bolt_file_init(struct bolt_file *file, int fd, uint64_t size, struct nk_text *reason)
@@ -100,8 +107,8 @@ bool bolt_file_init(struct bolt_file *file, int fd, uint64_t size, struct nk_tex
         return false;
     }
     if (nk_get_u32(magic) != MAGIC) {
-        nk_text_add(reason, "the file is not an etcd snapshot; create one with etcdctl snapshot "
-                            "save");
+        nk_text_add(reason, "the file is not an etcd snapshot; decompress it, or create one with "
+                            "etcdctl snapshot save");
         return false;
     }
     uint64_t transactions[2];

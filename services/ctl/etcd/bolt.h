@@ -21,6 +21,9 @@ struct bolt_file {
 /* Receives an entry, which is valid during the call. Returns false to fail the visit. */
 typedef bool bolt_visit_fn(void *ctx, struct nk_bytes key, struct nk_bytes value);
 
+/* Returns whether a regular file starts like a database. The file offset is not changed. */
+bool bolt_has_magic(int fd);
+
 /* Reads the metadata of a database that occupies the first `size` bytes of `fd`. */
 bool bolt_file_init(struct bolt_file *file, int fd, uint64_t size, struct nk_text *reason);
 

@@ -180,7 +180,8 @@ static bool open_database(struct loader *loader, int fd)
 {
     struct stat status;
     if (fstat(fd, &status) != 0 || !S_ISREG(status.st_mode)) {
-        nk_text_add(loader->reason, "the snapshot must be a regular file");
+        nk_text_add(loader->reason, "the snapshot must be a regular file, not a pipe; in a data "
+                                    "directory of etcd, it is member/snap/db");
         return false;
     }
 

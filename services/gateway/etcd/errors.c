@@ -34,7 +34,7 @@ struct etcd_error etcd_error_of_response(const keyspace_response *response)
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_NOT_FOUND):
         return ETCD_ERROR(NK_NOT_FOUND, "no such keyspace");
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_EXISTS):
-        return ETCD_ERROR(NK_EXISTS, "the keyspace already exists; use another name, or --replace");
+        return ETCD_ERROR(NK_EXISTS, "the keyspace already exists; use --replace to replace it");
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COPY_LOST):
         return ETCD_ERROR(NK_CONFLICT,
                           "the import is incomplete, because a key occurs twice, or because it was "

@@ -270,6 +270,9 @@ class Imports(KeyspaceTest):
         self.assertRegex(result.stdout, "^would import 1200 keys .* from revision 13 into")
         self.assertEqual(result.stderr, "")
 
+        self.expect_error(self.cluster.ctl("import", self.target / "input"), 2,
+                          "import it with --keyspace")
+
         # The keyspace "b" has a quota, but does not exist.
         self.cluster.json("user", "add", "b", "--keyspace", "b", "--quota", "512KiB")
         check = ("import", "--keyspace", "b", self.target / "input")
