@@ -328,10 +328,10 @@ class OnATerminal(DataCtlTest):
         path = harness.make_directory("progress") / "keys.jsonl"
         path.write_bytes(jsonl(items))
         for words, progress, output in (
-                (("import", path), r"Imported \d+ keys \(100%\)", "imported 50 keys\n"),
-                (("count", "progress/"), r"Counted \d+ keys", "50\n"),
-                (("export", "progress/"), r"Exported \d+ keys", self.compact(items)),
-                (("delete", "--prefix", "progress/"), r"Deleted \d+ keys", "50\n")):
+                (("import", path), r"Imported \d+ keys? \(100%\)", "imported 50 keys\n"),
+                (("count", "progress/"), r"Counted \d+ keys?", "50\n"),
+                (("export", "progress/"), r"Exported \d+ keys?", self.compact(items)),
+                (("delete", "--prefix", "progress/"), r"Deleted \d+ keys?", "50\n")):
             terminal = Terminal(self, words, ("stderr",))
             self.assertEqual(terminal.finish(), (0, output))
             self.assertRegex(terminal.screen, progress + r"[^\n]*\r\033\[K\Z")

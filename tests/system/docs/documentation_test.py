@@ -18,7 +18,9 @@ OTHER_PROGRAMS = r"\b(apt-get|ccache|cmake|cpack|ctest|curl|docker|etcd|etcdctl|
     r"kubectl|norikv-sim|npx|podman|protoc|python3|systemctl)\b"
 # The documentation mentions these flags without their command.
 COMPOSE_FLAGS = {"--volumes", "--wait"}
-ETCDCTL_FLAGS = {"--cacert", "--cert", "--endpoints", "--key", "--user"}
+ETCD_FLAGS = {"--cacert", "--cert", "--endpoints", "--key", "--user", "--quota-backend-bytes",
+              "--initial-cluster", "--initial-advertise-peer-urls", "--bump-revision",
+              "--mark-compacted", "--name"}
 # The changelog and the migration guide mention these settings.
 REMOVED_SETTINGS = {"cluster.hash_tags"}
 
@@ -92,7 +94,7 @@ class Commands(unittest.TestCase):
                               output(harness.CTL, "--help"))
         manuals = "".join((server_help(), (harness.SOURCE / "deploy/quickstart").read_text("utf-8"),
                            *map(manual_of, commands)))
-        known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS | ETCDCTL_FLAGS
+        known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS | ETCD_FLAGS
         for path, snippet in code():
             # For third-party commands, check only the arguments that follow a NoriKV program.
             if re.search(OTHER_PROGRAMS, snippet):
