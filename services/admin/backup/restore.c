@@ -546,9 +546,7 @@ static bool exposes_keyspaces(const struct job *job)
            (name != NULL && strcmp(name, target.keyspace->name) != 0);
 }
 
-/* Returns whether the tenants of the backup would all share the default keyspace after the restore,
- * because this cluster cannot authenticate them. A grant to anonymous clients accepts that risk. */
-static bool merges_tenants(const struct job *job)
+static bool backup_has_tenants(const struct job *job)
 {
     const struct restore *restore = job->state;
     bool has_tenants = false;
@@ -556,7 +554,14 @@ static bool merges_tenants(const struct job *job)
         const Norikv__V1__User *user = restore->manifest->users[i];
         has_tenants |= user->keyspace != NULL && strcmp(user->name, NK_USER_ANONYMOUS) != 0;
     }
-    return has_tenants && is_full_restore(job) && job->admin->context->secret == NULL &&
+    return has_tenants;
+}
+
+/* Returns whether the tenants of the backup would all share the default keyspace after the restore,
+ * because this cluster cannot authenticate them. A grant to anonymous clients accepts that risk. */
+static bool merges_tenants(const struct job *job)
+{
+    return backup_has_tenants(job) && is_full_restore(job) && job->admin->context->secret == NULL &&
            source_permissions(job).keyspace == NULL && !users_stored(job->admin)->has_had_tenants;
 }
 
@@ -1265,6 +1270,11 @@ static void add_restored_users(struct task *task)
     /* This entry comes last, so that it cannot displace a user from a full list. */
     if (adds_anonymous) {
         users_restore(job->admin, &anonymous);
+    }
+
+    /* Even if the tenants have not been restored, their clients must not get another keyspace. */
+    if (backup_has_tenants(job)) {
+        users_record_tenants(job->admin);
     }
 
     /* A write conflict discards the changes, so this function runs again after the save to

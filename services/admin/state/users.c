@@ -208,6 +208,11 @@ static bool records_tenants(const struct admin *admin)
     return nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) >= NK_VERSION_0_12;
 }
 
+void users_record_tenants(struct admin *admin)
+{
+    users_stored(admin)->has_had_tenants |= records_tenants(admin);
+}
+
 /* Adds a user or replaces the user of the same name. `user` may point into the replaced entry. */
 static enum nk_err store_user(struct admin *admin, user_message user, struct nk_buf *response,
                               struct nk_text *reason)
@@ -242,7 +247,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
 
     /* If version 0.11.0 has added the earlier tenants, users_upgrade sets the field. */
     if (user.keyspace != NULL && (is_anonymous(&user) || !has_tenants(list))) {
-        list->has_had_tenants |= records_tenants(admin);
+        users_record_tenants(admin);
     }
     user_message *copy = message_copy(&user.base);
     if (at < list->n_users) {

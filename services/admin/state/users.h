@@ -42,6 +42,10 @@ Norikv__V1__User users_anonymous_of_backup(const Norikv__Internal__V1__Manifest 
  * exists. If the entry for anonymous cannot be stored, anonymous access is denied. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);
 
+/* Records that the cluster has had tenants, so that anonymous clients get no keyspace without a
+ * grant. Has no effect before cluster version 0.12.0. The caller must save the list. */
+void users_record_tenants(struct admin *admin);
+
 /* Returns whether the list has tenants that were added before cluster version 0.12.0, so that
  * anonymous clients may still get the default keyspace without a grant. */
 bool users_need_upgrade(const struct admin *admin);

@@ -144,6 +144,18 @@ class FailedLogins(UsersTest, clients.Assertions):
         self.assertEqual(self.keys.ctl(secured, "restore", backup).returncode, 0)
         self.assertEqual((self.read(secured), self.read(secured, token)), ([b"default"], [b"shop"]))
 
+    def test_a_restore_that_omits_the_tenants_does_not_give_anonymous_a_keyspace(self):
+        target = ("--set", f"backup.target={harness.make_directory('failed-logins-plain')}")
+        old = self.start(*self.keys.secret, *target, name="old")
+        self.add_tenant(old)
+        backup = json.loads(old.ctl("backup", "create", "--json").stdout)["backup_id"]
+        new = self.start(*self.keys.secret, *target, name="new")
+        result = self.keys.ctl(new, "restore", backup)
+        self.assertIn("the users were not restored", result.stdout + result.stderr)
+        self.keys.user(new, "set", "anonymous", "--admin")
+        self.wait_for_status(new, None, 404)
+        self.expect_status(*NO_USER, self.read, node=new)
+
 
 if __name__ == "__main__":
     harness.main()
