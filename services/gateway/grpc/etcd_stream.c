@@ -1,9 +1,10 @@
 /* Serves Watch and LeaseKeepAlive, the two bidirectional streams of the etcd API.
  *
- * Each message from the client becomes a gateway_request. The responses of keep-alives are sent in
- * the order of their requests. A Watch stream also has a gateway_watch, which produces all of its
- * responses. The first error fails the stream. A client resumes after the last response that it has
- * received, so it does not need the queued responses. */
+ * Each message from the client becomes a gateway_request. The response of a keep-alive is sent at
+ * once, because an earlier keep-alive may be waiting for the end of a large revocation. A Watch
+ * stream also has a gateway_watch, which produces all of its responses. The first error fails the
+ * stream. A client resumes after the last response that it has received, so it does not need the
+ * queued responses. */
 
 #include "services/gateway/grpc/stream.h"
 
@@ -16,10 +17,8 @@
 
 struct stream_request {
     struct frontend_task task;
-    struct nk_list link;
     struct gateway_request base;
     size_t charged_bytes;
-    bool has_finished;
 
     /* The response of a keep-alive, or NULL. */
     struct frontend_message *response;
@@ -30,8 +29,7 @@ struct etcd_call {
     struct frontend_stream stream;
     struct frontend_watch watch;
 
-    /* The requests whose results have not been passed to the stream, oldest first. */
-    struct nk_list requests;
+    /* The number of requests in progress. */
     size_t request_count;
 };
 
@@ -67,26 +65,18 @@ static void post_watch_response(struct gateway_watch *watch, struct nk_bytes pac
 
 /* ---- The stream ---- */
 
-/* Sends the results of the finished requests that have no earlier request in progress. */
 static void finish_request(struct frontend_task *task)
 {
     struct frontend_stream *stream = frontend_task_stream(task);
-    struct etcd_call *call = NK_CONTAINER_OF(stream, struct etcd_call, stream);
-    NK_CONTAINER_OF(task, struct stream_request, task)->has_finished = true;
-    NK_LIST_FOR_EACH_SAFE (struct stream_request, request, &call->requests, link) {
-        if (!request->has_finished) {
-            break;
-        }
-        if (request->base.err != NK_OK) {
-            frontend_stream_fail(stream, request->base.err, request->base.text);
-        } else if (request->response != NULL) {
-            frontend_stream_send(stream, request->response);
-        }
-        nk_charge_remove(&stream->call.frames.charge, request->charged_bytes);
-        nk_list_remove(&request->link);
-        call->request_count--;
-        nk_free(request);
+    struct stream_request *request = NK_CONTAINER_OF(task, struct stream_request, task);
+    if (request->base.err != NK_OK) {
+        frontend_stream_fail(stream, request->base.err, request->base.text);
+    } else if (request->response != NULL) {
+        frontend_stream_send(stream, request->response);
     }
+    nk_charge_remove(&stream->call.frames.charge, request->charged_bytes);
+    NK_CONTAINER_OF(stream, struct etcd_call, stream)->request_count--;
+    nk_free(request);
 }
 
 static void submit_request(struct frontend_stream *stream, struct nk_bytes message)
@@ -107,13 +97,11 @@ static void submit_request(struct frontend_stream *stream, struct nk_bytes messa
     request->base.caller.account = NULL;
     request->charged_bytes = GATEWAY_REQUEST_BYTES + GATEWAY_REQUEST_COPIES * message.size;
     nk_charge_add(&stream->call.frames.charge, request->charged_bytes);
-    nk_list_append(&call->requests, &request->link);
     call->request_count++;
     frontend_stream_submit(stream, &request->task, &request->base, finish_request);
 }
 
-/* The requests of a Watch stream depend on each other. Keep-alives run concurrently, because each
- * of them waits for a log entry. */
+/* The requests of a Watch stream depend on each other. Keep-alives are independent. */
 static bool can_submit_request(const struct frontend_stream *stream)
 {
     const struct etcd_call *call = (const struct etcd_call *)stream;
@@ -133,7 +121,6 @@ static void open_etcd_call(struct frontend_stream *stream, struct nk_bytes reque
 {
     (void)request;
     struct etcd_call *call = NK_CONTAINER_OF(stream, struct etcd_call, stream);
-    nk_list_init(&call->requests);
     stream->sends_metadata_first = true;
     if (is_watch(stream)) {
         call->watch.base.kind = GATEWAY_WATCH_ETCD;

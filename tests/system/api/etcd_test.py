@@ -1,6 +1,7 @@
 """Tests the parts of the etcd API in which a comparison with etcd says little: large requests and
 responses, flow control, credentials, failures and shutdown."""
 
+import concurrent.futures
 import json
 
 import grpc
@@ -86,12 +87,31 @@ class OneNode(harness.NodeTest, clients.Assertions):
                             start_revision=revision)
         self.assertEqual(stream.receive_events(1)[0].kv.key, b"past")
 
-    def test_a_revocation_returns_when_all_keys_are_deleted(self):
-        lease = self.client.call("LeaseGrant", TTL=600).ID
-        for batch in range(80):
+    def attach_keys(self, lease, batch_count):
+        for batch in range(batch_count):
             self.client.call("Txn", success=[
                 {"request_put": {"key": b"leased/%d/%d" % (batch, number), "lease": lease}}
                 for number in range(128)])
+
+    def test_a_revocation_does_not_delay_the_keep_alives_of_other_leases(self):
+        revoked, live = (self.client.call("LeaseGrant", TTL=600).ID for _ in range(2))
+        self.attach_keys(revoked, 400)
+        stream = self.client.open("LeaseKeepAlive")
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            revocation = pool.submit(self.client.call, "LeaseRevoke", ID=revoked)
+            while True:
+                stream.send(ID=revoked)
+                stream.send(ID=live)
+                first, second = stream.receive(), stream.receive()
+                if 0 in (first.TTL, second.TTL):
+                    break
+            revocation.result()
+        self.assertEqual([(first.ID, first.TTL), (second.ID, second.TTL)],
+                         [(live, 600), (revoked, 0)])
+
+    def test_a_revocation_returns_when_all_keys_are_deleted(self):
+        lease = self.client.call("LeaseGrant", TTL=600).ID
+        self.attach_keys(lease, 80)
         self.client.call("LeaseRevoke", ID=lease)
         self.assertEqual(self.client.call("Range", **prefix(b"leased"), count_only=True).count, 0)
 
