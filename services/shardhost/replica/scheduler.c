@@ -156,7 +156,9 @@ struct nk_bytes scheduler_keyspace_of(const struct request *request)
 
 struct tenant *scheduler_tenant_of(const struct request *request)
 {
-    return scheduler_tenant(request->replica->host, scheduler_keyspace_of(request));
+    return request->total != NULL
+               ? NK_CONTAINER_OF(request->total, struct tenant, started)
+               : scheduler_tenant(request->replica->host, scheduler_keyspace_of(request));
 }
 
 bool tenant_precedes(const struct tenant *tenant, const struct tenant *other)
