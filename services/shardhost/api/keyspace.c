@@ -130,7 +130,11 @@ static struct request build_step(struct replica *replica, const struct lease_key
     write_message step = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
     step.keyspace = nk_binary_of(nk_bytes_of(keyspace->state.name, keyspace->state.name_size));
     step.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_CONTINUE_DELETION;
-    step.continue_deletion = disk_pressure_deletion_space_bytes(replica);
+    step.continue_deletion = KV_DELETION_STEP(UNDECIDED);
+    if (keyspace->state.is_measured) {
+        step.continue_deletion = disk_pressure_admits_deletions(replica) ? KV_DELETION_STEP(ADMIT)
+                                                                         : KV_DELETION_STEP(REJECT);
+    }
     step.step_keys = replica->host->config->limits.step_keys;
     nk_buf_clear(packed);
     nk_pack(&step.base, packed);

@@ -18,7 +18,7 @@
 #define STATE_VERSION           7
 #define STATE_VERSION_KEYSPACES 8
 #define STATE_VERSION_DELETIONS 9
-#define DELETIONS_BYTES         ((size_t)16)
+#define DELETIONS_BYTES         ((size_t)24)
 #define KEYSPACES_BYTES         ((size_t)56)
 #define STATE_BYTES             ((size_t)120)
 #define SURVIVOR_BYTES          ((size_t)24)
@@ -46,6 +46,7 @@ static struct kv_keyspaces read_keyspaces(struct nk_reader *reader, uint8_t vers
     if (version == STATE_VERSION_DELETIONS) {
         keyspaces.deletion_count = nk_read_u64(reader);
         keyspaces.deletion_bytes = nk_read_u64(reader);
+        keyspaces.measured_bytes = nk_read_u64(reader);
     }
     return keyspaces;
 }
@@ -400,6 +401,7 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         image[0] = STATE_VERSION_DELETIONS;
         nk_put_u64(image + size, kv->keyspaces.deletion_count);
         nk_put_u64(image + size + 8, kv->keyspaces.deletion_bytes);
+        nk_put_u64(image + size + 16, kv->keyspaces.measured_bytes);
         size += DELETIONS_BYTES;
     }
     lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, size));

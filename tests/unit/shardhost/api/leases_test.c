@@ -5,6 +5,7 @@
 #include "common/service/version.h"
 #include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/copy_space.h"
 #include "tests/unit/shardhost/test_cluster.h"
 #include "tests/unit/shardhost/test_keyspace.h"
 
@@ -197,8 +198,6 @@ Test(shardhost_leases, a_renewal_after_the_decision_waits_for_the_revocation)
     test_host_close(&node);
 }
 
-/* The log has a revocation, a grant of the same ID, and a much later expiration of the first
- * lease, which also revokes the second one. */
 Test(shardhost_leases, a_renewal_is_not_served_again_until_a_large_revocation_has_ended)
 {
     struct test_host node;
@@ -228,6 +227,54 @@ Test(shardhost_leases, a_renewal_is_not_served_again_until_a_large_revocation_ha
     test_host_close(&node);
 }
 
+/* Creates a keyspace whose lease 1 needs about 1.4 MB for the events of its revocation. */
+static void fill_lease(struct test_host *node, const char *keyspace)
+{
+    static struct test_op ops[1000];
+    (void)await_response(node, send_to(node, keyspace, test_write_grant(1, 1000)));
+    for (size_t first = 0; first <= NK_KEYSPACE_READ_KEYS_MAX; first += NK_COUNT_OF(ops)) {
+        for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+            ops[i] = (struct test_op){
+                .put = test_keyspace_printf("%zu", first + i), .value = "v", .lease = 1};
+        }
+        uint64_t id = send_to(node, keyspace, test_write_txn(ops, NK_COUNT_OF(ops)));
+        run_for(node, 100);
+        cr_assert_eq(response_of(node, id)->error, 0);
+    }
+}
+
+static uint64_t revoke_in_steps(struct test_host *node, const char *keyspace)
+{
+    write_message *revocation = REVOKE(1);
+    revocation->step_keys = node->fake.config.limits.step_keys;
+    return send_to(node, keyspace, revocation);
+}
+
+Test(shardhost_leases, concurrent_revocations_do_not_count_on_the_same_disk_space)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    const char *names[] = {"a", "b"};
+    fill_lease(&node, names[0]);
+    fill_lease(&node, names[1]);
+    const struct host *host = replica_of(&node)->host;
+    sim_fs_limit_space(node.fake.fs, 100 * NK_MIB);
+    run_for(&node, 2000);
+    sim_fs_take_space(node.fake.fs, (uint64_t)copy_space_spare_bytes(host) +
+                                        disk_margin_bytes(&host->disk) - 2 * NK_MIB);
+    run_for(&node, 2000);
+    uint64_t ids[] = {revoke_in_steps(&node, names[0]), revoke_in_steps(&node, names[1])};
+    run_for(&node, 2000);
+    size_t rejected = response_of(&node, ids[1])->error == KEYSPACE_ERROR(NO_SPACE);
+    cr_assert_eq(response_of(&node, ids[rejected])->error, KEYSPACE_ERROR(NO_SPACE));
+    uint64_t alone = revoke_in_steps(&node, names[rejected]);
+    run_for(&node, 2000);
+    cr_expect_eq(response_of(&node, alone)->error, KEYSPACE_ERROR(NONE));
+    test_host_close(&node);
+}
+
+/* The log has a revocation, a grant of the same ID, and a much later expiration of the first
+ * lease, which also revokes the second one. */
 Test(shardhost_leases, a_late_expiration_does_not_revoke_an_acknowledged_renewal)
 {
     struct test_host node;

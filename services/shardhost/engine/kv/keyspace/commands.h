@@ -18,10 +18,10 @@ NK_MUST_CHECK enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const tx
 NK_MUST_CHECK enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease,
                                                  struct nk_bytes key, struct nk_bytes range_end);
 
-/* Continues the deletion in progress, if there is one. `space_bytes` is the available disk
- * space. */
-NK_MUST_CHECK enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan,
-                                                      uint64_t space_bytes);
+/* Continues the deletion in progress, if there is one. */
+NK_MUST_CHECK enum nk_err
+keyspace_plan_deletion_step(struct keyspace_plan *plan,
+                            Norikv__Internal__V1__KeyspaceDeletionStep step);
 
 /* ---- Leases (lease.c) ---- */
 

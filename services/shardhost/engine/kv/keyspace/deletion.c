@@ -170,11 +170,11 @@ static enum nk_err reject_deletion(struct keyspace_plan *plan)
     return NK_OK;
 }
 
-/* Performs one step. A deletion that has been measured remains in that phase if it does not fit
- * into `space_bytes`, unless any transaction could perform it. Such deletions are the way to free a
- * full disk. */
+/* Performs one step. A deletion that has been measured remains in that phase until the leader
+ * admits it, unless any transaction could perform it. Such deletions are the way to free a full
+ * disk. */
 static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_bounds *bounds,
-                                    uint64_t space_bytes)
+                                    bool is_admitted)
 {
     struct keyspace_deletion *deletion = &plan->view.meta.deletion;
     enum nk_err err = deletion->phase == KEYSPACE_MEASURING ? visit_keys(plan, bounds) : NK_OK;
@@ -184,7 +184,7 @@ static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_
         err = NK_OK;
     }
     if (deletion->phase == KEYSPACE_MEASURED &&
-        (deletion->bytes <= space_bytes || deletion->key_count <= NK_KEYSPACE_READ_KEYS_MAX)) {
+        (is_admitted || deletion->key_count <= NK_KEYSPACE_READ_KEYS_MAX)) {
         deletion->phase = KEYSPACE_DELETING;
     }
     if (deletion->phase == KEYSPACE_DELETING) {
@@ -210,7 +210,7 @@ enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease, st
     struct deletion_bounds bounds = {0};
     set_bound(&bounds.next, key);
     set_bound(&bounds.end, range_end);
-    enum nk_err err = advance_deletion(plan, &bounds, 0);
+    enum nk_err err = advance_deletion(plan, &bounds, false);
     if (err == NK_OK && keyspace_is_deleting(meta)) {
         write_bounds(plan, &bounds, true);
         plan->outcome.progress = KV_KEYSPACE_DELETION_STARTED;
@@ -219,7 +219,8 @@ enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease, st
     return err;
 }
 
-enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan, uint64_t space_bytes)
+enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan,
+                                        Norikv__Internal__V1__KeyspaceDeletionStep step)
 {
     struct keyspace_meta *meta = &plan->view.meta;
     if (!keyspace_is_deleting(meta)) {
@@ -229,8 +230,9 @@ enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan, uint64_t spa
     keyspace_table_key(&name, meta->id, KEYSPACE_DELETION);
     struct deletion_bounds bounds = {0};
     enum nk_err err = read_bounds(&plan->view, &name, &bounds);
-    err = err == NK_OK ? advance_deletion(plan, &bounds, space_bytes) : err;
-    if (err == NK_OK && meta->deletion.phase == KEYSPACE_MEASURED) {
+    err = err == NK_OK ? advance_deletion(plan, &bounds, step == KV_DELETION_STEP(ADMIT)) : err;
+    if (err == NK_OK && meta->deletion.phase == KEYSPACE_MEASURED &&
+        step == KV_DELETION_STEP(REJECT)) {
         err = reject_deletion(plan);
     }
     if (err == NK_OK && keyspace_is_deleting(meta)) {

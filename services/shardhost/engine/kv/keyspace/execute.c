@@ -93,16 +93,19 @@ static void assert_plan_is_complete(const struct keyspace_plan *plan, const writ
     }
 }
 
-static uint64_t reserved_bytes_of(const struct keyspace_meta *meta)
+static uint64_t bytes_in_phase(const struct keyspace_meta *meta, enum keyspace_deletion_phase phase)
 {
-    return meta->deletion.phase == KEYSPACE_DELETING ? meta->deletion.bytes : 0;
+    return meta->deletion.phase == phase ? meta->deletion.bytes : 0;
 }
 
 static void count_deletions(struct kv_keyspaces *shard, const struct keyspace_meta *before,
                             const struct keyspace_meta *after)
 {
     shard->deletion_count += (uint64_t)keyspace_is_deleting(after) - keyspace_is_deleting(before);
-    shard->deletion_bytes += reserved_bytes_of(after) - reserved_bytes_of(before);
+    shard->deletion_bytes +=
+        bytes_in_phase(after, KEYSPACE_DELETING) - bytes_in_phase(before, KEYSPACE_DELETING);
+    shard->measured_bytes +=
+        bytes_in_phase(after, KEYSPACE_MEASURED) - bytes_in_phase(before, KEYSPACE_MEASURED);
 }
 
 /* Stores the finished plan in the empty buffer `out`, as its batch, its results and its outcome.
@@ -286,6 +289,11 @@ uint64_t kv_deletion_count(const struct kv *kv)
 uint64_t kv_deletion_bytes(const struct kv *kv)
 {
     return kv->keyspaces.deletion_bytes;
+}
+
+uint64_t kv_measured_bytes(const struct kv *kv)
+{
+    return kv->keyspaces.measured_bytes;
 }
 
 uint64_t kv_keyspace_change_index(const struct kv *kv)

@@ -42,9 +42,11 @@ struct kv_keyspaces {
      * committed, so none of their keys appears older than the floor (keyspace_mod_revision). */
     uint64_t recovered_id;
 
-    /* The number of deletions in progress, and the disk space that is reserved for them. */
+    /* The number of deletions in progress, the disk space that is reserved for the admitted
+     * deletions, and the space that the deletions in the phase KEYSPACE_MEASURED request. */
     uint64_t deletion_count;
     uint64_t deletion_bytes;
+    uint64_t measured_bytes;
 };
 
 /* Returns whether the shard has ever stored a keyspace. */
@@ -78,6 +80,9 @@ int64_t kv_revision_floor(const struct kv *kv);
 /* The size of the records that the deletion of a key writes, apart from two copies of the key. */
 #define KV_DELETED_KEY_BYTES ((size_t)128)
 
+#define KV_DELETION_STEP(name)                                                                     \
+    NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__KEYSPACE_DELETION_STEP_##name
+
 /* What remains to be done for the request of a command that has been applied. */
 enum kv_keyspace_progress {
     KV_KEYSPACE_DONE,
@@ -94,6 +99,7 @@ enum kv_keyspace_progress {
 /* These functions return the fields of struct kv_keyspaces. */
 uint64_t kv_deletion_count(const struct kv *kv);
 uint64_t kv_deletion_bytes(const struct kv *kv);
+uint64_t kv_measured_bytes(const struct kv *kv);
 
 /* Adds the outcome of a deletion's last command to the response of its first one. Returns false if
  * a restore or a recovery has intervened, so that the response cannot be completed. */
@@ -120,8 +126,10 @@ struct kv_lease_report {
     int64_t compacted_revision;
     uint64_t bytes;
 
-    /* Whether a deletion is in progress, and the lease that it revokes, or 0. */
+    /* Whether a deletion is in progress, whether it awaits its admission, and the lease that it
+     * revokes, or 0. */
     bool is_deleting;
+    bool is_measured;
     int64_t revoked_lease;
 
     /* The lease, or 0. The TTL is 0 while the lease is being revoked, and -1 afterward. */

@@ -119,6 +119,7 @@ static struct kv_lease_report describe_keyspace(struct nk_bytes name,
                                      .compacted_revision = meta->compacted,
                                      .bytes = meta->bytes,
                                      .is_deleting = keyspace_is_deleting(meta),
+                                     .is_measured = meta->deletion.phase == KEYSPACE_MEASURED,
                                      .revoked_lease = meta->deletion.lease};
     NK_ASSERT(name.size <= sizeof report.name);
     memcpy(report.name, name.data, name.size);

@@ -1222,24 +1222,26 @@ static write_message *in_steps(write_message *request, uint32_t step_keys)
     return request;
 }
 
-static struct kv_result apply_step(uint32_t step_keys, uint64_t space_bytes)
+typedef Norikv__Internal__V1__KeyspaceDeletionStep step_kind;
+
+static struct kv_result apply_step(uint32_t step_keys, step_kind kind)
 {
     write_message *step = in_steps(COMMAND(CONTINUE_DELETION, 0), step_keys);
-    step->continue_deletion = space_bytes;
+    step->continue_deletion = kind;
     return apply_request(KV_OP_KEYSPACE, test_keyspace_pack(step));
 }
 
 /* Applies the remaining steps of a deletion, and returns the completed `response`. Calls
  * `between_steps` before each step, unless it is NULL. */
-static const char *finish_deletion(response_message *response, uint32_t step_keys,
-                                   uint64_t space_bytes, void (*between_steps)(void))
+static const char *finish_deletion(response_message *response, uint32_t step_keys, step_kind kind,
+                                   void (*between_steps)(void))
 {
     for (;;) {
         cr_assert_eq(kv_deletion_count(store.kv), 1);
         if (between_steps != NULL) {
             between_steps();
         }
-        struct kv_result result = apply_step(step_keys, space_bytes);
+        struct kv_result result = apply_step(step_keys, kind);
         if (result.keyspace_progress == KV_KEYSPACE_DELETION_ENDED) {
             cr_assert_eq(kv_deletion_count(store.kv) + kv_deletion_bytes(store.kv), 0);
             return kv_complete_deletion_response(result.keyspace, response)
@@ -1342,10 +1344,19 @@ KEYSPACE_TEST(a_deletion_that_does_not_fit_on_disk_changes_nothing)
     write_message *request = in_steps(WRITE({.remove = "n", .end = ""}), 500);
     uint64_t bytes =
         (NK_KEYSPACE_READ_KEYS_MAX + 1) * (KV_DELETED_KEY_BYTES + 2 * strlen("n00000"));
-    cr_expect_str_eq(finish_deletion(apply_write(request), 500, bytes - 1, NULL), "NO_SPACE");
-    cr_expect_eq(run_read(test_read_status())->status->keys, NK_KEYSPACE_READ_KEYS_MAX + 1);
     response_message *response = apply_write(request);
-    (void)apply_step(500, bytes);
+    (void)apply_step(500, KV_DELETION_STEP(UNDECIDED));
+    (void)apply_step(500, KV_DELETION_STEP(UNDECIDED));
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+    cr_expect_eq(kv_measured_bytes(store.kv), bytes);
+    cr_expect_eq(kv_deletion_bytes(store.kv), 0);
+    cr_expect_str_eq(finish_deletion(response, 500, KV_DELETION_STEP(REJECT), NULL), "NO_SPACE");
+    cr_expect_eq(run_read(test_read_status())->status->keys, NK_KEYSPACE_READ_KEYS_MAX + 1);
+    response = apply_write(request);
+    (void)apply_step(500, KV_DELETION_STEP(ADMIT));
+    cr_expect_eq(kv_measured_bytes(store.kv), 0);
     cr_expect_gt(kv_deletion_bytes(store.kv), bytes / 2);
     cr_expect_str_eq(finish_deletion(response, 500, 0, NULL), "13: -10001");
 }
