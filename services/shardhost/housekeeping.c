@@ -7,6 +7,7 @@
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lost_data.h"
 #include "services/shardhost/lifecycle/store_reset.h"
+#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/maintenance/compaction.h"
 #include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/maintenance/expiration.h"
@@ -90,10 +91,9 @@ static void update_size_metrics(struct host *host)
 
             /* The keys of the system shard are not counted. */
             if (replica->shard_id < host->total_shards) {
-                uint64_t count = kv_user_key_count(replica->kv, &shape);
-                keys += count;
+                keys += kv_user_key_count(replica->kv, &shape);
                 if (nk_health_row(host->context->health, replica->shard_id)->is_leader) {
-                    leader_keys += count;
+                    leader_keys += keyspace_review_total_keys(replica, &shape);
                     keyspace_count += replica->keyspaces.count;
                     keyspace_bytes += replica->keyspaces.bytes;
                     leader_data_bytes += shape.table_bytes + shape.memtable_bytes;

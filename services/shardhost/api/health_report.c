@@ -11,6 +11,7 @@
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/replica_move.h"
 #include "services/shardhost/control/stalled_copies.h"
+#include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/shard_condition.h"
@@ -293,7 +294,7 @@ static Norikv__Internal__V1__DataSize measure_leader_size(struct host *host)
             replica->metrics != NULL) {
             struct lsm_shape shape;
             lsm_get_shape(replica->db, &shape);
-            size.keys += kv_user_key_count(replica->kv, &shape);
+            size.keys += keyspace_review_total_keys(replica, &shape);
             size.bytes += shape.table_bytes + shape.memtable_bytes;
         }
     }

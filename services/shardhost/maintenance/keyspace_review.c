@@ -27,6 +27,9 @@ struct keyspace_review {
     struct kv_keyspace_review review;
     enum nk_err err;
 
+    /* The result of kv_added_keyspace_key_count for the snapshot. */
+    int64_t added_key_count;
+
     /* No review is due before this monotonic time. */
     uint64_t due_us;
 
@@ -99,6 +102,8 @@ static bool follow_review(struct replica *replica, const struct kv_keyspace_revi
     struct replica_keyspaces *state = &replica->keyspaces;
     state->count = review->keyspace_count;
     state->bytes = review->keyspace_bytes;
+    state->base_key_count =
+        (int64_t)review->key_count - replica->host->keyspace_review->added_key_count;
     state->history_due_ms = nk_min_u64(state->history_due_ms, review->history_due_ms);
     for (size_t i = 0; i < review->command_count; i++) {
         if (!expiration_may_propose(replica) ||
@@ -139,6 +144,13 @@ static void review_keyspaces_done(struct nk_job *job)
         replica_quarantine(replica, current->err, "reading keyspaces", lsm_last_fault(replica->db));
     }
     end_review(current);
+}
+
+uint64_t keyspace_review_total_keys(const struct replica *replica, const struct lsm_shape *shape)
+{
+    int64_t count = replica->keyspaces.base_key_count + kv_added_keyspace_key_count(replica->kv);
+    return kv_user_key_count(replica->kv, shape) +
+           (is_scheduled(replica) && count > 0 ? (uint64_t)count : 0);
 }
 
 bool keyspace_review_awaits_collection(const struct host *host)
@@ -201,6 +213,7 @@ static void start_review(struct replica *replica)
     work_queue_remove(replica, WORK_KEYSPACES);
     work_queue_add(replica, WORK_KEYSPACES);
     kv_reader_acquire(replica->kv, &current->reader);
+    current->added_key_count = kv_added_keyspace_key_count(replica->kv);
     replica_pin_tables(replica);
     job_counter_begin(&host->jobs);
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &current->job) != NK_OK) {

@@ -15,6 +15,9 @@ void keyspace_review_close(struct host *host);
  * has applied entries. */
 void keyspace_review_schedule(struct replica *replica);
 
+/* Estimates the number of a leader's native keys and keyspace keys. `shape` is that of its tree. */
+uint64_t keyspace_review_total_keys(const struct replica *replica, const struct lsm_shape *shape);
+
 /* Returns whether a local replica may have compacted history that has not been collected. */
 bool keyspace_review_awaits_collection(const struct host *host);
 

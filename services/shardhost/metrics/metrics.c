@@ -320,7 +320,8 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                       "Raft log is not included.",
                       &metrics->data_bytes);
     nk_registry_gauge(registry, "kv_leader_keys_estimated",
-                      "Estimated number of keys in the shards that this process leads.",
+                      "Estimated number of keys in the shards that this process leads, including "
+                      "those of etcd keyspaces.",
                       &metrics->leader_keys);
     nk_registry_gauge(registry, "kv_leader_keyspaces",
                       "Number of etcd keyspaces in the shards that this process leads. The value "

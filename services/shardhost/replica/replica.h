@@ -170,6 +170,9 @@ struct replica_keyspaces {
     /* The number and the total size of the keyspaces at the last review. */
     uint64_t count;
     uint64_t bytes;
+
+    /* The number of keys at the last review, minus kv_added_keyspace_key_count at that time. */
+    int64_t base_key_count;
 };
 
 /* The state of lease_table.c. */

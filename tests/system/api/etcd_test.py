@@ -231,6 +231,23 @@ class Failures(clients.Assertions):
         self.expect_status("OUT_OF_RANGE", "has been compacted", new.call, method="Range",
                            key=b"k/1", revision=before.header.revision)
 
+    def test_the_totals_of_the_cluster_include_keyspaces(self):
+        node = harness.Node(harness.make_directory("totals"), "--total-shards", "2")
+        self.addCleanup(node.kill)
+        client = etcd.Client(self, node.start().rpc_address)
+
+        def expect_keys(count):
+            harness.wait_for(lambda: f"keys    about {count}\n" in node.ctl("status").stdout,
+                             f"{count} keys")
+        for number in range(30):
+            client.call("Put", key=b"%d/%d" % (number % 3, number))
+        expect_keys(30)
+        client.call("DeleteRange", **prefix(b"0"))
+        expect_keys(20)
+        self.assertEqual(node.stop(), 0)
+        node.start()
+        expect_keys(20)
+
     def test_a_shutdown_ends_streams_so_that_clients_reconnect(self):
         node = harness.Node(harness.make_directory("shutdown"), "--total-shards", "1")
         self.addCleanup(node.kill)

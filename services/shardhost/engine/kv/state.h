@@ -52,6 +52,9 @@ struct kv {
     bool has_compacted;
     bool has_discarded;
 
+    /* See kv_added_keyspace_key_count. */
+    int64_t added_keyspace_key_count;
+
     /* The ID of the local replica. */
     uint64_t replica;
 

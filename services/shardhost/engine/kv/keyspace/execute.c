@@ -129,6 +129,8 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
                                !plan.view.has_record);
         }
         plan.outcome.meta = plan.view.meta;
+        plan.outcome.added_key_count =
+            request->copy_id == 0 ? (int64_t)(plan.view.meta.key_count - before.key_count) : 0;
         plan.outcome.work = plan.view.work;
         plan.outcome.result_count = plan.results.size / sizeof(struct keyspace_result);
         nk_buf_deinit(out);
@@ -226,6 +228,7 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     kv->has_compacted |= request->command_case == KEYSPACE_COMMAND(COMPACT) &&
                          outcome->error == KEYSPACE_ERROR(NONE);
     kv->has_discarded |= outcome->has_discarded;
+    kv->added_keyspace_key_count += outcome->added_key_count;
     kv->expire_max_ms = nk_max_u64(kv->expire_max_ms, outcome->lease.deadline_ms);
     keyspace_report_leases(kv, version, outcome, batch);
     result->keyspace = outcome;
@@ -313,6 +316,11 @@ bool kv_take_compaction(struct kv *kv)
     bool has_compacted = kv->has_compacted;
     kv->has_compacted = false;
     return has_compacted;
+}
+
+int64_t kv_added_keyspace_key_count(const struct kv *kv)
+{
+    return kv->added_keyspace_key_count;
 }
 
 bool kv_take_discard(struct kv *kv)

@@ -69,6 +69,10 @@ uint64_t kv_take_changed_keyspaces(struct kv *kv);
 /* Returns whether the history of a keyspace has been compacted since the previous call. */
 bool kv_take_compaction(struct kv *kv);
 
+/* Returns the net number of keys that commands other than imports have added to the keyspaces since
+ * the state machine was opened. */
+int64_t kv_added_keyspace_key_count(const struct kv *kv);
+
 /* Returns whether a keyspace or a copy has been discarded since the previous call. */
 bool kv_take_discard(struct kv *kv);
 
@@ -225,9 +229,10 @@ struct kv_keyspace_review {
     /* The earliest time at which history needs a command, or UINT64_MAX. */
     uint64_t history_due_ms;
 
-    /* The number of keyspaces, and the sum of their sizes. */
+    /* The number of keyspaces, and the sums of their sizes and their numbers of keys. */
     uint64_t keyspace_count;
     uint64_t keyspace_bytes;
+    uint64_t key_count;
 };
 
 /* Reviews all keyspaces of a snapshot. Blocks on disk I/O, and may be called on any thread. */

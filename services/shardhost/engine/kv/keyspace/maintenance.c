@@ -70,6 +70,7 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
     const struct keyspace_meta *meta = &view->meta;
     review->keyspace_count++;
     review->keyspace_bytes += meta->bytes;
+    review->key_count += keyspace_published_key_count(meta);
     if (keyspace_is_deleting(meta)) {
         /* Any command would be postponed, so the review is repeated soon. */
         review->history_due_ms =

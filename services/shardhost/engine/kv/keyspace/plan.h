@@ -37,6 +37,9 @@ struct keyspace_outcome {
     /* Set if the command has marked an ID as garbage. */
     bool has_discarded;
 
+    /* The change in the number of the keyspace's keys. It is 0 for the commands of an import. */
+    int64_t added_key_count;
+
     /* The last lease that was written, or zeros. */
     struct keyspace_lease lease;
 
