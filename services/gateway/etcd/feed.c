@@ -2,19 +2,21 @@
 
 #include "proto/wire.h"
 
-/* The field number of WatchResponse.events. */
-#define FIELD_EVENTS      11
+/* The field numbers of WatchResponse.events, Event.kv and KeyValue.mod_revision. */
+#define FIELD_EVENTS       11
+#define FIELD_KV           2
+#define FIELD_MOD_REVISION 3
 
 /* The limit on the number of events in one response times the number of watches. Every event may
  * match every watch, and the limit keeps the event loop from stalling for more than about 30 ms. */
-#define MATCHES_MAX       ((size_t)1 << 21)
+#define MATCHES_MAX        ((size_t)1 << 21)
 
 /* The limit on the events that a feed copies for all of its watches before it sends them, which
  * takes about as long. No further revision is started after half of it, and the watches that a
  * single revision takes beyond it read that revision again with their own streams. */
-#define COPIED_BYTES_MAX  ((size_t)(16 * NK_MIB))
+#define COPIED_BYTES_MAX   ((size_t)(16 * NK_MIB))
 
-#define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
+#define ARENA_CHUNK_BYTES  ((size_t)(16 * NK_KIB))
 
 /* ---- Responses ---- */
 
@@ -92,15 +94,50 @@ static size_t fragment_bytes_of(struct nk_bytes events)
     return size;
 }
 
-/* Sends the collected events, and returns their size. If their last revision is incomplete, the
- * last fragment is not sent. */
-static size_t send_events(struct etcd_watch *watch, etcd_header header, bool is_complete)
+/* Returns a field of a message that this file has packed, or zeros if the field is absent. */
+static struct wire_field find_field(struct nk_bytes message, uint32_t number)
 {
-    header.revision = watch->collected_revision;
+    struct wire_field field;
+    for (size_t position = 0; wire_next(message, &position, &field) == NK_OK;) {
+        if (field.number == number) {
+            return field;
+        }
+    }
+    return (struct wire_field){0};
+}
+
+/* Returns the size of the first revisions that fit into `bytes_max`, or else of the first revision.
+ * Stores the last of these revisions in *revision. */
+static size_t batch_bytes_of(struct nk_bytes events, size_t bytes_max, int64_t *revision)
+{
+    size_t size = 0;
+    int64_t previous = 0;
+    struct wire_field event;
+    for (size_t start = 0, end = 0; wire_next(events, &end, &event) == NK_OK; start = end) {
+        int64_t current =
+            (int64_t)find_field(find_field(event.bytes, FIELD_KV).bytes, FIELD_MOD_REVISION).value;
+        if (start > 0 && current != previous) {
+            size = start;
+            *revision = previous;
+        }
+        if (size > 0 && end > bytes_max) {
+            return size;
+        }
+        previous = current;
+    }
+    *revision = previous;
+    return events.size;
+}
+
+/* Sends events, and returns their size. If their last revision is incomplete, the last fragment is
+ * not sent. */
+static size_t send_batch(struct etcd_watch *watch, etcd_header header, struct nk_bytes events,
+                         bool is_complete)
+{
     etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
     response.header = &header;
     response.watch_id = watch->id;
-    struct nk_bytes rest = nk_buf_bytes(&watch->events);
+    struct nk_bytes rest = events;
     while (rest.size > 0) {
         size_t size = watch->allows_fragments ? fragment_bytes_of(rest) : rest.size;
         NK_ASSERT(size > 0);
@@ -112,19 +149,31 @@ static size_t send_events(struct etcd_watch *watch, etcd_header header, bool is_
         rest = nk_bytes_of(rest.data + size, rest.size - size);
         watch->is_active = true;
     }
-    return watch->events.size - rest.size;
+    return events.size - rest.size;
 }
 
 /* Sends the first fragments of an incomplete revision, so that its size does not matter. The watch
  * must be the oversized one, which never has to read the revision again. */
 static void send_fragments(struct etcd_watch *watch, etcd_header header)
 {
-    size_t size = send_events(watch, header, false);
+    header.revision = watch->collected_revision;
+    size_t size = send_batch(watch, header, nk_buf_bytes(&watch->events), false);
     if (size > 0) {
         watch->events.size -= size;
         memmove(watch->events.data, watch->events.data + size, watch->events.size);
         watch->stream->collected_bytes -= size;
         watch->complete_bytes = 0;
+    }
+}
+
+static void send_events(struct etcd_watch *watch, etcd_header header)
+{
+    size_t bytes_max = watch->stream->base->batch_bytes_max;
+    for (struct nk_bytes rest = nk_buf_bytes(&watch->events); rest.size > 0;) {
+        header.revision = watch->collected_revision;
+        size_t size = bytes_max > 0 ? batch_bytes_of(rest, bytes_max, &header.revision) : rest.size;
+        (void)send_batch(watch, header, nk_bytes_of(rest.data, size), true);
+        rest = nk_bytes_of(rest.data + size, rest.size - size);
     }
 }
 
@@ -278,7 +327,7 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
         return;
     }
     NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->matched, matched_link) {
-        (void)send_events(watch, header, true);
+        send_events(watch, header);
         clear_events(watch);
         if (watch->is_falling_behind) {
             etcd_watch_move(watch, NULL);

@@ -16,6 +16,11 @@
 
 #include "services/gateway/http/call.h"
 
+/* Some clients parse each HTTP chunk of a watch as JSON, and libmicrohttpd divides a chunk that
+ * exceeds its buffer, which has at least 7 KiB. JSON is up to six times as large as the packed
+ * events. */
+#define WATCH_BATCH_BYTES_MAX ((size_t)NK_KIB)
+
 struct response {
     struct nk_list link;
     struct nk_buf packed;
@@ -310,6 +315,7 @@ static void open_watch(struct etcd_call *call, struct nk_http_exchange *exchange
     call->watch.kind = GATEWAY_WATCH_ETCD;
     call->watch.caller = call->caller;
     call->watch.requires_leader = nk_bytes_equal(has_leader, nk_bytes_of_string("true"));
+    call->watch.batch_bytes_max = WATCH_BATCH_BYTES_MAX;
     call->watch.changed = handle_watch_changed;
     call->watch.closed = handle_watch_closed;
     atomic_fetch_add(&call->ref_count, 1);

@@ -232,6 +232,10 @@ struct gateway_watch {
     /* For an etcd stream, whether it fails when the shard has had no leader for a while. */
     bool requires_leader;
 
+    /* For an etcd stream, the size of the packed events above which a response contains only one
+     * revision, or 0 for no limit. */
+    size_t batch_bytes_max;
+
     /* For a cluster watch, the last epoch that the subscriber has seen, or 0. The gateway updates
      * it. */
     uint64_t epoch;
