@@ -584,6 +584,9 @@ static void finish_status(struct call *call, const keyspace_response *result)
     Etcdserverpb__StatusResponse response = ETCD_PB(STATUS_RESPONSE__INIT);
     response.header = &header;
     response.version = etcd_string(ETCD_API_VERSION);
+    response.storageversion = etcd_string(ETCD_CLUSTER_VERSION);
+    response.downgradeinfo = &(Etcdserverpb__DowngradeInfo)ETCD_PB(DOWNGRADE_INFO__INIT);
+    response.dbsizequota = (int64_t)nk_min_u64(call->tenant.quota_bytes, INT64_MAX);
     response.dbsize = response.dbsizeinuse = (int64_t)result->bytes;
     response.raftindex = response.raftappliedindex = result->status->applied_index;
     response.raftterm = result->raft_term;

@@ -92,7 +92,7 @@ static const struct {
     {"/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer", "use norikvctl transfer"},
     {"/v3lockpb.", "lock", "use the locks of the client library, or etcdctl lock"},
     {"/v3electionpb.", "election/", "use the elections of the client library, or etcdctl elect"},
-    {"/etcdserverpb.", "", "NoriKV serves version 3.5 of the KV, Watch and Lease services"},
+    {"/etcdserverpb.", "", "NoriKV serves version 3.6 of the KV, Watch and Lease services"},
 };
 
 const char *etcd_alternative_to(struct nk_bytes path)

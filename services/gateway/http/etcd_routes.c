@@ -161,5 +161,6 @@ void http_etcd_respond_version(struct nk_http_exchange *exchange)
 {
     respond_with_json(exchange, 200,
                       nk_bytes_of_string("{\"etcdserver\":\"" ETCD_API_VERSION
-                                         "\",\"etcdcluster\":\"" ETCD_CLUSTER_VERSION "\"}\n"));
+                                         "\",\"etcdcluster\":\"" ETCD_CLUSTER_VERSION
+                                         "\",\"storage\":\"" ETCD_CLUSTER_VERSION "\"}\n"));
 }

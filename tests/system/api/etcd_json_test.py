@@ -125,8 +125,8 @@ class Comparison(harness.NodeTest):
     def test_responses_errors_and_streams_equal_those_of_etcd(self):
         servers = [etcd.JsonClient(self, address)
                    for address in (self.node.http_address(), etcd.start_server(self, "etcd"))]
-        self.assertEqual(*(server.call("/version", {}, method="GET")[1]["etcdserver"]
-                           for server in servers))
+        self.assertEqual(servers[0].call("/version", {}, method="GET"),
+                         [200, {"etcdserver": "3.6.5", "etcdcluster": "3.6.0", "storage": "3.6.0"}])
         for request in REQUESTS:
             with self.subTest(str(request)[:200]):
                 self.assertEqual(*(normalized(server.call(*request)) for server in servers))
@@ -169,7 +169,7 @@ class OneNode(harness.NodeTest):
         for route, command in (("cluster/member/add", "norikvctl nodes"),
                                ("auth/user/add", "norikvctl user"),
                                ("maintenance/snapshot", "norikvctl backup create"),
-                               ("lock/lock", "etcdctl lock"), ("unknown", "version 3.5")):
+                               ("lock/lock", "etcdctl lock"), ("unknown", "version 3.6")):
             status, body = self.client.call(f"/v3/{route}", {})
             self.assertEqual((status, body["code"]), (501, 12))
             self.assertIn(command, body["error"])
@@ -224,6 +224,26 @@ class OneNode(harness.NodeTest):
         self.assertEqual([event["kv"]["mod_revision"] for event in events], revisions)
         stream.disconnect()
         harness.wait_for(lambda: self.metric("gateway_etcd_watches") == 0, "the watch to end")
+
+    def test_each_chunk_of_a_watch_is_a_response_with_whole_revisions(self):
+        puts = [{"request_put": key(f"chunks/{number}")} for number in range(70)]
+        sizes = {}
+        for size in (1, 1, 70, 2, 1, 70, 70, *[10] * 50, 1):
+            _, body = self.client.call("/v3/kv/txn", {"success": puts[:size]})
+            sizes[body["header"]["revision"]] = size
+        stream = self.client.open(
+            "/v3/watch", {"create_request": prefix("chunks", start_revision=next(iter(sizes)))})
+        while sizes:
+            result = json.loads(stream.fp.read(int(stream.fp.readline(), 16) + 2))["result"]
+            revisions = [event["kv"]["mod_revision"] for event in result.get("events", ())]
+            for revision in set(revisions):
+                self.assertEqual(revisions.count(revision), sizes.pop(revision))
+            self.assertTrue(result.get("created") or result["header"]["revision"] == revisions[-1])
+        stream.disconnect()
+
+    def test_the_status_has_the_fields_of_etcd_3_6(self):
+        _, body = self.client.call("/v3/maintenance/status")
+        self.assertEqual((body["storageVersion"], body["downgradeInfo"]), ("3.6.0", {}))
 
     def test_a_lease_lists_its_keys(self):
         lease = self.client.call("/v3/lease/grant", {"TTL": 600})[1]["ID"]
