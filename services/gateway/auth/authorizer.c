@@ -486,8 +486,7 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
 {
     enum user_check user_check = atomic_load(&authorizer->user_check);
     if (user_check == USER_CHECK_FAILED && check->permission != GATEWAY_PERMISSION_VIEW) {
-        nk_text_add(text, "NOT_LEADER: the cluster has users, but this node has no "
-                          "cluster.secret_file; restart all nodes with a secret");
+        nk_text_add(text, GATEWAY_NO_SECRET_TEXT);
         return NK_UNAVAILABLE;
     }
     if (awaits_user_check(user_check, check->permission)) {

@@ -1,6 +1,7 @@
 #include "services/gateway/etcd/errors.h"
 
 #define NO_SPACE ETCD_ERROR(NK_NO_SPACE, "etcdserver: mvcc: database space exceeded")
+#define STOPPED  ETCD_ERROR(NK_UNAVAILABLE, "etcdserver: server stopped")
 
 struct etcd_error etcd_error_of_response(const keyspace_response *response)
 {
@@ -51,12 +52,20 @@ struct etcd_error etcd_error_for_client(struct etcd_error error,
     switch (error.err) {
     case NK_NOT_LEADER:
     case NK_NO_QUORUM:
+    case NK_QUARANTINED:
+    case NK_RESTORING:
+    case NK_AWAITING_RESTORE:
         return ETCD_NO_LEADER;
+    case NK_UNAVAILABLE:
+        /* A missing secret keeps its explanation, because no retry can succeed. */
+        return strcmp(error.text, GATEWAY_NO_SECRET_TEXT) == 0         ? error
+               : strstr(error.text, GATEWAY_NOT_EXECUTED_TEXT) != NULL ? STOPPED
+                                                                       : ETCD_NO_LEADER;
     case NK_TIMEOUT:
     case NK_EXPIRED:
         return ETCD_ERROR(NK_UNAVAILABLE, "etcdserver: request timed out");
     case NK_INTERRUPTED:
-        return ETCD_ERROR(NK_UNAVAILABLE, "etcdserver: server stopped");
+        return STOPPED;
     case NK_BUSY:
         return ETCD_OVERLOADED;
     case NK_NO_SPACE:
@@ -69,7 +78,7 @@ struct etcd_error etcd_error_for_client(struct etcd_error error,
         return caller->token[0] != '\0'
                    ? ETCD_ERROR(NK_UNAUTHENTICATED, "etcdserver: invalid auth token")
                : caller->certificate_name[0] != '\0'
-                   ? error
+                   ? ETCD_ERROR(NK_UNAUTHENTICATED, "etcdserver: user name not found")
                    : ETCD_ERROR(NK_INVALID, "etcdserver: user name is empty");
     default:
         /* etcd reports a message that it cannot decode as INTERNAL. */

@@ -488,8 +488,8 @@ static void reauthorize_call(struct gateway *gateway, struct frontend_call *call
         }
     } else if (err != NK_UNAVAILABLE) {
         call->state = FRONTEND_CALL_REVOKED;
-        if (call->revoked != NULL) {
-            call->revoked(call, err, memory);
+        if (call->drain != NULL) {
+            call->drain(call, err, memory);
         }
     }
 }
@@ -498,6 +498,15 @@ void frontend_check_calls(struct frontend_worker *worker, uint64_t now_us)
 {
     NK_LIST_FOR_EACH (struct frontend_call, call, &worker->calls, link) {
         check_call(call, now_us);
+    }
+}
+
+void frontend_stop_etcd_streams(struct frontend_worker *worker)
+{
+    NK_LIST_FOR_EACH (struct frontend_call, call, &worker->calls, link) {
+        if (call->method->is_etcd && call->drain != NULL) {
+            call->drain(call, NK_INTERRUPTED, GATEWAY_STOPPING_TEXT);
+        }
     }
 }
 

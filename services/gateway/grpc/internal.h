@@ -238,7 +238,7 @@ enum frontend_call_state {
     FRONTEND_CALL_CANCELED,
 };
 
-/* The state that all kinds of calls have. A handler may use the fields up to `revoked`. */
+/* The state that all kinds of calls have. A handler may use the fields up to `drain`. */
 struct frontend_call {
     struct frontend_worker *worker;
     const struct frontend_method *method;
@@ -265,8 +265,8 @@ struct frontend_call {
     /* Set once the call may have changed data, after which it must not fail as an overload. */
     bool may_have_effect;
 
-    /* If this is not NULL, it is called when the credentials have been revoked. */
-    void (*revoked)(struct frontend_call *call, enum nk_err err, const char *text);
+    /* If this is not NULL, it ends the call with a status after its pending responses. */
+    void (*drain)(struct frontend_call *call, enum nk_err err, const char *text);
 
     /* The remaining fields are private to call.c. */
     struct frontend_endpoint *endpoint;
@@ -326,6 +326,9 @@ void frontend_cancel_reclaimed_calls(struct frontend_worker *worker);
 /* Reports stalled calls to the budget, and cancels the revoked calls that have not ended by
  * themselves. Call it every NK_BRIDGE_CHECK_US. */
 void frontend_check_calls(struct frontend_worker *worker, uint64_t now_us);
+
+/* Ends the open streams of the etcd API with etcd's error for a shutdown. */
+void frontend_stop_etcd_streams(struct frontend_worker *worker);
 
 /* Revokes the connections and calls whose credentials are no longer valid. */
 void frontend_reauthorize_calls(struct frontend_worker *worker);

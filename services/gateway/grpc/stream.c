@@ -258,7 +258,7 @@ void frontend_stream_fail(struct frontend_stream *stream, enum nk_err err, const
     }
 }
 
-static void drain_revoked_stream(struct frontend_call *call, enum nk_err err, const char *text)
+static void drain_call(struct frontend_call *call, enum nk_err err, const char *text)
 {
     frontend_stream_drain(NK_CONTAINER_OF(call, struct frontend_stream, call), err, text);
 }
@@ -397,7 +397,7 @@ void frontend_stream_start(struct frontend_call *call)
     nk_list_init(&stream->ready);
     nk_list_init(&stream->tasks);
     nk_list_init(&stream->changed_link);
-    call->revoked = drain_revoked_stream;
+    call->drain = drain_call;
     gateway_caller_forget_proof(&call->caller);
     frontend_receive_close(call->grpc, &stream->canceled, &stream->closed_tag);
     if (stream->ops->open != NULL) {

@@ -212,6 +212,7 @@ static uint64_t advance_shutdown(struct frontend_worker *worker, uint64_t now_us
         break;
     case FRONTEND_WORKER_DRAINING:
         if (atomic_load(&frontend->closing)) {
+            frontend_stop_etcd_streams(worker);
             enter_state(worker, FRONTEND_WORKER_SENDING_LAST_RESPONSES,
                         now_us + LAST_RESPONSE_TIMEOUT_US);
         }

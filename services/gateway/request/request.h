@@ -36,7 +36,13 @@
 /* The status message of a write that the gateway has canceled, and of work during a shutdown. */
 #define GATEWAY_CANCELED_WRITE_TEXT                                                                \
     "COMMIT_TIMEOUT: the gateway canceled the call; the request may have been applied"
-#define GATEWAY_STOPPING_TEXT "the gateway is shutting down; use another gateway"
+#define GATEWAY_NOT_EXECUTED_TEXT "the gateway is shutting down; the request was not executed"
+#define GATEWAY_STOPPING_TEXT     "the gateway is shutting down; use another gateway"
+
+/* The status message of a gateway that cannot authenticate the cluster's users. */
+#define GATEWAY_NO_SECRET_TEXT                                                                     \
+    "NOT_LEADER: the cluster has users, but this node has no cluster.secret_file; restart all "    \
+    "nodes with a secret"
 
 enum gateway_credential_kind {
     GATEWAY_CREDENTIAL_UNVERIFIED = 0,

@@ -121,7 +121,7 @@ static const char link_lost_text[] =
 static const char no_quorum_text[] =
     "a majority of the replicas of the key's shard cannot be reached; the request was not executed";
 static const char unreachable_text[] = "the shardhost cannot be reached";
-static const char stopping_text[] = "the gateway is shutting down; the request was not executed";
+static const char stopping_text[] = GATEWAY_NOT_EXECUTED_TEXT;
 
 static struct gateway_entry *entry_of(struct nk_rpc_request *request)
 {

@@ -258,7 +258,7 @@ class Failures(clients.Assertions):
         self.assertEqual((watch.receive().created, renewals.receive().ID), (True, 1))
         self.assertEqual(node.stop(), 0)
         for stream in (watch, renewals):
-            self.expect_status("UNAVAILABLE", "", stream.receive)
+            self.expect_status("UNAVAILABLE", "etcdserver: server stopped", stream.receive)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 
 #include <criterion/criterion.h>
 
+#include "services/gateway/request/status.h"
 #include "tests/unit/gateway/etcd/rig.h"
 
 static struct etcd_rig rig;
@@ -105,6 +106,19 @@ static void expect_error(enum nk_err err, const char *text)
     cr_expect_eq(error.err, err);
     cr_expect_not_null(strstr(error.text, text), "%s", error.text);
     cr_expect_eq(rig.request_count, 0);
+}
+
+Test(etcd_calls, every_kind_of_unavailability_has_a_message_of_etcd)
+{
+    static const enum nk_err errors[] = {NK_UNAVAILABLE, NK_QUARANTINED, NK_RESTORING,
+                                         NK_AWAITING_RESTORE};
+    for (size_t i = 0; i < NK_COUNT_OF(errors); i++) {
+        gateway_request_set_error(&call.request, errors[i], "the reason");
+        call.is_done = true;
+        expect_error(NK_UNAVAILABLE, "etcdserver: no leader");
+    }
+    gateway_dispatcher_reject_stopping(&call.request);
+    expect_error(NK_UNAVAILABLE, "etcdserver: server stopped");
 }
 
 Test(etcd_calls, reads_further_pages_at_the_position_of_the_first)
