@@ -37,6 +37,9 @@
 /* A step of a TLS handshake can take milliseconds, so each tick starts steps only for this long. */
 #define HANDSHAKE_SLICE_US  NK_US_PER_MS
 
+/* The start of the HTTP/2 preface. RFC 9113, section 3.4, reserves this method. */
+#define HTTP2_METHOD        "PRI "
+
 /* A socket, whose descriptor is -1 while it is not open, and the data that it has not accepted. */
 struct peer_socket {
     struct nk_poller_socket base;
@@ -59,7 +62,8 @@ struct connection {
     /* NULL without TLS. */
     struct nk_tls_stream *tls;
 
-    /* The plaintext that the protocol has not consumed yet. */
+    /* The plaintext that the protocol has not consumed yet, or that precedes the choice of the
+     * protocol. */
     struct nk_buf input;
 
     /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread` and in a queue. */
@@ -246,6 +250,16 @@ static bool has_received_close_notify(const struct connection *connection)
     return connection->tls != NULL && nk_tls_stream_has_ended(connection->tls);
 }
 
+/* Returns whether `input` can be passed on without reading more. Before that, it may be too short
+ * to identify the protocol. */
+static bool has_input(const struct connection *connection)
+{
+    const struct nk_bytes method = nk_bytes_of_string(HTTP2_METHOD);
+    const struct nk_bytes input = nk_buf_bytes(&connection->input);
+    return input.size > 0 && (connection->is_attached || input.size >= method.size ||
+                              !nk_bytes_starts_with(method, input));
+}
+
 static void enqueue_connection(struct connection *connection)
 {
     struct nk_bridge *bridge = connection->bridge;
@@ -350,10 +364,12 @@ static void send_ciphertext(struct connection *connection)
     (void)send_data(&connection->client, nk_buf_bytes(&connection->bridge->ciphertext));
 }
 
-/* Ends the output of a connection, and closes the client's socket once the kernel has sent it. */
+/* Ends the output of a connection, and closes the client's socket once the kernel has sent it. Only
+ * HTTP/1.0 needs close_notify to distinguish the end of a response from a truncation. */
 static void flush_client(struct connection *connection)
 {
-    if (connection->tls != NULL && !connection->is_flushing) {
+    if (connection->tls != NULL && !connection->is_flushing &&
+        connection->bridge->options.protocol->tls_protocol == NK_TLS_HTTP1) {
         nk_buf_clear(&connection->bridge->ciphertext);
         nk_tls_stream_end(connection->tls, &connection->bridge->ciphertext);
         send_ciphertext(connection);
@@ -385,7 +401,7 @@ static void update_connection(struct connection *connection)
     if (connection->is_attached && !is_blocked(&connection->client) && protocol->drained != NULL) {
         protocol->drained(&connection->base);
     }
-    if (connection->input.size > 0 || has_received_close_notify(connection)) {
+    if (has_input(connection) || has_received_close_notify(connection)) {
         enqueue_connection(connection);
     }
     connection->base.is_blocked = is_blocked(&connection->client);
@@ -400,7 +416,10 @@ static void send_to_client(struct connection *connection, struct nk_bytes bytes)
     struct nk_bridge *bridge = connection->bridge;
     if (connection->tls != NULL) {
         nk_buf_clear(&bridge->ciphertext);
-        if (nk_tls_stream_send(connection->tls, bytes, &bridge->ciphertext) != NK_OK) {
+        enum nk_err err = nk_tls_stream_send(connection->tls, bytes, &bridge->ciphertext);
+        if (err == NK_DENIED) {
+            reject_client(connection, NK_AUDIT_TLS, NK_TLS_EXPIRED_TEXT);
+        } else if (err != NK_OK) {
             close_client(connection);
         }
         bytes = nk_buf_bytes(&bridge->ciphertext);
@@ -536,10 +555,92 @@ static void read_client(struct connection *connection)
     if (connection->tls != NULL) {
         bytes = decrypt_input(connection, bytes);
     }
-    if (bytes.size > 0) {
+    if (!connection->is_attached) {
+        nk_buf_append(&connection->input, bytes);
+    } else if (bytes.size > 0) {
         forward_input(connection, bytes);
     }
 }
+
+/* ---- The choice of the protocol ---- */
+
+void nk_bridge_switch_init(struct nk_bridge_switch *servers)
+{
+    *servers = (struct nk_bridge_switch){0};
+    nk_mutex_init(&servers->lock);
+}
+
+void nk_bridge_switch_deinit(struct nk_bridge_switch *servers)
+{
+    nk_mutex_deinit(&servers->lock);
+}
+
+void nk_bridge_switch_set(struct nk_bridge_switch *servers, enum nk_tls_protocol protocol,
+                          nk_bridge_selector *select_bridge, void *ctx)
+{
+    if (servers != NULL) {
+        nk_mutex_lock(&servers->lock);
+        servers->servers[protocol].select_bridge = select_bridge;
+        servers->servers[protocol].ctx = ctx;
+        nk_mutex_unlock(&servers->lock);
+    }
+}
+
+/* Returns the protocol of a connection's first plaintext. Input that starts with neither the
+ * preface nor a method, such as a TLS handshake, remains with the server of the port. */
+static enum nk_tls_protocol detect_protocol(const struct connection *connection)
+{
+    const struct nk_bytes input = nk_buf_bytes(&connection->input);
+    if (nk_bytes_starts_with(input, nk_bytes_of_string(HTTP2_METHOD))) {
+        return NK_TLS_HTTP2;
+    }
+    return input.data[0] >= 'A' && input.data[0] <= 'Z'
+               ? NK_TLS_HTTP1
+               : connection->bridge->options.protocol->tls_protocol;
+}
+
+/* Passes a connection to the thread of a bridge, which owns it from then on. */
+static void add_connection(struct nk_bridge *bridge, struct connection *connection)
+{
+    connection->bridge = bridge;
+    atomic_fetch_add(&bridge->connection_count, 1);
+    if (nk_mpsc_push(&bridge->added, &connection->added_node)) {
+        nk_poller_wake(bridge->options.poller);
+    }
+}
+
+/* Moves a connection that has not been attached to the server of `protocol`, whose bridge opens a
+ * new account for it. Closes the connection if that is not possible. */
+static void transfer_connection(struct connection *connection, enum nk_tls_protocol protocol)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    struct nk_bridge_switch *servers = bridge->options.servers;
+
+    /* The HTTP/2 server relies on a valid certificate, but the handshake on the HTTP port requires
+     * one only if ALPN has selected HTTP/2. */
+    if (protocol == NK_TLS_HTTP2 && connection->base.certificate.rejection != NULL) {
+        reject_client(connection, NK_AUDIT_TLS, connection->base.certificate.rejection);
+        update_connection(connection);
+        return;
+    }
+    nk_mutex_lock(&servers->lock);
+    if (servers->servers[protocol].select_bridge != NULL) {
+        nk_poller_remove(bridge->options.poller, &connection->client.base);
+        nk_list_remove(&connection->link);
+        nk_charge_close(&connection->charge);
+        atomic_fetch_sub(&bridge->connection_count, 1);
+        connection->base.account = NULL;
+        connection->base.is_transferred = true;
+        add_connection(servers->servers[protocol].select_bridge(servers->servers[protocol].ctx),
+                       connection);
+    } else {
+        close_client(connection);
+        update_connection(connection);
+    }
+    nk_mutex_unlock(&servers->lock);
+}
+
+/* ---- Serving connections ---- */
 
 /* Serves the connection that owns a queue's node. Returns false if `node` is NULL. */
 static bool serve_connection(struct nk_list *node)
@@ -549,9 +650,18 @@ static bool serve_connection(struct nk_list *node)
     }
     struct connection *connection = NK_CONTAINER_OF(node, struct connection, queue_link);
     nk_list_remove(&connection->queue_link);
-    if (wants_input(connection) && connection->input.size == 0) {
+    const struct nk_bridge_options *options = &connection->bridge->options;
+    bool was_attached = connection->is_attached;
+    bool had_input = has_input(connection);
+    if (wants_input(connection) && !had_input) {
         read_client(connection);
-    } else if (wants_input(connection)) {
+    }
+    if (wants_input(connection) && (was_attached ? had_input : has_input(connection))) {
+        if (!was_attached && options->servers != NULL &&
+            detect_protocol(connection) != options->protocol->tls_protocol) {
+            transfer_connection(connection, detect_protocol(connection));
+            return true;
+        }
         struct nk_buf input = connection->input;
         nk_buf_init(&connection->input);
         forward_input(connection, nk_buf_bytes(&input));
@@ -634,14 +744,10 @@ void nk_bridge_add(struct nk_bridge *bridge, int fd, const struct nk_endpoint *p
     struct connection *connection = nk_alloc(sizeof *connection);
     *connection = (struct connection){
         .base.peer = *peer,
-        .bridge = bridge,
         .client.base = {.fd = fd, .ready = handle_client_events},
         .server.base.fd = -1,
     };
-    atomic_fetch_add(&bridge->connection_count, 1);
-    if (nk_mpsc_push(&bridge->added, &connection->added_node)) {
-        nk_poller_wake(bridge->options.poller);
-    }
+    add_connection(bridge, connection);
 }
 
 size_t nk_bridge_connection_count(const struct nk_bridge *bridge)
@@ -662,7 +768,7 @@ static void start_connection(struct nk_bridge *bridge, struct connection *connec
     set_socket_option(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, (int)SOCKET_BUFFER_BYTES);
     set_socket_option(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, (int)(NK_STALL_TIMEOUT_US / NK_US_PER_MS));
     if (!bridge->is_stopping) {
-        if (options->tls != NULL) {
+        if (options->tls != NULL && !connection->base.is_transferred) {
             connection->tls = nk_tls_stream_new(options->tls, options->protocol->tls_protocol);
         }
         connection->charged_bytes = memory_of(connection);
@@ -672,8 +778,8 @@ static void start_connection(struct nk_bridge *bridge, struct connection *connec
     if (connection->base.account == NULL ||
         nk_poller_add(options->poller, &connection->client.base, EPOLLIN) != NK_OK) {
         close_client(connection);
-        update_connection(connection);
     }
+    update_connection(connection);
 }
 
 static void start_added_connections(struct nk_bridge *bridge)

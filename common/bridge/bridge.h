@@ -15,6 +15,7 @@
 #include "common/accounts/accounts.h"
 #include "common/bridge/poller.h"
 #include "common/env/clock.h"
+#include "common/service/mutex.h"
 #include "common/tls/tls.h"
 
 /* The size of one read from a client. */
@@ -24,6 +25,9 @@
 #define NK_BRIDGE_CHECK_US   (NK_STALLED_US / 2)
 
 struct nk_bridge;
+
+/* Returns the bridge for a server's next connection. */
+typedef struct nk_bridge *nk_bridge_selector(void *ctx);
 
 /* What a connection needs from its client, apart from accepting output. */
 enum nk_connection_need {
@@ -47,6 +51,9 @@ struct nk_connection {
 
     /* Whether the client is not accepting all of its output. */
     bool is_blocked;
+
+    /* Whether the client has connected to the port of the other protocol. */
+    bool is_transferred;
 
     /* The protocol may set the remaining fields at any time. The two sizes are the memory that the
      * server holds for the connection beyond the fixed cost and the charges of its requests. They
@@ -86,6 +93,28 @@ struct nk_bridge_protocol {
     void (*closed)(struct nk_connection *connection);
 };
 
+/* Joins the HTTP/1 server and the HTTP/2 server of a process. A bridge transfers a connection to
+ * the other server if its first plaintext belongs to that server's protocol. The fields are
+ * private. */
+struct nk_bridge_switch {
+    struct nk_mutex lock;
+
+    /* The index is an enum nk_tls_protocol. */
+    struct {
+        nk_bridge_selector *select_bridge;
+        void *ctx;
+    } servers[2];
+};
+
+void nk_bridge_switch_init(struct nk_bridge_switch *servers);
+void nk_bridge_switch_deinit(struct nk_bridge_switch *servers);
+
+/* Sets the server of a protocol, whose `select_bridge` is then called on any thread. While that
+ * function is NULL, the connections for the server are closed instead of being transferred. Does
+ * nothing if `servers` is NULL. Thread-safe. */
+void nk_bridge_switch_set(struct nk_bridge_switch *servers, enum nk_tls_protocol protocol,
+                          nk_bridge_selector *select_bridge, void *ctx);
+
 /* All pointers are borrowed until nk_bridge_free. */
 struct nk_bridge_options {
     const struct nk_bridge_protocol *protocol;
@@ -94,9 +123,10 @@ struct nk_bridge_options {
     struct nk_budget *budget;
     struct nk_clock clock;
 
-    /* Either may be NULL. */
+    /* Each may be NULL. */
     struct nk_audit *audit;
     struct nk_tls *tls;
+    struct nk_bridge_switch *servers;
 };
 
 /* The numbers of times that data has been passed to the server and taken from it. */

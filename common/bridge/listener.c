@@ -42,7 +42,7 @@ static void accept_connections(struct nk_poller_socket *socket, uint32_t events)
 
 enum nk_err nk_listener_open(struct nk_listener *listener, struct nk_poller *poller,
                              const struct nk_budget *budget, const int *fds, size_t fd_count,
-                             nk_listener_callback *select_bridge, void *ctx)
+                             nk_bridge_selector *select_bridge, void *ctx)
 {
     NK_ASSERT(fd_count <= NK_LISTENER_SOCKETS_MAX);
     *listener = (struct nk_listener){

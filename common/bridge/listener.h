@@ -7,9 +7,6 @@
 /* The maximum number of sockets, of which a host name needs one for each of its addresses. */
 #define NK_LISTENER_SOCKETS_MAX ((size_t)8)
 
-/* Returns the bridge for the next connection. */
-typedef struct nk_bridge *nk_listener_callback(void *ctx);
-
 /* The fields of these two structs are private. */
 struct nk_listener_socket {
     struct nk_poller_socket base;
@@ -18,7 +15,7 @@ struct nk_listener_socket {
 
 struct nk_listener {
     struct nk_poller *poller;
-    nk_listener_callback *select_bridge;
+    nk_bridge_selector *select_bridge;
     void *ctx;
     struct nk_listener_socket sockets[NK_LISTENER_SOCKETS_MAX];
     size_t socket_count;
@@ -35,7 +32,7 @@ struct nk_listener {
  * case. */
 NK_MUST_CHECK enum nk_err nk_listener_open(struct nk_listener *listener, struct nk_poller *poller,
                                            const struct nk_budget *budget, const int *fds,
-                                           size_t fd_count, nk_listener_callback *select_bridge,
+                                           size_t fd_count, nk_bridge_selector *select_bridge,
                                            void *ctx);
 
 /* Closes the sockets. Does nothing for a closed or zeroed listener. Must not be called during

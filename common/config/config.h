@@ -50,6 +50,7 @@ struct nk_config {
     const char *rpc_addr;
     const char *http_addr;
     const char *advertise_rpc_addr;
+    const char *advertise_http_addr;
     const char *advertise_host;
     const char *data_dir;
     struct {

@@ -56,6 +56,14 @@ static const struct config_key keys[] = {
      .max = UINT16_MAX,
      .help = "gRPC address to advertise to clients. If empty, the address is formed from "
              "advertise_host and the port of rpc_addr"},
+    {.name = "advertise_http_addr",
+     .type = CONFIG_ADDRESS,
+     FIELD(advertise_http_addr),
+     .default_text = "",
+     .min = 1,
+     .max = UINT16_MAX,
+     .help = "Address to list for this gateway in etcd's member list if the client uses the HTTP "
+             "port. If empty, the address is derived from http_addr"},
     {.name = "advertise_host",
      .type = CONFIG_HOST,
      FIELD(advertise_host),

@@ -82,6 +82,9 @@ struct nk_http_exchange {
     struct nk_bytes body;
     struct nk_endpoint peer;
 
+    /* Whether the client has connected to the gRPC port instead of the HTTP port. */
+    bool is_on_rpc_port;
+
     /* The common name of a valid client certificate, or NULL. */
     const char *certificate_name;
 

@@ -37,9 +37,6 @@ static bool check_certificate(const struct http_server_options *options, struct 
     if (certificate->expires_ms == 0) {
         return true;
     }
-    if (nk_wall_ms(&options->clock) >= certificate->expires_ms) {
-        return deny_request(options, exchange, NK_AUDIT_TLS, "the client certificate has expired");
-    }
     exchange->base.certificate_name = certificate->name;
     exchange->base.certificate_expires_ms = certificate->expires_ms;
     return true;
@@ -47,7 +44,8 @@ static bool check_certificate(const struct http_server_options *options, struct 
 
 static bool is_configured_host(const struct nk_config *config, const char *host)
 {
-    const char *addresses[] = {config->http_addr, config->rpc_addr, config->advertise_rpc_addr};
+    const char *addresses[] = {config->http_addr, config->rpc_addr, config->advertise_rpc_addr,
+                               config->advertise_http_addr};
     for (size_t i = 0; i < NK_COUNT_OF(addresses); i++) {
         struct nk_config_address address;
         if (nk_config_address_parse(addresses[i], &address) == NK_OK &&
@@ -87,8 +85,9 @@ static bool check_host(const struct http_server_options *options, struct exchang
 {
     struct nk_http_exchange *base = &exchange->base;
     size_t count;
-    if (options->allowed_hosts == NULL ||
-        is_allowed_host(options->allowed_hosts, base->ops->header(base, "Host", &count))) {
+    const struct nk_config *config =
+        base->is_on_rpc_port ? options->rpc_port.allowed_hosts : options->allowed_hosts;
+    if (config == NULL || is_allowed_host(config, base->ops->header(base, "Host", &count))) {
         return true;
     }
     nk_audit(options->audit, &(struct nk_audit_event){.check = NK_AUDIT_AUTHORIZATION,

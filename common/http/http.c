@@ -157,7 +157,8 @@ enum nk_err http_server_open(const struct http_server_options *options,
                                                              .budget = options->budget,
                                                              .clock = options->clock,
                                                              .audit = options->audit,
-                                                             .tls = options->tls});
+                                                             .tls = options->tls,
+                                                             .servers = options->rpc_port.servers});
     is_ready &= nk_listener_open(&http->listener, poller, options->budget, http->listen_fds,
                                  options->listen_fd_count, select_bridge, http) == NK_OK;
     if (!is_ready || start_daemon(http) != NK_OK ||
@@ -169,6 +170,7 @@ enum nk_err http_server_open(const struct http_server_options *options,
         free_server(http);
         return NK_IO;
     }
+    nk_bridge_switch_set(options->rpc_port.servers, NK_TLS_HTTP1, select_bridge, http);
     *out_http = http;
     return NK_OK;
 }
@@ -189,6 +191,7 @@ void http_server_stop(struct http_server *http)
         return;
     }
     http_server_drain(http);
+    nk_bridge_switch_set(http->options.rpc_port.servers, NK_TLS_HTTP1, NULL, NULL);
 
     /* The kernel rejects new connections from now on, and the HTTP thread closes the sockets. */
     for (size_t i = 0; i < http->options.listen_fd_count; i++) {
@@ -499,6 +502,7 @@ static struct exchange *begin_exchange(struct http_server *http, struct MHD_Conn
     exchange->content_length = head.is_chunked ? UINT64_MAX : head.content_length;
     exchange->base.method = method;
     exchange->base.peer = link->peer;
+    exchange->base.is_on_rpc_port = link->client->is_transferred;
     exchange->base.account = link->client->account;
     nk_list_init(&exchange->node);
     nk_list_append(&http->open_exchanges, &exchange->node);
@@ -598,6 +602,12 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
 static void route_request(struct http_server *http, struct exchange *exchange)
 {
     struct nk_http_exchange *base = &exchange->base;
+    if (base->is_on_rpc_port && !http->options.rpc_port.has_route(base->path)) {
+        exchange_respond_error(exchange, MHD_HTTP_NOT_FOUND, "UNIMPLEMENTED",
+                               "this is the gRPC port, which serves only the etcd API over "
+                               "HTTP/1; use the HTTP port");
+        return;
+    }
     if (!access_check(&http->options, exchange)) {
         exchange->must_wait = !exchange_has_response(exchange);
         return;

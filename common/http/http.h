@@ -1,8 +1,8 @@
 #pragma once
 
-/* The HTTP server of every process. It serves /health/quick, /health, /healthz, /readyz,
- * /metrics and /settings from memory, without involving the event loop. A role can add routes on
- * the same port by providing a handler (see common/env/http.h).
+/* The HTTP server of every process. It serves /health/quick, /health, /healthz, /livez,
+ * /readyz, /metrics and /settings from memory, without involving the event loop. A role can add
+ * routes on the same port by providing a handler (see common/env/http.h).
  *
  * The server rejects some requests before the handler sees them: malformed headers and unsupported
  * transfer codings (400), targets over 4 KiB (414), headers over 8 KiB (431), bodies over the
@@ -20,6 +20,7 @@
 #include "common/tls/tls.h"
 
 struct http_server;
+struct nk_bridge_switch;
 
 struct http_server_options {
     /* Non-blocking listening sockets, which the server closes even if http_server_open fails. */
@@ -55,6 +56,17 @@ struct http_server_options {
     /* If this is not NULL, the server accepts only requests whose Host is an IP address, localhost
      * or a host in these settings. It must remain valid until the server is closed. */
     const struct nk_config *allowed_hosts;
+
+    /* The gRPC port, from which the server receives the connections that use HTTP/1, and to whose
+     * server it transfers those that use HTTP/2. The struct is zeroed if there is no such port. */
+    struct {
+        /* It must remain valid until the server is closed. */
+        struct nk_bridge_switch *servers;
+
+        /* Returns whether a path is served on the gRPC port too. */
+        bool (*has_route)(const char *path);
+        const struct nk_config *allowed_hosts;
+    } rpc_port;
 };
 
 /* Starts the server. On failure, returns NK_IO and appends a message to `reason`. */

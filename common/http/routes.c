@@ -76,7 +76,7 @@ static const struct route {
     {"/health/quick", ROUTE_PROBE, render_quick},   {"/health", ROUTE_PROBE, render_health},
     {"/healthz", ROUTE_PROBE, render_live},         {"/readyz", ROUTE_PROBE, render_ready},
     {"/metrics", ROUTE_MONITORING, render_metrics}, {"/meta/targets", ROUTE_MONITORING, NULL},
-    {"/settings", ROUTE_SETTINGS, render_settings},
+    {"/settings", ROUTE_SETTINGS, render_settings}, {"/livez", ROUTE_PROBE, render_live},
 };
 
 static const struct route *route_of(const struct exchange *exchange)

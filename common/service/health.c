@@ -465,8 +465,13 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     struct nk_json json;
     nk_json_init(&json, out);
     nk_json_open(&json, '{');
+    enum nk_health_status status = nk_health_status(health);
+
+    /* etcd's probes read this field, which is a string. */
+    nk_json_name(&json, "health");
+    nk_json_text(&json, status != NK_UNHEALTHY ? "true" : "false");
     nk_json_name(&json, "status");
-    nk_json_text(&json, nk_health_status_name(nk_health_status(health)));
+    nk_json_text(&json, nk_health_status_name(status));
     nk_json_name(&json, "reason");
     nk_json_text(&json, reason);
     if (reason[0] != '\0') {

@@ -175,7 +175,7 @@ static int verify_chain(X509_STORE_CTX *store, void *ctx)
         stream->client.rejection = describe_verify_error(X509_STORE_CTX_get_error(store));
     }
     ERR_clear_error();
-    return is_valid || stream->protocol == NK_TLS_HTTP1;
+    return is_valid || (SSL_get_verify_mode(session) & SSL_VERIFY_FAIL_IF_NO_PEER_CERT) == 0;
 }
 
 /* Returns the identity of a session, which is zeroed if it has no valid certificate. */
@@ -223,18 +223,30 @@ static int measure_hello(SSL *session, int *out_alert, void *ctx)
     return SSL_CLIENT_HELLO_SUCCESS;
 }
 
-/* The HTTP port also completes the handshake of a gRPC client, which can then report that it has
- * connected to the wrong port. */
+static void request_certificate(struct nk_tls_stream *stream, enum nk_tls_protocol protocol)
+{
+    if (stream->files->has_client_ca) {
+        int required = protocol == NK_TLS_HTTP2 ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
+        SSL_set_verify(stream->session, SSL_VERIFY_PEER | required, NULL);
+    }
+}
+
+/* Selects the port's own protocol if the client offers it, and otherwise the other protocol. */
 static int select_protocol(SSL *session, const unsigned char **out_name, unsigned char *out_size,
                            const unsigned char *offered, unsigned offered_size, void *ctx)
 {
     (void)ctx;
-    bool is_http2 = ((struct nk_tls_stream *)SSL_get_app_data(session))->protocol == NK_TLS_HTTP2;
-    struct nk_bytes wanted = nk_bytes_of_string(is_http2 ? "\2h2" : "\10http/1.1\10http/1.0");
+    struct nk_tls_stream *stream = SSL_get_app_data(session);
+    bool is_http2 = stream->protocol == NK_TLS_HTTP2;
+    struct nk_bytes wanted =
+        nk_bytes_of_string(is_http2 ? "\2h2\10http/1.1\10http/1.0" : "\10http/1.1\10http/1.0\2h2");
     unsigned char *name;
     if (SSL_select_next_proto(&name, out_size, wanted.data, (unsigned)wanted.size, offered,
                               offered_size) != OPENSSL_NPN_NEGOTIATED) {
         return is_http2 ? SSL_TLSEXT_ERR_ALERT_FATAL : SSL_TLSEXT_ERR_NOACK;
+    }
+    if (nk_bytes_equal(nk_bytes_of(name, *out_size), nk_bytes_of_string("h2"))) {
+        request_certificate(stream, NK_TLS_HTTP2);
     }
     *out_name = name;
     return SSL_TLSEXT_ERR_OK;
@@ -341,10 +353,7 @@ struct nk_tls_stream *tls_stream_new(struct tls_files *files, struct nk_clock cl
     SSL_set_bio(stream->session, bio, bio);
     int is_stored = SSL_set_app_data(stream->session, stream);
     NK_ASSERT(is_stored == 1);
-    if (stream->files->has_client_ca) {
-        int required = protocol == NK_TLS_HTTP2 ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
-        SSL_set_verify(stream->session, SSL_VERIFY_PEER | required, NULL);
-    }
+    request_certificate(stream, protocol);
     return stream;
 }
 
@@ -388,6 +397,12 @@ size_t nk_tls_stream_bytes(const struct nk_tls_stream *stream)
     return bytes + (is_between_records ? 0 : PARTIAL_BYTES);
 }
 
+static bool has_certificate_expired(const struct nk_tls_stream *stream)
+{
+    return stream->client.expires_ms != 0 &&
+           nk_wall_ms(&stream->clock) >= stream->client.expires_ms;
+}
+
 /* Decrypts all complete records. Returns false after an error. */
 static bool decrypt_records(struct nk_tls_stream *stream, struct nk_buf *plaintext)
 {
@@ -409,11 +424,10 @@ enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream, struct nk_bytes 
     stream->output = reply;
     ERR_clear_error();
     const char *rejection = stream->is_established ? NULL : continue_handshake(stream);
-    if (stream->is_established && stream->protocol == NK_TLS_HTTP2 &&
-        stream->files->has_client_ca && nk_wall_ms(&stream->clock) >= stream->client.expires_ms) {
+    if (has_certificate_expired(stream)) {
         /* No alert is sent, because gRPC clients would fail their calls with UNKNOWN instead of
          * the retryable UNAVAILABLE. */
-        rejection = "the client certificate has expired";
+        rejection = NK_TLS_EXPIRED_TEXT;
     }
     if (rejection != NULL) {
         *out_rejection = rejection;
@@ -426,6 +440,9 @@ enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream, struct nk_bytes pla
                                struct nk_buf *ciphertext)
 {
     NK_ASSERT(stream->is_established);
+    if (has_certificate_expired(stream)) {
+        return NK_DENIED;
+    }
     stream->input = (struct nk_bytes){0};
     stream->output = ciphertext;
     size_t size;
@@ -436,7 +453,7 @@ enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream, struct nk_bytes pla
 
 void nk_tls_stream_end(struct nk_tls_stream *stream, struct nk_buf *ciphertext)
 {
-    if (stream->is_established && stream->protocol == NK_TLS_HTTP1) {
+    if (stream->is_established) {
         stream->output = ciphertext;
         (void)SSL_shutdown(stream->session);
     }

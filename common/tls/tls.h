@@ -59,7 +59,8 @@ size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_r
  * A stream is the server side of a TLS 1.2 or 1.3 connection. It performs no I/O, and only one
  * thread may use it at a time. It keeps the files that were current when it was created. */
 
-#define NK_TLS_NAME_SIZE ((size_t)65)
+#define NK_TLS_NAME_SIZE    ((size_t)65)
+#define NK_TLS_EXPIRED_TEXT "the client certificate has expired"
 
 struct nk_tls_client {
     /* A static string that explains why the certificate was rejected, or NULL if it is valid. */
@@ -74,8 +75,9 @@ struct nk_tls_client {
 
 struct nk_tls_stream;
 
-/* The application protocol of a port. If client CAs are configured, NK_TLS_HTTP2 requires a valid
- * certificate. NK_TLS_HTTP1 only requests one, and the caller must check it for each request. */
+/* The application protocol that a port prefers. If client CAs are configured, the handshake
+ * requires a valid certificate if the port prefers NK_TLS_HTTP2 or ALPN selects it. Otherwise it
+ * only requests a certificate, which the caller must check. */
 enum nk_tls_protocol { NK_TLS_HTTP2, NK_TLS_HTTP1 };
 
 struct nk_tls_stream *nk_tls_stream_new(struct nk_tls *tls, enum nk_tls_protocol protocol);
@@ -95,8 +97,8 @@ void nk_tls_stream_free(struct nk_tls_stream **stream);
 /* Consumes data from the client. Appends the decrypted data to `plaintext`, and the data that must
  * be sent to the client, such as handshake messages and alerts, to `reply`.
  *
- * Returns NK_DENIED and sets *out_rejection to a static string if the handshake has failed, or if a
- * required client certificate is missing, invalid or has expired since the handshake. Returns
+ * Returns NK_DENIED and sets *out_rejection to a static string if the handshake has failed, or if
+ * the client certificate has expired since the handshake. Returns
  * NK_UNAVAILABLE if the client has sent an invalid record or a fatal alert. After an error, the
  * caller must discard `plaintext` and free the stream. */
 NK_MUST_CHECK enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream,
@@ -105,12 +107,13 @@ NK_MUST_CHECK enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream,
                                                 const char **out_rejection);
 
 /* Encrypts data and appends it to `ciphertext`. The stream must have received plaintext before.
- * Returns NK_UNAVAILABLE if the session has failed. */
+ * Returns NK_UNAVAILABLE if the session has failed. Returns NK_DENIED if the client certificate has
+ * expired since the handshake, because a client can present a renewed certificate only on a new
+ * connection, and would treat the errors of its streams as final. */
 NK_MUST_CHECK enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream,
                                              struct nk_bytes plaintext, struct nk_buf *ciphertext);
 
-/* Appends close_notify if the protocol needs it to distinguish the end of a response from a
- * truncation, as HTTP/1.0 does. The stream must not have failed. */
+/* Appends close_notify if the stream is established. The stream must not have failed. */
 void nk_tls_stream_end(struct nk_tls_stream *stream, struct nk_buf *ciphertext);
 
 /* Returns the result of verifying the client's certificate, once the stream is established. It is

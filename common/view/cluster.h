@@ -87,6 +87,9 @@ struct nk_cluster_member {
      * machine is not listed there. */
     char seed_host[256];
 
+    /* A gateway's advertise_http_addr setting, or "". */
+    char advertise_http_addr[256];
+
     /* Set if `rpc_address` comes from advertise_rpc_addr or advertise_host. */
     bool rpc_advertised;
 
@@ -245,18 +248,27 @@ struct nk_cluster_view_client {
     /* The host:port that the client dialed, or "" if it is unknown. */
     const char *address;
     enum nk_client_route route;
+
+    /* Set if the client needs the gateways' HTTP addresses instead of their gRPC addresses. */
+    bool uses_http_port;
 };
+
+/* Sets the route of an etcd client at `peer`. Such a client may send the address of its first
+ * endpoint to every node, so `node_id` is replaced if the address belongs to another gateway. */
+void nk_cluster_locate_client(const struct nk_cluster *cluster, const struct nk_endpoint *peer,
+                              struct nk_cluster_view_client *client);
+
+/* Writes the address of a gateway for a client, or "" if the gateway lacks the client's port. */
+void nk_cluster_address_for_client(const struct nk_cluster *cluster,
+                                   const struct nk_cluster_member *gateway,
+                                   const struct nk_cluster_view_client *client,
+                                   char out_address[NK_ADDRESS_BYTES_MAX + 1]);
 
 /* Writes a gateway's gRPC address for an unknown client. If the gateway listens on a wildcard
  * address, its IP address is used, because clients often cannot resolve its host name. If TLS is
  * enabled, the host name is used instead, so that clients can verify the gateway's certificate. */
 void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
                             char out_address[NK_ADDRESS_BYTES_MAX + 1]);
-
-/* Writes a gateway's HTTP address by the same rules, or "" if it has no HTTP server. The host in
- * advertise_rpc_addr takes the place of a wildcard address. */
-void nk_cluster_http_address(const struct nk_cluster_member *gateway,
-                             char out_address[NK_ADDRESS_BYTES_MAX + 1]);
 
 /* Writes one entry per storage node, sorted by node ID, and returns the number written. Each entry
  * has the node's ID, role (leader, follower, suspect or failed) and gRPC address. The address is

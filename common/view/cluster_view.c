@@ -66,14 +66,34 @@ void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
     write_own_address(gateway, gateway->rpc_address, gateway->rpc_any_host, out_address);
 }
 
-void nk_cluster_http_address(const struct nk_cluster_member *gateway,
-                             char out_address[ADDRESS_BYTES])
+/* The port of a gateway that a client needs. */
+struct client_port {
+    char address[ADDRESS_BYTES];
+    bool is_advertised;
+
+    /* Set if the port listens on a wildcard address, and its address is not advertised. */
+    bool is_any_host;
+};
+
+/* The host in advertise_rpc_addr also takes the place of a wildcard address of the HTTP port. */
+static struct client_port port_for_client(const struct nk_cluster_member *gateway,
+                                          const struct nk_cluster_view_client *client)
 {
-    if (gateway->http_address[0] != '\0' && gateway->http_any_host && gateway->rpc_advertised) {
-        substitute_host(gateway->http_address, gateway->rpc_address, out_address);
+    struct client_port port = {.is_advertised = true};
+    if (!client->uses_http_port) {
+        nk_copy_string(port.address, sizeof port.address, gateway->rpc_address);
+        port.is_advertised = gateway->rpc_advertised;
+        port.is_any_host = gateway->rpc_any_host;
+    } else if (gateway->advertise_http_addr[0] != '\0') {
+        nk_copy_string(port.address, sizeof port.address, gateway->advertise_http_addr);
+    } else if (gateway->http_any_host && gateway->rpc_advertised) {
+        substitute_host(gateway->http_address, gateway->rpc_address, port.address);
     } else {
-        write_own_address(gateway, gateway->http_address, gateway->http_any_host, out_address);
+        nk_copy_string(port.address, sizeof port.address, gateway->http_address);
+        port.is_advertised = gateway->advertise_host[0] != '\0';
+        port.is_any_host = gateway->http_any_host;
     }
+    return port;
 }
 
 /* Returns whether `name` equals `host_name`, optionally followed by a domain suffix. */
@@ -122,20 +142,42 @@ enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *sel
     return is_name_of_host(dialed.host, own.host) ? NK_ROUTE_DIRECT_BY_IP : NK_ROUTE_INDIRECT;
 }
 
-/* Writes the address at which a client with a direct route can reach a gateway that listens on a
- * wildcard address. */
+static enum nk_client_route route_to(const struct nk_cluster_member *member,
+                                     const struct nk_cluster_view_client *client,
+                                     const struct nk_endpoint *peer)
+{
+    if (member == NULL || strcmp(member->role, "gateway") != 0) {
+        return NK_ROUTE_INDIRECT;
+    }
+    return nk_cluster_client_route(member, port_for_client(member, client).address, client->address,
+                                   peer);
+}
+
+void nk_cluster_locate_client(const struct nk_cluster *cluster, const struct nk_endpoint *peer,
+                              struct nk_cluster_view_client *client)
+{
+    client->route = route_to(nk_cluster_member(cluster, client->node_id, "gateway"), client, peer);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster) && client->route == NK_ROUTE_INDIRECT;
+         i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        client->route = route_to(member, client, peer);
+        client->node_id = client->route != NK_ROUTE_INDIRECT ? member->node_id : client->node_id;
+    }
+}
+
+/* Writes the address at which a client with a direct route can reach the port `address` of a
+ * gateway that listens on a wildcard address. */
 static void write_direct_address(const struct nk_cluster *cluster,
-                                 const struct nk_cluster_member *gateway,
+                                 const struct nk_cluster_member *gateway, const char *address,
                                  const struct nk_cluster_view_client *client,
                                  char out_address[ADDRESS_BYTES])
 {
-    const char *address = gateway->rpc_address;
     const struct nk_cluster_member *serving =
         nk_cluster_member(cluster, client->node_id, "gateway");
 
     /* Nodes on the same machine communicate over loopback, so their host_ip is not set. */
     if (!nk_endpoint_has_ip(&gateway->host_ip) && serving != NULL &&
-        has_same_host(serving->rpc_address, address)) {
+        has_same_host(port_for_client(serving, client).address, address)) {
         substitute_host(address, client->address, out_address);
     } else if (client->route == NK_ROUTE_DIRECT_BY_SEED_NAME && gateway->seed_host[0] != '\0') {
         substitute_host(address, gateway->seed_host, out_address);
@@ -146,19 +188,19 @@ static void write_direct_address(const struct nk_cluster *cluster,
     }
 }
 
-static void write_address_for_client(const struct nk_cluster *cluster,
-                                     const struct nk_cluster_member *gateway,
-                                     const struct nk_cluster_view_client *client,
-                                     char out_address[ADDRESS_BYTES])
+void nk_cluster_address_for_client(const struct nk_cluster *cluster,
+                                   const struct nk_cluster_member *gateway,
+                                   const struct nk_cluster_view_client *client,
+                                   char out_address[ADDRESS_BYTES])
 {
     bool is_serving = strcmp(gateway->node_id, client->node_id) == 0;
-    if (client->address[0] == '\0' || gateway->rpc_advertised ||
-        !(is_serving || gateway->rpc_any_host)) {
-        nk_cluster_rpc_address(gateway, out_address);
+    const struct client_port port = port_for_client(gateway, client);
+    if (client->address[0] == '\0' || port.is_advertised || !(is_serving || port.is_any_host)) {
+        write_own_address(gateway, port.address, port.is_any_host, out_address);
     } else if (is_serving || client->route == NK_ROUTE_INDIRECT) {
         nk_copy_string(out_address, ADDRESS_BYTES, client->address);
     } else {
-        write_direct_address(cluster, gateway, client, out_address);
+        write_direct_address(cluster, gateway, port.address, client, out_address);
     }
 }
 
@@ -255,7 +297,7 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster,
             nk_copy_string(node->id, sizeof node->id, member->node_id);
             const struct nk_cluster_member *gateway = client_gateway(cluster, member->node_id);
             if (gateway != NULL) {
-                write_address_for_client(cluster, gateway, client, node->addr);
+                nk_cluster_address_for_client(cluster, gateway, client, node->addr);
             }
             const struct nk_cluster_member *own =
                 nk_cluster_member(cluster, member->node_id, "gateway");
@@ -459,8 +501,8 @@ void nk_cluster_view_template(const struct nk_cluster *cluster, const char *node
     for (enum nk_client_route route = 0; route < NK_ROUTE_COUNT; route++) {
         header.offsets[route] = out->size - start;
         nk_json_init(&json, out);
-        write_page_start(cluster, &(struct nk_cluster_view_client){node_id, any.address, route},
-                         &json);
+        write_page_start(
+            cluster, &(struct nk_cluster_view_client){node_id, any.address, route, false}, &json);
     }
     header.offsets[NK_ROUTE_COUNT] = out->size - start;
     memcpy(out->data + start, &header, sizeof header);

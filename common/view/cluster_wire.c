@@ -73,6 +73,8 @@ void nk_cluster_member_configure(struct nk_cluster_member *member, const struct 
         member->rpc_advertised = has_host || config->advertise_rpc_addr[0] != '\0';
         member->rpc_any_host =
             !member->rpc_advertised && nk_config_address_is_any(config->rpc_addr);
+        nk_copy_string(member->advertise_http_addr, sizeof member->advertise_http_addr,
+                       config->advertise_http_addr);
         member->tls = config->tls.cert_file[0] != '\0';
     }
 }
@@ -96,6 +98,7 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     if (!nk_cluster_node_id_valid(message->node_id) || !nk_cluster_role_valid(message->role) ||
         message->incarnation == 0 || !address_valid(message->bus_address) ||
         !address_valid(message->rpc_address) || !address_valid(message->http_address) ||
+        !address_valid(message->advertise_http_addr) ||
         message->state < NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE ||
         message->state > NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_FAILED ||
         message->total_shards > NK_SHARDS_MAX || message->bus_port > UINT16_MAX ||
@@ -148,6 +151,8 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     nk_copy_string(out_member->advertise_host, sizeof out_member->advertise_host,
                    message->advertise_host);
     nk_copy_string(out_member->seed_host, sizeof out_member->seed_host, message->seed_host);
+    nk_copy_string(out_member->advertise_http_addr, sizeof out_member->advertise_http_addr,
+                   message->advertise_http_addr);
     if (message->host_ip.len > 0) {
         memcpy(out_member->host_ip.ip, message->host_ip.data, message->host_ip.len);
     }
@@ -232,6 +237,7 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->seeds_missing = (char *)member->seeds_missing;
     out_message->advertise_host = (char *)member->advertise_host;
     out_message->seed_host = (char *)member->seed_host;
+    out_message->advertise_http_addr = (char *)member->advertise_http_addr;
     out_message->zone = (char *)member->zone;
     if (nk_endpoint_has_ip(&member->host_ip)) {
         out_message->host_ip.data = (uint8_t *)member->host_ip.ip;

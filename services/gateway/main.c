@@ -28,6 +28,7 @@ static size_t worker_count(const struct nk_config *config)
 }
 
 static enum nk_err frontend_open(const struct nk_service_context *context, struct nk_tls *tls,
+                                 struct nk_bridge_switch *servers,
                                  const struct env_posix_listener *listener, void **out_frontend,
                                  struct nk_text *reason)
 {
@@ -42,6 +43,7 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
         .log = context->env->log,
         .health = context->health,
         .tls = tls,
+        .servers = servers,
         .audit = context->audit,
     };
     struct frontend *frontend = nk_alloc_zero(1, sizeof *frontend);
@@ -94,7 +96,8 @@ static void shut_down_role(void *ctx, void *role)
 int main(int argc, char **argv)
 {
     static const struct program_frontend_ops frontend = {
-        frontend_open, frontend_serve, frontend_poll, frontend_stop, frontend_close};
+        frontend_open, frontend_serve, frontend_poll,
+        frontend_stop, frontend_close, gateway_http_is_etcd_route};
     static const struct program program = {
         .name = "norikv-gateway",
         .role = &gateway_role_ops,

@@ -13,7 +13,7 @@
 /* Upper bounds on the encoded size of a shard and a member, including protobuf tags and lengths. */
 #define SHARD_BYTES_MAX  ((NK_CLUSTER_REPLICAS_MAX + 1) * (NK_NODE_ID_BYTES_MAX + 2) + 54)
 #define MEMBER_BYTES_MAX                                                                           \
-    (5 * (NK_ADDRESS_BYTES_MAX + 4) + NK_NODE_ID_BYTES_MAX +                                       \
+    (6 * (NK_ADDRESS_BYTES_MAX + 4) + NK_NODE_ID_BYTES_MAX +                                       \
      11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 334)
 #define MEMBERS_BYTES_MAX (NK_MEMBERS_MAX * MEMBER_BYTES_MAX)
 

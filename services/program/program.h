@@ -151,14 +151,17 @@ uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t 
 
 /* ---- The main function of a role ---- */
 
+struct nk_bridge_switch;
+
 /* The client-facing frontend of a role, such as the gateway's gRPC server. All functions are called
  * on the main thread. */
 struct program_frontend_ops {
     /* Takes ownership of the listener's sockets, but does not accept connections yet. `tls` may be
-     * NULL. On failure, appends a message to `reason`. */
+     * NULL, and `servers` joins the frontend with the HTTP server. On failure, appends a message
+     * to `reason`. */
     enum nk_err (*open)(const struct nk_service_context *context, struct nk_tls *tls,
-                        const struct env_posix_listener *listener, void **out_frontend,
-                        struct nk_text *reason);
+                        struct nk_bridge_switch *servers, const struct env_posix_listener *listener,
+                        void **out_frontend, struct nk_text *reason);
 
     /* Starts serving. `role` must remain valid until close. Returns -1 if the frontend runs on its
      * own threads. Otherwise the event loop watches the returned descriptor and calls `poll`. */
@@ -172,6 +175,9 @@ struct program_frontend_ops {
     /* Closes the remaining connections and frees the frontend. The role must have completed all
      * requests. Does nothing if *frontend is NULL. */
     void (*close)(void **frontend);
+
+    /* Returns whether the frontend's port also serves an HTTP route. Thread-safe. */
+    bool (*has_http_route)(const char *path);
 };
 
 struct program {

@@ -7,6 +7,7 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
+#include "common/bridge/bridge.h"
 #include "common/env_posix/env_posix.h"
 #include "common/env_zmq/env_zmq.h"
 #include "common/meta_lmdb/meta_lmdb.h"
@@ -81,6 +82,7 @@ struct process {
     struct nk_loop_frontend polled_frontend;
     struct gate gate;
     struct http_server *http;
+    struct nk_bridge_switch servers;
 
     /* The body of /settings. */
     struct nk_buf settings_page;
@@ -144,6 +146,7 @@ int program_main(const struct program *program, int argc, char **argv)
         program_close(&process.base);
         return program_exit_code(err);
     }
+    nk_bridge_switch_init(&process.servers);
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
@@ -677,15 +680,15 @@ static enum nk_err listen_http(const struct process *process,
     return err;
 }
 
-/* Returns whether the HTTP port must validate Host to prevent DNS rebinding. TLS already prevents
- * the attack, because the certificate does not match the attacker's host name. A port on other
- * interfaces is exempt, because the names under which clients reach it are unknown. */
-static bool must_validate_host(const struct process *process)
+/* Returns whether the port at `address` must validate Host to prevent DNS rebinding. TLS already
+ * prevents the attack, because the certificate does not match the attacker's host name. A port on
+ * other interfaces is exempt, because the names under which clients reach it are unknown. */
+static bool must_validate_host(const struct process *process, const char *address)
 {
     const struct nk_config *config = process->base.config;
     bool serves_anonymous_clients = process->context.metrics_token == NULL ||
                                     (process->program->frontend != NULL && !config->auth.required);
-    return serves_anonymous_clients && process->tls == NULL && !is_exposed(config->http_addr);
+    return serves_anonymous_clients && process->tls == NULL && !is_exposed(address);
 }
 
 /* Opens the gRPC and HTTP ports. */
@@ -698,8 +701,8 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         enum nk_err err = env_posix_listen(config->rpc_addr, &listener, reason);
         if (err == NK_OK) {
             (void)snprintf(process->rpc_bound, sizeof process->rpc_bound, "%s", listener.address);
-            err = program->frontend->open(&process->context, process->tls, &listener,
-                                          &process->frontend, reason);
+            err = program->frontend->open(&process->context, process->tls, &process->servers,
+                                          &listener, &process->frontend, reason);
         }
         if (err != NK_OK) {
             return err;
@@ -744,8 +747,14 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         .tls = process->tls,
         .metrics_token = process->context.metrics_token,
         .audit = process->audit,
-        .allowed_hosts = must_validate_host(process) ? config : NULL,
+        .allowed_hosts = must_validate_host(process, config->http_addr) ? config : NULL,
     };
+    if (program->frontend != NULL) {
+        options.rpc_port.servers = &process->servers;
+        options.rpc_port.has_route = program->frontend->has_http_route;
+        options.rpc_port.allowed_hosts =
+            must_validate_host(process, config->rpc_addr) ? config : NULL;
+    }
     err = http_server_open(&options, &process->http, reason);
     if (err != NK_OK) {
         return err;
@@ -897,6 +906,7 @@ static void close_all(struct process *process)
     if (program->frontend != NULL) {
         program->frontend->close(&process->frontend);
     }
+    nk_bridge_switch_deinit(&process->servers);
     if (process->run_file) {
         program_run_file_remove(&process->env.fs, program->role->name);
     }

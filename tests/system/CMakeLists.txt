@@ -33,12 +33,13 @@ endforeach()
 # memory usage, or do not exercise threads.
 set(threaded_subjects backup gossip contract key_commands data_http http malformed_http2
   misconfiguration ops overload replication startup tls users cluster_view key_watch connections
-  lock_queue budget pipeline etcd etcd_json access_matrix)
+  lock_queue budget pipeline etcd etcd_json etcd_ports access_matrix)
 
 # These tests stress the gRPC, HTTP, TLS and ZeroMQ frontends, which the simulator replaces. .ci/run
 # therefore runs them under the sanitizers too.
 set(frontend_subjects access_matrix budget cluster_view connections contract data_http etcd
-  etcd_json hostile_traffic key_watch lock_queue malformed_http2 overload pipeline security tls)
+  etcd_json etcd_ports hostile_traffic key_watch lock_queue malformed_http2 overload pipeline
+  security tls)
 
 # These tests form the slow tier, which .ci/run omits. They mostly wait for faults and recoveries.
 set(slow_subjects backup_faults backup_target bandwidth client_faults client_locks client_scale

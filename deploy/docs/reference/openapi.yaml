@@ -360,6 +360,15 @@ paths:
         "200": {$ref: "#/components/responses/CheckPassed"}
         "503": {$ref: "#/components/responses/CheckFailed"}
 
+  /livez:
+    get:
+      operationId: getEtcdLiveness
+      summary: Check liveness under the path that etcd uses
+      security: []
+      responses:
+        "200": {$ref: "#/components/responses/CheckPassed"}
+        "503": {$ref: "#/components/responses/CheckFailed"}
+
   /readyz:
     get:
       operationId: getReadiness
@@ -839,6 +848,7 @@ components:
                  shards]
       properties:
         status: {enum: [healthy, degraded, unhealthy]}
+        health: {enum: ["true", "false"], description: "For etcd's probes. False if unhealthy."}
         reason: {type: string, description: "A code such as node-down, or empty if healthy."}
         detail: {type: string, description: An explanation of the reason for display.}
         role: {enum: [gateway, shardhost, gossip, admin]}

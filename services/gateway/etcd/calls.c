@@ -568,8 +568,9 @@ static etcd_header local_header(const struct call *call)
 static void list_members(struct call *call)
 {
     etcd_header header = local_header(call);
-    etcd_pack_members(nk_gossip_client_cluster(call->calls->gossip_client), call->request->is_http,
-                      &header, &call->response);
+    const struct nk_gossip_client *gossip = call->calls->gossip_client;
+    etcd_pack_members(nk_gossip_client_cluster(gossip), nk_gossip_client_self(gossip),
+                      call->request, &header, &call->response);
     complete_call(call);
 }
 

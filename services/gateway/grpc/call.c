@@ -55,7 +55,9 @@ static enum nk_err check_credentials(const struct frontend_call *call,
 void frontend_request_call(struct frontend_endpoint *endpoint)
 {
     struct frontend_worker *worker = endpoint->worker;
-    struct frontend_call *call = nk_alloc_zero(1, endpoint->method.handler->call_bytes);
+    struct frontend_call *call =
+        nk_alloc_zero(1, endpoint->method.needs_authority ? worker->unregistered_call_bytes
+                                                          : endpoint->method.handler->call_bytes);
     call->worker = worker;
     call->endpoint = endpoint;
     call->method = &endpoint->method;
@@ -110,7 +112,8 @@ static struct http2_connection *read_metadata(struct frontend_call *call, uint32
     return connection;
 }
 
-/* Identifies the client and opens the charge. Returns the errors of frames_call_open. */
+/* Identifies the client and opens the charge. Returns NK_UNSUPPORTED if the client's port does not
+ * serve the method, and otherwise the errors of frames_call_open. */
 static enum nk_err admit_call(struct frontend_call *call)
 {
     struct frontend_worker *worker = call->worker;
@@ -119,6 +122,10 @@ static enum nk_err admit_call(struct frontend_call *call)
     struct http2_connection *connection = read_metadata(call, &stream_id);
     if (connection == NULL) {
         return NK_CANCELLED;
+    }
+    call->is_on_http_port = connection->base->is_transferred;
+    if (call->is_on_http_port && !call->method->is_etcd) {
+        return NK_UNSUPPORTED;
     }
     if (!handler->is_public && !gateway_identify(worker->frontend->gateway, &call->caller)) {
         return NK_BUSY;
@@ -135,8 +142,23 @@ static enum nk_err admit_call(struct frontend_call *call)
     return err;
 }
 
-static void reject_unknown_method(struct frontend_call *call, struct nk_bytes method)
+/* Sets the method of a call that gRPC has not matched. Returns false if the method is unknown. */
+static bool find_unregistered_method(struct frontend_call *call)
 {
+    for (size_t i = 0; i < call->worker->endpoint_count; i++) {
+        const struct frontend_method *method = &call->worker->endpoints[i].method;
+        if (method->needs_authority && nk_bytes_equal(frontend_bytes_of(&call->details.method),
+                                                      nk_bytes_of_string(method->name))) {
+            call->method = method;
+            return true;
+        }
+    }
+    return false;
+}
+
+static void reject_unknown_method(struct frontend_call *call)
+{
+    struct nk_bytes method = frontend_bytes_of(&call->details.method);
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
@@ -212,10 +234,8 @@ static void call_arrived(struct frontend_tag *tag, bool ok)
     }
     call->worker->arrived_count++;
     frontend_request_call(call->endpoint);
-    struct nk_bytes method = frontend_bytes_of(&call->details.method);
-    if (call->method->needs_authority &&
-        !nk_bytes_equal(method, nk_bytes_of_string(call->method->name))) {
-        reject_unknown_method(call, method);
+    if (call->method->needs_authority && !find_unregistered_method(call)) {
+        reject_unknown_method(call);
         return;
     }
     enum nk_err err = admit_call(call);
@@ -223,6 +243,10 @@ static void call_arrived(struct frontend_tag *tag, bool ok)
         gateway_count_rejection(call->worker->frontend->gateway, call->method->op, err);
         frontend_call_count_rejection(call);
         frontend_call_reply(call, NULL, err, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
+    } else if (err == NK_UNSUPPORTED) {
+        frontend_call_reply(
+            call, NULL, err,
+            "this is an HTTP port, which serves only the etcd API over gRPC; use the gRPC port");
     } else if (err != NK_OK) {
         frontend_call_reply(call, NULL, err, "the connection or stream of the call is unknown");
     } else if (!call->method->handler->has_payload) {

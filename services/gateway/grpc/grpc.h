@@ -15,6 +15,7 @@
 #include "services/gateway/gateway.h"
 
 struct gateway_grpc;
+struct nk_bridge_switch;
 
 struct gateway_grpc_options {
     /* The number of workers, which must be positive. */
@@ -38,6 +39,9 @@ struct gateway_grpc_options {
     /* NULL disables TLS. */
     struct nk_tls *tls;
     struct nk_audit *audit;
+
+    /* Joins the frontend with the HTTP server, whose port also serves etcd's gRPC methods. */
+    struct nk_bridge_switch *servers;
 };
 
 /* Creates the frontend, and takes ownership of the non-blocking, listening sockets in `fds`.

@@ -54,8 +54,8 @@ struct frontend_method {
     /* The kind of the watch of a streaming method that has only one. */
     enum gateway_watch_kind watch_kind;
 
-    /* gRPC provides the :authority header only for methods that are not registered, so this method
-     * receives the calls of all such methods. */
+    /* gRPC provides the :authority header only for methods that are not registered, so the endpoint
+     * of this method receives the calls of all such methods. */
     bool needs_authority;
 
     /* Set for a method of the etcd API, which has its own errors and metadata. */
@@ -129,6 +129,9 @@ struct frontend_worker {
     grpc_completion_queue *queue;
     struct frontend_endpoint endpoints[FRONTEND_METHODS_MAX];
     size_t endpoint_count;
+
+    /* The largest `call_bytes` of the methods that have `needs_authority`. */
+    size_t unregistered_call_bytes;
     pthread_t thread;
 
     /* Any thread may wake the poller and use the fields in this group. */
@@ -258,6 +261,9 @@ struct frontend_call {
 
     /* The size of the responses that have not been sent. */
     size_t unsent_bytes;
+
+    /* Whether the client has connected to the HTTP port instead of the gRPC port. */
+    bool is_on_http_port;
 
     /* Set if a call of the etcd API has the metadata "hasleader". */
     bool requires_leader;

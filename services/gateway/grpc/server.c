@@ -109,6 +109,9 @@ static void register_method(struct frontend_worker *worker, struct frontend_meth
         handle = grpc_server_register_method(worker->server, method.name, NULL,
                                              GRPC_SRM_PAYLOAD_NONE, 0);
         NK_ASSERT(handle != NULL);
+    } else {
+        worker->unregistered_call_bytes =
+            nk_max_size(worker->unregistered_call_bytes, method.handler->call_bytes);
     }
     worker->endpoints[worker->endpoint_count++] =
         (struct frontend_endpoint){method, worker, handle};
@@ -122,6 +125,7 @@ static void register_methods(struct frontend_worker *worker)
             .handler = &frontend_unary_handler,
             .prefetch_count = gateway_op_is_admin(op) ? PREFETCH_FEW : PREFETCH_MANY,
             .op = op,
+            .needs_authority = op == GATEWAY_OP_ETCD_MEMBER_LIST,
             .is_etcd = gateway_operation_of(op)->handler == GATEWAY_HANDLER_ETCD,
         };
         if (method.name != NULL) {
@@ -210,6 +214,7 @@ int gateway_grpc_serve(struct gateway_grpc *frontend, struct gateway *gateway)
     frontend->http_port.value =
         grpc_slice_from_static_string(http_port != NULL ? http_port + 1 : "0");
     start_servers(frontend);
+    nk_bridge_switch_set(frontend->options.servers, NK_TLS_HTTP2, select_bridge, frontend);
     struct nk_gauge *limits = nk_budget_metrics(frontend->options.budget)->limit;
     nk_log_info(&frontend->options.log, "gateway.grpc", "accepting gRPC connections",
                 NK_LOG_NUMBER("workers", frontend->options.worker_count),
@@ -247,6 +252,7 @@ static void wake_workers(struct gateway_grpc *frontend)
 
 void gateway_grpc_stop(struct gateway_grpc *frontend)
 {
+    nk_bridge_switch_set(frontend->options.servers, NK_TLS_HTTP2, NULL, NULL);
     atomic_store(&frontend->stopping, true);
     wake_workers(frontend);
 }

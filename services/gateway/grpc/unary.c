@@ -152,6 +152,8 @@ static void start_unary_call(struct frontend_call *base)
     struct gateway_request *request = &call->request;
     request->op = base->method->op;
     request->caller = base->caller;
+    request->is_on_http_port = base->is_on_http_port;
+    request->authority = frontend_bytes_of(&base->details.host);
     request->message = base->message;
     request->deadline_us = frontend_deadline_us(base);
     request->done = call_done;

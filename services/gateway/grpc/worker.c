@@ -89,6 +89,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
         .clock = frontend->options.clock,
         .audit = frontend->options.audit,
         .tls = frontend->options.tls,
+        .servers = frontend->options.servers,
     };
     worker->frontend = frontend;
     http2_connections_init(&worker->connections, options.clock, attach_connection, worker);

@@ -188,6 +188,10 @@ static void submit_message(struct etcd_call *call, struct nk_bytes message,
     };
     if (charge == NULL) {
         call->request.caller.account = NULL;
+    } else {
+        size_t count;
+        call->request.authority = call->exchange->ops->header(call->exchange, "Host", &count);
+        call->request.is_on_http_port = !call->exchange->is_on_rpc_port;
     }
     atomic_fetch_add(&call->ref_count, 1);
     gateway_submit(call->gateway, &call->request);

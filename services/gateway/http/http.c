@@ -279,6 +279,13 @@ static void reject_method(struct nk_http_exchange *exchange, const char *allowed
     exchange->ops->respond_error(exchange, 405, "UNIMPLEMENTED", "method not allowed", &allow, 1);
 }
 
+bool gateway_http_is_etcd_route(const char *path)
+{
+    return http_etcd_has_version(path) || strcmp(path, HTTP_ETCD_VERSION_PATH) == 0 ||
+           strcmp(path, "/health") == 0 || strcmp(path, "/livez") == 0 ||
+           strcmp(path, "/readyz") == 0;
+}
+
 struct nk_http_handler gateway_http_handler(struct gateway *gateway)
 {
     return (struct nk_http_handler){.begin = route_request,

@@ -44,3 +44,6 @@
 
 /* Returns the HTTP handler, which is valid for the lifetime of the gateway. */
 struct nk_http_handler gateway_http_handler(struct gateway *gateway);
+
+/* Returns whether etcd's clients and probes use a path, which the gRPC port then serves too. */
+bool gateway_http_is_etcd_route(const char *path);

@@ -119,6 +119,11 @@ struct gateway_request {
     /* Set for a request of etcd's JSON interface. */
     bool is_http;
 
+    /* For a unary call of the etcd API, whether the client has connected to the HTTP port, and its
+     * Host or :authority header, which is unvalidated and may be empty. */
+    bool is_on_http_port;
+    struct nk_bytes authority;
+
     /* The packed request, which the frontend owns. */
     struct nk_bytes message;
 

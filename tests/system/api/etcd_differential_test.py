@@ -3,9 +3,11 @@
 The comparison ignores member IDs, terms, remaining TTLs, the grouping of events, and the order of
 the lists that etcd takes from hash tables. The requests come in rounds. Watches are created and
 canceled before a round, and their events are compared after it. Only then is the history compacted,
-because a concurrent compaction would remove previous values from etcd's events."""
+because a concurrent compaction would remove previous values from etcd's events. The calls to NoriKV
+alternate between its two ports."""
 
 import collections
+import itertools
 import queue
 import random
 import unittest
@@ -144,14 +146,14 @@ def normalize(response):
 class Store:
     """One of the two servers, with a Watch stream that collects the events of each watch."""
 
-    def __init__(self, case, address):
-        self.client = etcd.Client(case, address)
-        self.stream = self.client.open("Watch")
+    def __init__(self, case, *addresses):
+        self.clients = itertools.cycle([etcd.Client(case, address) for address in addresses])
+        self.stream = next(self.clients).open("Watch")
         self.events = collections.defaultdict(list)
 
     def call(self, method, fields):
         try:
-            return normalize(self.client.call(method, **fields))
+            return normalize(next(self.clients).call(method, **fields))
         except grpc.RpcError as error:
             return Failure(error.code().name, error.details())
 
@@ -186,7 +188,7 @@ class Store:
         return dict(events)
 
     def watch_compacted(self, revision):
-        stream = self.client.open("Watch")
+        stream = next(self.clients).open("Watch")
         stream.send(create_request={"key": b"a", "start_revision": revision})
         responses = [normalize(stream.receive()) for _ in range(2)]
         stream.close()
@@ -198,7 +200,8 @@ class Differential(unittest.TestCase):
         harness.print_replay_command()
         node = harness.Node(harness.make_directory("node"), "--total-shards", "1")
         self.addCleanup(node.kill)
-        self.norikv = Store(self, node.start().rpc_address)
+        node.start()
+        self.norikv = Store(self, node.http_address(), node.rpc_address)
         self.etcd = Store(self, etcd.start_server(self, "etcd"))
         self.generator = Generator()
         self.watch_ids = []

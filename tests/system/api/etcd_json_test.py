@@ -122,11 +122,15 @@ class Comparison(harness.NodeTest):
                             *(normalized(json.loads(stream.readline())) for _ in range(count))]
                            for stream in streams))
 
+    def address(self):
+        return self.node.http_address()
+
     def test_responses_errors_and_streams_equal_those_of_etcd(self):
-        servers = [etcd.JsonClient(self, address)
-                   for address in (self.node.http_address(), etcd.start_server(self, "etcd"))]
+        reference = etcd.start_server(self, f"{type(self).__name__}-etcd")
+        servers = [etcd.JsonClient(self, address) for address in (self.address(), reference)]
         self.assertEqual(servers[0].call("/version", {}, method="GET"),
                          [200, {"etcdserver": "3.6.5", "etcdcluster": "3.6.0", "storage": "3.6.0"}])
+        self.assertEqual(*(server.call("/health", method="GET")[1]["health"] for server in servers))
         for request in REQUESTS:
             with self.subTest(str(request)[:200]):
                 self.assertEqual(*(normalized(server.call(*request)) for server in servers))
@@ -147,6 +151,11 @@ class Comparison(harness.NodeTest):
             self.compare_lines(streams, 1)
         self.compare_watches(servers, [{"create_request": key("w/1", watch_id=1)},
                                        {"cancel_request": {"watch_id": 1}}], 2)
+
+
+class ComparisonOnTheGrpcPort(Comparison):
+    def address(self):
+        return self.node.rpc_address
 
 
 class OneNode(harness.NodeTest):

@@ -137,6 +137,8 @@ class SingleNode(harness.NodeTest):
 
     def test_error_identifies_an_http_port(self):
         self.assertIn("this is an HTTP port, or a proxy that requires TLS",
+                      ctl(self.node.http_address("admin"), "get", "a", "--timeout", "2s")[2])
+        self.assertIn("this is an HTTP port, which serves only the etcd API",
                       ctl(self.node.http_address(), "get", "a", "--timeout", "2s")[2])
 
 

@@ -1,14 +1,18 @@
 """Checks every gRPC method and HTTP route of the gateway against every role and against expired
 credentials, including streams that were opened before the credentials expired.
 
-Each method and route has a row in GRPC or HTTP. The test fails if a row is missing."""
+Each method and route has a row in GRPC or HTTP. The test fails if a row is missing. Every row is
+also sent to the port of the other protocol, which serves only the etcd API."""
 
 import base64
 import contextlib
+import copy
 import hashlib
 import http.client
+import itertools
 import json
 import re
+import ssl
 import time
 
 import grpc
@@ -209,6 +213,7 @@ HTTP = (
     ("GET", "/health", EVERYONE, None),
     ("GET", "/health/quick", EVERYONE, None),
     ("GET", "/healthz", EVERYONE, None),
+    ("GET", "/livez", EVERYONE, None),
     ("GET", "/readyz", EVERYONE, None),
 
     *(("POST", f"/v3/{route}", admitted,
@@ -218,6 +223,9 @@ HTTP = (
     ("GET", "/version", VALID_CONNECTIONS, None),
 )
 HTTP += tuple(("HEAD", *row[1:]) for row in HTTP if row[0] == "GET" and "/watch" not in row[1])
+
+# The methods and routes that both ports serve.
+ON_BOTH_PORTS = re.compile(r"(etcdserverpb|v3\w+pb)\.|/v3/|/(version|health|livez|readyz)$")
 
 # ---- Callers ----
 
@@ -274,8 +282,18 @@ class Caller:
         self.token = token
         self.headers = bearer(token)
         self.context = test.keys.context(certificate)
-        self.channel = test.keys.channel(test.node.rpc_address, None, certificate)
-        test.addCleanup(self.channel.close)
+        self.certificate = certificate
+        self.use_ports(test.node.rpc_address, test.node.http_address())
+
+    def use_ports(self, grpc_address, http_address):
+        self.channel = self.test.keys.channel(grpc_address, None, self.certificate)
+        self.test.addCleanup(self.channel.close)
+        self.http_address = http_address
+
+    def with_swapped_ports(self):
+        caller = copy.copy(self)
+        caller.use_ports(self.test.node.http_address(), self.test.node.rpc_address)
+        return caller
 
     def start_grpc(self, name, fields):
         """Starts a call and returns the stream of its responses. On the wire, a unary call is a
@@ -307,15 +325,21 @@ class Caller:
         return outcome_of(CODES[response.end.code]) if name == "Kv/MultiWatch" else ADMITTED
 
     def connect_http(self):
-        return http.client.HTTPSConnection(self.test.node.http_address(), context=self.context,
+        return http.client.HTTPSConnection(self.http_address, context=self.context,
                                            timeout=harness.TIMEOUT_S)
 
     def http(self, method, target, body):
         if target.endswith("authenticate"):
             body = json.dumps({"password": self.token})
         with contextlib.closing(self.connect_http()) as connection:
-            connection.request(method, target, body, self.headers)
-            response = connection.getresponse()
+            try:
+                connection.request(method, target, body, self.headers)
+                response = connection.getresponse()
+            except (ConnectionError, ssl.SSLError):
+                return "UNAVAILABLE"
+            if response.status == 404 and not ON_BOTH_PORTS.match(target) and \
+                    self.http_address == self.test.node.rpc_address:
+                return "UNIMPLEMENTED"
             if target == "/batch" and response.status == 200:
                 return outcome_of(CODES[json.load(response)["results"][0].get("code", 0)])
             if target.startswith("/v3/") and response.status in (400, 404):
@@ -330,10 +354,12 @@ class Caller:
                                                                       response.status)
 
 
-def expected_outcome(caller, admitted, protocol):
-    # The gRPC port closes a connection whose certificate has expired.
-    if caller in EXPIRED_CERTIFICATES and protocol == "gRPC":
+def expected_outcome(caller, admitted, protocol, target, is_swapped):
+    # Only HTTP/1 on the HTTP port completes a handshake with an expired certificate.
+    if caller in EXPIRED_CERTIFICATES and (protocol == "gRPC" or is_swapped):
         return "UNAVAILABLE"
+    if is_swapped and not ON_BOTH_PORTS.match(target):
+        return "UNIMPLEMENTED"
     if caller in admitted:
         return ADMITTED
     is_user = caller in VIEWERS and caller != "default anonymous"
@@ -381,15 +407,17 @@ class Matrix(UsersTest):
 
     def check_callers(self, callers):
         differences = []
-        for name, caller in callers.items():
+        for (name, caller), is_swapped in itertools.product(callers.items(), (False, True)):
+            caller = caller.with_swapped_ports() if is_swapped else caller
             outcomes = [("gRPC", (method, fields), admitted, caller.grpc(method, fields))
                         for method, admitted, fields in GRPC
                         if caller.token or not method.endswith("Authenticate")]
-            outcomes += [("HTTP", (method, path, body), admitted, caller.http(method, path, body))
+            outcomes += [("HTTP", (path, method, body), admitted, caller.http(method, path, body))
                          for method, path, admitted, body in HTTP
                          if caller.token or not path.endswith("authenticate")]
-            differences += [(name, row, outcome) for protocol, row, admitted, outcome in outcomes
-                            if outcome != expected_outcome(name, admitted, protocol)]
+            differences += [
+                (name, is_swapped, row, outcome) for protocol, row, admitted, outcome in outcomes
+                if outcome != expected_outcome(name, admitted, protocol, row[0], is_swapped)]
         self.assertEqual(differences, [])
 
     def create_valid_callers(self):
@@ -443,12 +471,13 @@ class Matrix(UsersTest):
         for line in events:
             text += line
             self.assertLess(time.monotonic(), deadline, f"the watch of {caller} did not end")
-        self.assertIn(b"has expired", text, caller)
 
-        # The gRPC port may close a connection with an expired certificate before its watches end.
-        statuses = {"UNAUTHENTICATED", *(["UNAVAILABLE"] if caller in EXPIRED_CERTIFICATES else [])}
+        # An expired certificate closes the connection instead of failing its watches.
+        is_closed = caller in EXPIRED_CERTIFICATES
+        self.assertEqual(b"has expired" in text, not is_closed, caller)
         for name, stream in streams.items():
-            self.assertIn(status_at_end(name, stream), statuses, (caller, name))
+            self.assertEqual(status_at_end(name, stream),
+                             "UNAVAILABLE" if is_closed else "UNAUTHENTICATED", (caller, name))
 
     def test_every_caller_against_every_row(self):
         default = Caller(self, self.certificate)

@@ -39,9 +39,6 @@ IO_TIMEOUT_S = 2
 # A sanitizer makes the gateway several times slower.
 CONNECTIONS_DIVISOR = 8 if harness.SANITIZED else 1
 
-TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-TLS.check_hostname, TLS.verify_mode = False, ssl.CERT_NONE
-TLS.set_alpn_protocols(["h2", "http/1.1"])
 CLIENT_HELLO = h2.client_hello()
 
 KV = "/norikv.v1.Kv/"
@@ -52,6 +49,18 @@ UNKNOWN_TYPE = 0xAA
 
 # Maps each attack to the number of connections in its wave.
 ATTACKS = {}
+
+
+def tls_context(*protocols):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if protocols:
+        context.set_alpn_protocols(protocols)
+    return context
+
+
+# The offer in ALPN need not match the protocol that the client then uses.
+TLS_CONTEXTS = [tls_context(*each) for each in ((), ("h2",), ("http/1.1",), ("h2", "http/1.1"))]
 
 
 def attack(connection_count):
@@ -91,7 +100,7 @@ class Client:
         self.socket.bind((self.source, 0))
         self.socket.connect((host, int(port)))
         if tls:
-            self.socket = TLS.wrap_socket(self.socket)
+            self.socket = self.rng.choice(TLS_CONTEXTS).wrap_socket(self.socket)
 
     def send(self, data):
         # A TLS socket would apply its timeout to all of the data.
@@ -285,6 +294,34 @@ def reconnections(client):
         h2.PREFACE + h2.set_window(65535) + client.call(1, *client.random_request()))))
     client.send(data[:client.rng.choice((None, client.rng.randrange(len(data))))])
     client.socket.close()
+
+
+@attack(300)
+def undecided_protocols(client):
+    client.connect()
+    for byte in h2.PREFACE[:client.rng.randrange(6)]:
+        client.send(bytes([byte]))
+    client.send(client.rng.choice((b"", b"", client.rng.randbytes(30000))))
+
+
+@attack(150)
+def etcd_requests_on_the_other_port(client):
+    rng = client.rng
+    if rng.random() < 0.5:
+        client.connect(client.http_address)
+        path = rng.choice(("/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch",
+                           "/etcdserverpb.Cluster/MemberList", KV + "Get"))
+        message = h2.message(b"", length=rng.choice((0, 1_000_000)))
+        data = h2.PREFACE + h2.set_window(rng.choice((0, 65535))) + h2.for_streams(
+            rng.choice((1, 50)), lambda stream: client.call(stream, path, message, end=False))
+    else:
+        client.connect(client.rpc_address)
+        data = rng.choice((
+            client.http_head("GET", rng.choice(("/health", "/version", "/kv/h/large"))) * 200,
+            client.http_head("POST", "/v3/kv/put", "Content-Length: 1000000") + bytes(100_000)))
+    client.send(data)
+    if rng.random() < 0.3:
+        client.socket.close()
 
 
 @attack(150)

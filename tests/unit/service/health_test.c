@@ -151,7 +151,8 @@ Test(service_health, json_includes_all_fields)
     uint64_t now_us = 7 * NK_US_PER_SEC;
     struct nk_health *health = open_health(&now_us, "gateway");
     nk_health_heartbeat(health);
-    expect_json(health, "{\"status\":\"unhealthy\",\"reason\":\"starting\",\"role\":\"gateway\","
+    expect_json(health, "{\"health\":\"false\","
+                        "\"status\":\"unhealthy\",\"reason\":\"starting\",\"role\":\"gateway\","
                         "\"node_id\":\"n1\",\"uptime_seconds\":0,\"total_shards\":4,"
                         "\"active_shards\":0,\"nodes\":[],\"shards\":[]}\n");
     static const enum nk_shard_health statuses[] = {NK_SHARD_HEALTHY, NK_SHARD_UNUSED,
@@ -177,7 +178,8 @@ Test(service_health, json_includes_all_fields)
     now_us += 65 * NK_US_PER_SEC - 1;
     nk_health_heartbeat(health);
     expect_json(health,
-                "{\"status\":\"degraded\",\"reason\":\"no-gossip\",\"role\":\"gateway\","
+                "{\"health\":\"true\","
+                "\"status\":\"degraded\",\"reason\":\"no-gossip\",\"role\":\"gateway\","
                 "\"node_id\":\"n1\",\"uptime_seconds\":64,\"total_shards\":4,\"active_shards\":3,"
                 "\"keys_estimated\":0,\"data_bytes\":0,"
                 "\"nodes\":[{\"id\":\"n1\",\"addr\":\"g1:7447\",\"role\":\"leader\"},"
@@ -200,7 +202,8 @@ Test(service_health, json_reports_a_stalled_loop)
     nk_health_heartbeat(health);
     nk_health_set(health, NK_HEALTHY, "");
     now_us = 10 * NK_US_PER_SEC;
-    expect_json(health, "{\"status\":\"unhealthy\",\"reason\":\"loop-stalled\","
+    expect_json(health, "{\"health\":\"false\","
+                        "\"status\":\"unhealthy\",\"reason\":\"loop-stalled\","
                         "\"role\":\"shardhost\",\"node_id\":\"n1\",\"uptime_seconds\":10,"
                         "\"total_shards\":4,\"active_shards\":0,\"nodes\":[],\"shards\":[]}\n");
     nk_health_close(&health);

@@ -151,7 +151,8 @@ Test(cluster_view, unadvertised_nodes_use_the_dialed_address)
             cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
         }
         struct nk_health_node nodes[4];
-        const struct nk_cluster_view_client reader = {"n1", cases[i].dialed, NK_ROUTE_INDIRECT};
+        const struct nk_cluster_view_client reader = {"n1", cases[i].dialed, NK_ROUTE_INDIRECT,
+                                                      false};
         cr_assert_eq(nk_cluster_nodes(cluster, &reader, nodes, 4), 4);
         cr_expect_str_eq(nodes[0].addr, cases[i].n1, "case %zu", i);
         cr_expect_str_eq(nodes[1].addr, cases[i].n1, "case %zu: n2 has no gateway", i);
@@ -253,6 +254,45 @@ Test(cluster_view, direct_clients_learn_the_address_of_each_wildcard_node)
                                (const char *)out.data);
         }
         nk_buf_deinit(&out);
+    }
+    nk_cluster_free(&cluster);
+}
+
+/* The client is connected to n1, and all nodes use TLS. */
+Test(cluster_view, etcd_clients_learn_the_port_that_they_use)
+{
+    static const struct {
+        const char *dialed;
+        bool uses_http_port;
+        const char *addresses[3];
+    } cases[] = {
+        {"10.0.0.1:7447", false, {"10.0.0.1:7447", "10.0.0.2:7447", "10.0.0.3:7447"}},
+        {"10.0.0.1:8080", true, {"10.0.0.1:8080", "10.0.0.2:8080", "nat:30002"}},
+        {"10.0.0.2:7447", false, {"10.0.0.1:7447", "10.0.0.2:7447", "10.0.0.3:7447"}},
+        {"db2:8080", true, {"db1:8080", "db2:8080", "nat:30002"}},
+        {"proxy:2379", true, {"proxy:2379", "proxy:2379", "nat:30002"}},
+        {"", true, {"db1:8080", "db2:8080", "nat:30002"}},
+    };
+    static const char *const names[] = {"n1", "n2", "n3"};
+    struct nk_cluster *cluster;
+    nk_cluster_new(&cluster);
+    put_wildcard_node(cluster, "n1", "db1:7447", "10.0.0.1", true);
+    put_wildcard_node(cluster, "n2", "db2:7447", "10.0.0.2", true);
+    put_wildcard_node(cluster, "n3", "db3:7447", "10.0.0.3", true);
+    struct nk_cluster_member gateway = *nk_cluster_member(cluster, "n3", "gateway");
+    (void)snprintf(gateway.advertise_http_addr, sizeof gateway.advertise_http_addr, "nat:30002");
+    cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
+    const struct nk_endpoint peer = ip_of("10.0.0.9");
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_cluster_view_client client = {
+            .node_id = "n1", .address = cases[i].dialed, .uses_http_port = cases[i].uses_http_port};
+        nk_cluster_locate_client(cluster, &peer, &client);
+        for (size_t node = 0; node < NK_COUNT_OF(names); node++) {
+            char address[NK_ADDRESS_BYTES_MAX + 1];
+            nk_cluster_address_for_client(
+                cluster, nk_cluster_member(cluster, names[node], "gateway"), &client, address);
+            cr_expect_str_eq(address, cases[i].addresses[node], "case %zu: %s", i, address);
+        }
     }
     nk_cluster_free(&cluster);
 }

@@ -420,7 +420,7 @@ Test(health_monitor, a_disk_condition_degrades_the_cluster_until_no_shardhost_ha
         {{0, NK_CONDITION(DISK_FULL)}, "\"reason\":\"disk-full\""},
         {{NK_CONDITION(DISK_STALLED), 0}, "\"reason\":\"disk-stalled\""},
         {{0, NK_CONDITION(DISK_STALLED)}, "\"conditions\":[\"disk-stalled\"]"},
-        {{0, 0}, "{\"status\":\"healthy\""},
+        {{0, 0}, "{\"health\":\"true\",\"status\":\"healthy\""},
     };
     for (size_t i = 0; i < NK_COUNT_OF(rounds); i++) {
         fixture.reports.stores[0].conditions = rounds[i].conditions[0];
