@@ -53,6 +53,8 @@ const char *nk_err_name(enum nk_err err)
         return "response_full";
     case NK_INTERRUPTED:
         return "interrupted";
+    case NK_UNCLASSIFIED:
+        return "unclassified";
     case NK_IO:
         return "io";
     case NK_CORRUPT:

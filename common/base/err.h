@@ -58,6 +58,8 @@ enum nk_err {
     NK_AWAITING_RESTORE = 23,
     /* The retry window of a write has ended or is too long. The attempt had no effect. */
     NK_RETRY_WINDOW = 24,
+    /* An error of the etcd API that clients recognize only by its message. */
+    NK_UNCLASSIFIED = 25,
     NK_IO = 100,
     NK_CORRUPT = 101,
     NK_FORMAT_TOO_NEW = 102,

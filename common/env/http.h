@@ -110,6 +110,10 @@ struct nk_http_exchange {
      * The handler must still respond, but the connection is closed. */
     void (*cancel)(struct nk_http_exchange *exchange);
 
+    /* request() may set this flag for a request that has no timeout. The server then also cancels
+     * the request if the client closes its sending direction before the response. */
+    bool cancels_on_disconnect;
+
     /* Reserved for the handler. The server passes `state` to nk_free when the exchange has ended,
      * and the other fields can hold the result of identify(). */
     void *state;

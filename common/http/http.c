@@ -270,11 +270,15 @@ static void run_daemon(struct http_server *http)
 }
 
 /* Cancels the exchange of a link that has ended because the budget has reclaimed its connection.
- * Only the charge of the connection is queued in that case. */
-static void cancel_if_reclaimed(const struct link *link)
+ * Only the charge of the connection is queued in that case. An exchange may also have asked to be
+ * canceled when its link ends for any reason. */
+static void cancel_if_abandoned(const struct link *link)
 {
-    if (link->exchange != NULL && !nk_charge_grow(link->exchange->base.charge, 0)) {
-        exchange_cancel(link->exchange);
+    struct exchange *exchange = link->exchange;
+    if (exchange != NULL &&
+        (!nk_charge_grow(exchange->base.charge, 0) ||
+         (exchange->base.cancels_on_disconnect && !exchange_has_response(exchange)))) {
+        exchange_cancel(exchange);
     }
 }
 
@@ -302,7 +306,7 @@ static void run_periodic_checks(struct http_server *http)
         (void)nk_listener_check(&http->listener);
         nk_bridge_check_stalls(http->bridge, now_us);
         NK_LIST_FOR_EACH (struct link, link, &http->ended, node) {
-            cancel_if_reclaimed(link);
+            cancel_if_abandoned(link);
         }
         NK_LIST_FOR_EACH (struct exchange, exchange, &http->open_exchanges, node) {
             disconnect_if_revoked(http, exchange);
@@ -367,7 +371,7 @@ static void handle_end_of_input(struct nk_poller_socket *socket, uint32_t events
     if (link->stream != NULL) {
         link->stream->wake(link->stream);
     }
-    cancel_if_reclaimed(link);
+    cancel_if_abandoned(link);
 }
 
 static void attach_client(void *ctx, struct nk_connection *client, int fd)

@@ -2,8 +2,8 @@ nk_library(gateway LAYER 8
   SOURCES gateway.c metrics.c
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     api/load.c api/problem_queries.c api/scan_merge.c api/scans.c
-    etcd/calls.c etcd/errors.c etcd/feed.c etcd/keyspace_client.c etcd/keyspaces.c etcd/members.c
-    etcd/txn.c etcd/txn_response.c etcd/watches.c
+    etcd/calls.c etcd/elections.c etcd/errors.c etcd/feed.c etcd/keyspace_client.c
+    etcd/keyspaces.c etcd/members.c etcd/txn.c etcd/txn_response.c etcd/watches.c
     locks/lock_queue.c locks/lock_waits.c
     watch/backfill.c watch/catch_up.c watch/event_queue.c watch/feed.c
     watch/heartbeats.c

@@ -19,6 +19,7 @@
 #include "services/gateway/api/scans.h"
 #include "services/gateway/auth/users.h"
 #include "services/gateway/etcd/calls.h"
+#include "services/gateway/etcd/elections.h"
 #include "services/gateway/etcd/keyspaces.h"
 #include "services/gateway/etcd/members.h"
 #include "services/gateway/etcd/watches.h"
@@ -148,6 +149,7 @@ struct gateway {
     struct keyspace_client keyspace_client;
     struct etcd_calls etcd_calls;
     struct etcd_watches *etcd_watches;
+    struct etcd_elections etcd_elections;
 
     /* The heartbeats of all kinds of watches. */
     struct nk_heap heartbeats;
@@ -751,7 +753,9 @@ static uint64_t gateway_tick(void *role)
     key_watches_tick(gateway->key_watches, now);
     keyspace_client_tick(&gateway->keyspace_client);
     next_us = nk_min_u64(next_us, etcd_calls_tick(&gateway->etcd_calls));
+    etcd_elections_tick(&gateway->etcd_elections);
     etcd_watches_tick(gateway->etcd_watches, now);
+    next_us = nk_min_u64(next_us, etcd_elections_next_us(&gateway->etcd_elections));
     next_us = nk_min_u64(next_us, lock_waits_tick(gateway->lock_waits));
     next_us = nk_min_u64(next_us, send_heartbeats(gateway, now));
     atomic_store_explicit(&gateway->permissions_generation, gateway->authorized_generation,
@@ -846,6 +850,7 @@ void gateway_abort(struct gateway *gateway)
         gateway_scans_tick(gateway->scans, now_us(gateway));
         keyspace_client_tick(&gateway->keyspace_client);
         (void)etcd_calls_tick(&gateway->etcd_calls);
+        etcd_elections_tick(&gateway->etcd_elections);
         nk_calls_cancel_all(gateway->calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
     }
@@ -1006,6 +1011,11 @@ static void open_lock_waits(struct gateway *gateway)
     lock_waits_open(&options, &gateway->lock_waits);
 }
 
+static void release_canceled_request(void *gateway, struct gateway_request *request)
+{
+    release_request(gateway, request);
+}
+
 static void open_etcd_api(struct gateway *gateway)
 {
     const struct nk_service_context *context = &gateway->context;
@@ -1043,6 +1053,12 @@ static void open_etcd_api(struct gateway *gateway)
         .ctx = gateway,
     };
     etcd_watches_open(&options, &gateway->etcd_watches);
+    gateway->etcd_elections = (struct etcd_elections){
+        .calls = &gateway->etcd_calls,
+        .watches = gateway->etcd_watches,
+        .released = release_canceled_request,
+    };
+    etcd_elections_init(&gateway->etcd_elections, context->metrics);
 }
 
 static uint64_t now_us(const struct gateway *gateway)
@@ -1203,6 +1219,9 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_ETCD:
         etcd_calls_accept(&gateway->etcd_calls, request);
         break;
+    case GATEWAY_HANDLER_ELECTIONS:
+        etcd_elections_accept(&gateway->etcd_elections, request);
+        break;
     case GATEWAY_HANDLER_KEYSPACES:
         etcd_keyspaces_accept(&gateway->etcd_calls, request);
         break;
@@ -1212,7 +1231,8 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     }
 }
 
-static void cancel_request(struct gateway *gateway, struct gateway_request *request)
+/* Returns false if the handler will release the request itself. */
+static bool cancel_request(struct gateway *gateway, struct gateway_request *request)
 {
     nk_heap_remove(&gateway->waiting_requests, &request->waiter);
     switch (gateway_operation_of(request->op)->handler) {
@@ -1240,12 +1260,15 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_ETCD:
         etcd_calls_cancel(request);
         break;
+    case GATEWAY_HANDLER_ELECTIONS:
+        return etcd_elections_cancel(request);
     case GATEWAY_HANDLER_KEYSPACES:
         etcd_keyspaces_cancel(request);
         break;
     case GATEWAY_HANDLER_AUTHORIZER:
         break;
     }
+    return true;
 }
 
 /* Sends the heartbeats that are due, and returns the time of the next one. */
@@ -1438,8 +1461,9 @@ static void drain_request_queues(struct gateway *gateway)
         struct gateway_request *request =
             NK_CONTAINER_OF(cancels, struct gateway_request, cancel_node);
         cancels = cancels->next;
-        cancel_request(gateway, request);
-        release_request(gateway, request);
+        if (cancel_request(gateway, request)) {
+            release_request(gateway, request);
+        }
     }
 }
 

@@ -153,6 +153,7 @@ static enum gateway_outcome outcome_of(enum nk_err err)
     case NK_UNSUPPORTED:
         return GATEWAY_OUTCOME_INVALID;
     case NK_CONFLICT:
+    case NK_UNCLASSIFIED:
     case NK_NOT_FOUND:
     case NK_EXISTS:
     case NK_OUT_OF_RANGE:

@@ -21,6 +21,9 @@ struct call {
     struct gateway_tenant tenant;
     struct keyspace_call shard;
 
+    /* Set if the request is a step of another call, and completes through its own callback. */
+    bool is_step;
+
     /* The decoded request and its memory, and the memory of everything else. */
     void *message;
     struct nk_arena request_arena;
@@ -70,12 +73,17 @@ static void complete_call(struct call *call)
     NK_ASSERT(!call->shard.is_running);
     struct etcd_calls *calls = call->calls;
     struct gateway_request *request = call->request;
+    bool is_step = call->is_step;
     struct nk_buf response = call->response;
     nk_buf_init(&call->response);
     free_call(call);
     request->response = nk_buf_bytes(&response);
     request->response_buffer = &response;
-    calls->completed(calls->ctx, request);
+    if (is_step) {
+        request->done(request);
+    } else {
+        calls->completed(calls->ctx, request);
+    }
     nk_buf_deinit(&response);
 }
 
@@ -733,9 +741,8 @@ static void handle_shard_response(struct keyspace_call *shard, const keyspace_re
     method->resume(call, response);
 }
 
-void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request)
+static void start_call(struct etcd_calls *calls, struct gateway_request *request, struct call *call)
 {
-    struct call *call = nk_alloc_zero(1, sizeof *call);
     call->calls = calls;
     call->request = request;
     call->shard.done = handle_shard_response;
@@ -773,6 +780,19 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
     } else if (reserve_memory(call, 0)) {
         method->start(call);
     }
+}
+
+void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request)
+{
+    start_call(calls, request, nk_alloc_zero(1, sizeof(struct call)));
+}
+
+void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bool is_persistent)
+{
+    struct call *call = nk_alloc_zero(1, sizeof *call);
+    call->is_step = true;
+    call->shard.is_persistent = is_persistent;
+    start_call(calls, step, call);
 }
 
 void etcd_calls_cancel(struct gateway_request *request)

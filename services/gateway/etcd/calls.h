@@ -49,6 +49,10 @@ void etcd_calls_register_metrics(struct etcd_calls *calls, struct nk_registry *r
  * before this function returns. */
 void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request);
 
+/* Starts a request that the gateway itself has made, and that completes through `step->done`. If
+ * `is_persistent` is set, the request is repeated during outages, even if it is a write. */
+void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bool is_persistent);
+
 /* Packs one slice of a large response, and returns the time of the next tick, or UINT64_MAX. Call
  * it after keyspace_client_tick. */
 uint64_t etcd_calls_tick(struct etcd_calls *calls);

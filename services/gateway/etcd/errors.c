@@ -99,8 +99,6 @@ static const struct {
     {"/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "use norikvctl backup create"},
     {"/etcdserverpb.Maintenance/Hash", "maintenance/hash", "use norikvctl compare"},
     {"/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer", "use norikvctl transfer"},
-    {"/v3lockpb.", "lock", "use the locks of the client library, or etcdctl lock"},
-    {"/v3electionpb.", "election/", "use the elections of the client library, or etcdctl elect"},
     {"/etcdserverpb.", "", "NoriKV serves version 3.6 of the KV, Watch and Lease services"},
 };
 

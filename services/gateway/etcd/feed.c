@@ -81,6 +81,15 @@ void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *res
     }
 }
 
+void etcd_stream_send_message(struct etcd_stream *stream, const ProtobufCMessage *message)
+{
+    if (!stream->is_reclaimed) {
+        struct nk_buf packed = {0};
+        nk_pack(message, &packed);
+        send_packed(stream, &packed);
+    }
+}
+
 /* Returns the size of the first events that fit into a fragment, which has at least one event. */
 static size_t fragment_bytes_of(struct nk_bytes events)
 {

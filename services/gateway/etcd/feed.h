@@ -60,6 +60,9 @@ struct etcd_stream {
     struct etcd_keyspace *keyspace;
     struct gateway_watch *base;
 
+    /* Set if the stream belongs to a module of the gateway instead of a frontend. */
+    bool is_internal;
+
     /* The charge of the stream, or NULL if it is not charged. */
     struct nk_charge *charge;
 
@@ -171,6 +174,9 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
 /* Sends a response that has a header, followed by the packed `events`. */
 void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response,
                       struct nk_bytes events);
+
+/* Sends a message of another type on a stream that has no watches. */
+void etcd_stream_send_message(struct etcd_stream *stream, const ProtobufCMessage *message);
 
 /* Frees the responses that wait for the last fragment of a revision. */
 void etcd_stream_drop_held(struct etcd_stream *stream);

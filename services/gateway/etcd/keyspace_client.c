@@ -20,8 +20,9 @@ static void schedule_call(struct keyspace_call *call, uint64_t due_us)
 static void handle_attempt_done(struct gateway_request *request)
 {
     struct keyspace_call *call = NK_CONTAINER_OF(request, struct keyspace_call, internal.request);
-    call->needs_retry =
-        call->is_persistent && (gateway_is_unavailable(request->err) || request->err == NK_BUSY);
+    call->needs_retry = call->is_persistent &&
+                        (gateway_is_unavailable(request->err) || request->err == NK_BUSY) &&
+                        (call->parent == NULL || nk_charge_grow(call->parent->charge, 0));
     call->response = NULL;
     if (request->err == NK_OK) {
         call->response_bytes = request->response.size;
@@ -82,7 +83,6 @@ void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *
 void keyspace_client_write(struct keyspace_client *client, struct keyspace_call *call,
                            keyspace_write *write)
 {
-    NK_ASSERT(!call->is_persistent);
     write->keyspace = nk_binary_of(nk_bytes_of_string(call->keyspace));
 
     /* Only a renewal and the commands of a copy may be applied twice. */

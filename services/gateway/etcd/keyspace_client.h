@@ -42,8 +42,9 @@ struct keyspace_call {
     struct gateway_request *parent;
     struct nk_charge *charge;
 
-    /* Set to repeat a read for as long as the shard is unavailable or overloaded. Each attempt
-     * then has the default timeout. */
+    /* Set to repeat a request for as long as the shard is unavailable or overloaded, unless the
+     * parent's charge has been reclaimed. Each attempt then has the default timeout. A write may
+     * then be applied several times. */
     bool is_persistent;
 
     /* The owner may read these fields. `response_bytes` is the packed size of the response. */

@@ -73,8 +73,14 @@ static void send_progress(struct etcd_stream *stream, int64_t id, int64_t revisi
 static void fail_stream(struct etcd_stream *stream, enum nk_err err, const char *text)
 {
     const struct etcd_watches_options *options = &stream->owner->options;
-    nk_copy_string(stream->base->text, sizeof stream->base->text, text);
-    options->failed(options->ctx, stream->base, err);
+    struct gateway_watch *base = stream->base;
+    nk_copy_string(base->text, sizeof base->text, text);
+    if (stream->is_internal) {
+        etcd_watches_remove(base);
+        base->closed(base, err);
+    } else {
+        options->failed(options->ctx, base, err);
+    }
 }
 
 static void fail_streams(struct etcd_keyspace *keyspace, enum nk_err err, const char *text)
@@ -571,6 +577,25 @@ enum nk_err etcd_watches_add(struct etcd_watches *watches, struct gateway_watch 
     nk_list_append(&stream->keyspace->streams, &stream->link);
     base->entry = stream;
     return NK_OK;
+}
+
+enum nk_err etcd_watches_add_internal(struct etcd_watches *watches, struct gateway_watch *base,
+                                      struct nk_charge *charge)
+{
+    enum nk_err err = etcd_watches_add(watches, base);
+    if (err == NK_OK) {
+        struct etcd_stream *stream = base->entry;
+        stream->is_internal = true;
+        stream->charge = stream->catch_up.call.charge = charge;
+    }
+    return err;
+}
+
+void etcd_watches_send(struct gateway_watch *base, const ProtobufCMessage *response)
+{
+    if (base->entry != NULL) {
+        etcd_stream_send_message(base->entry, response);
+    }
 }
 
 static_assert(sizeof(struct etcd_stream) < GATEWAY_WATCH_BYTES,

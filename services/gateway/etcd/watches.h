@@ -33,6 +33,16 @@ void etcd_watches_close(struct etcd_watches **watches);
 NK_MUST_CHECK enum nk_err etcd_watches_add(struct etcd_watches *watches,
                                            struct gateway_watch *stream);
 
+/* Adds a stream of the gateway itself, which is charged to `charge` unless that is NULL. If the
+ * stream fails, it is removed and its `closed` callback is called. Its callbacks may call only
+ * etcd_watches_send. `changed` consumes a response by clearing `backlog_bytes`. */
+NK_MUST_CHECK enum nk_err etcd_watches_add_internal(struct etcd_watches *watches,
+                                                    struct gateway_watch *stream,
+                                                    struct nk_charge *charge);
+
+/* Sends any message on a stream. Does nothing if the stream has ended. */
+void etcd_watches_send(struct gateway_watch *stream, const ProtobufCMessage *response);
+
 /* Removes a stream and its watches. Does nothing if the stream has not been added. */
 void etcd_watches_remove(struct gateway_watch *stream);
 

@@ -1,4 +1,4 @@
-/* Serves Watch and LeaseKeepAlive, the two bidirectional streams of the etcd API.
+/* Serves the streams of the etcd API. Observe is served like a Watch stream with one request.
  *
  * Each message from the client becomes a gateway_request. The response of a keep-alive is sent at
  * once, because an earlier keep-alive may be waiting for the end of a large revocation. A Watch
@@ -86,7 +86,7 @@ static void submit_request(struct frontend_stream *stream, struct nk_bytes messa
     if (message.size > 0) {
         memcpy(request->message, message.data, message.size);
     }
-    request->base.op = is_watch(stream) ? GATEWAY_OP_ETCD_WATCH : GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE;
+    request->base.op = stream->call.method->stream_op;
     request->base.caller = stream->call.caller;
     request->base.message = nk_bytes_of(request->message, message.size);
     request->base.deadline_us = UINT64_MAX;

@@ -51,6 +51,9 @@ struct frontend_method {
     /* The operation of a unary method of Kv, Admin or the etcd API. */
     enum gateway_op op;
 
+    /* The operation of each message of an etcd stream. */
+    enum gateway_op stream_op;
+
     /* The kind of the watch of a streaming method that has only one. */
     enum gateway_watch_kind watch_kind;
 
@@ -62,7 +65,7 @@ struct frontend_method {
     bool is_etcd;
 };
 
-#define FRONTEND_METHODS_MAX          ((size_t)GATEWAY_OP_END + 12)
+#define FRONTEND_METHODS_MAX          ((size_t)GATEWAY_OP_END + 13)
 
 /* The maximum number of concurrent calls per connection. Clients queue additional calls. */
 #define FRONTEND_CONNECTION_CALLS_MAX 1024

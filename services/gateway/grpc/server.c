@@ -48,9 +48,11 @@ static const struct frontend_method methods[] = {
     {"/norikv.v1.Meta/WatchCluster", &frontend_cluster_watch_handler, PREFETCH_FEW,
      .needs_authority = true},
     {"/etcdserverpb.Watch/Watch", &frontend_etcd_stream_handler, PREFETCH_FEW,
-     .watch_kind = GATEWAY_WATCH_ETCD, .is_etcd = true},
+     .stream_op = GATEWAY_OP_ETCD_WATCH, .watch_kind = GATEWAY_WATCH_ETCD, .is_etcd = true},
+    {"/v3electionpb.Election/Observe", &frontend_etcd_stream_handler, PREFETCH_FEW,
+     .stream_op = GATEWAY_OP_ETCD_OBSERVE, .watch_kind = GATEWAY_WATCH_ETCD, .is_etcd = true},
     {"/etcdserverpb.Lease/LeaseKeepAlive", &frontend_etcd_stream_handler, PREFETCH_FEW,
-     .is_etcd = true},
+     .stream_op = GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE, .is_etcd = true},
     {"/grpc.health.v1.Health/Check", &frontend_health_check_handler,
      .prefetch_count = PREFETCH_FEW},
     {"/grpc.health.v1.Health/Watch", &frontend_health_watch_handler,
@@ -126,7 +128,8 @@ static void register_methods(struct frontend_worker *worker)
             .prefetch_count = gateway_op_is_admin(op) ? PREFETCH_FEW : PREFETCH_MANY,
             .op = op,
             .needs_authority = op == GATEWAY_OP_ETCD_MEMBER_LIST,
-            .is_etcd = gateway_operation_of(op)->handler == GATEWAY_HANDLER_ETCD,
+            .is_etcd = gateway_operation_of(op)->handler == GATEWAY_HANDLER_ETCD ||
+                       gateway_operation_of(op)->handler == GATEWAY_HANDLER_ELECTIONS,
         };
         if (method.name != NULL) {
             register_method(worker, method);

@@ -60,9 +60,10 @@ struct etcd_call {
 
 static void wake_client(struct etcd_call *call);
 
+/* Observe is served like a Watch stream with one request. */
 static bool is_watch(const struct etcd_call *call)
 {
-    return call->route->op == GATEWAY_OP_ETCD_WATCH;
+    return call->route->op == GATEWAY_OP_ETCD_WATCH || call->route->op == GATEWAY_OP_ETCD_OBSERVE;
 }
 
 static void lock_call(struct etcd_call *call)
@@ -390,6 +391,7 @@ void http_etcd_call_start(struct gateway *gateway, struct nk_http_exchange *exch
     exchange->state =
         memcpy(nk_alloc(sizeof(struct etcd_call *)), &call, sizeof(struct etcd_call *));
     exchange->cancel = cancel_exchange;
+    exchange->cancels_on_disconnect = gateway_op_is_lasting(route->op);
     if (http_etcd_is_stream(route)) {
         start_stream(call, exchange);
     } else {

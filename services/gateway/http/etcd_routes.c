@@ -1,13 +1,15 @@
 #include "services/gateway/http/etcd_routes.h"
 
 #include "common/service/json.h"
+#include "proto/etcd/v3/election.pb-c.h"
+#include "proto/etcd/v3/lock.pb-c.h"
 #include "services/gateway/request/status.h"
 
 /* ---- Routes ---- */
 
-#define ROUTE(path, op, type)                                                                      \
-    {path, GATEWAY_OP_ETCD_##op, &etcdserverpb__##type##_request__descriptor,                      \
-     &etcdserverpb__##type##_response__descriptor}
+#define PACKAGE_ROUTE(path, op, type)                                                              \
+    {path, GATEWAY_OP_ETCD_##op, &type##_request__descriptor, &type##_response__descriptor}
+#define ROUTE(path, op, type) PACKAGE_ROUTE(path, op, etcdserverpb__##type)
 
 static const struct http_etcd_route routes[] = {
     ROUTE("/v3/kv/range", RANGE, range),
@@ -29,6 +31,13 @@ static const struct http_etcd_route routes[] = {
     ROUTE("/v3/maintenance/alarm", ALARM, alarm),
     ROUTE("/v3/maintenance/defragment", DEFRAGMENT, defragment),
     ROUTE("/v3/auth/authenticate", AUTHENTICATE, authenticate),
+    PACKAGE_ROUTE("/v3/lock/lock", LOCK, v3lockpb__lock),
+    PACKAGE_ROUTE("/v3/lock/unlock", UNLOCK, v3lockpb__unlock),
+    PACKAGE_ROUTE("/v3/election/campaign", CAMPAIGN, v3electionpb__campaign),
+    PACKAGE_ROUTE("/v3/election/proclaim", PROCLAIM, v3electionpb__proclaim),
+    PACKAGE_ROUTE("/v3/election/leader", LEADER, v3electionpb__leader),
+    PACKAGE_ROUTE("/v3/election/observe", OBSERVE, v3electionpb__leader),
+    PACKAGE_ROUTE("/v3/election/resign", RESIGN, v3electionpb__resign),
 };
 
 /* Returns the rest of a path that starts with a version, or NULL. */
@@ -62,7 +71,8 @@ const struct http_etcd_route *http_etcd_route_find(const char *path)
 
 bool http_etcd_is_stream(const struct http_etcd_route *route)
 {
-    return route->op == GATEWAY_OP_ETCD_WATCH || route->op == GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE;
+    return route->op == GATEWAY_OP_ETCD_WATCH || route->op == GATEWAY_OP_ETCD_OBSERVE ||
+           route->op == GATEWAY_OP_ETCD_LEASE_KEEP_ALIVE;
 }
 
 /* ---- Errors ---- */

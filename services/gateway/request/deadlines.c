@@ -133,7 +133,8 @@ void gateway_deadlines_deinit(struct gateway_deadlines *deadlines)
 bool gateway_deadlines_admit(struct gateway_deadlines *deadlines, struct gateway_request *request,
                              uint64_t now_us)
 {
-    if (request->caller.account == NULL || gateway_op_is_admin(request->op)) {
+    if (request->caller.account == NULL || gateway_op_is_admin(request->op) ||
+        gateway_op_is_lasting(request->op)) {
         return true;
     }
     request->sender = add_request(deadlines, &request->caller);

@@ -83,6 +83,9 @@ enum gateway_handler {
     /* etcd/calls.h converts the request into requests for a keyspace. */
     GATEWAY_HANDLER_ETCD,
 
+    /* etcd/elections.h builds a lock or an election from requests of the etcd API. */
+    GATEWAY_HANDLER_ELECTIONS,
+
     /* etcd/keyspaces.h lists, deletes or imports keyspaces. */
     GATEWAY_HANDLER_KEYSPACES,
 
@@ -163,6 +166,8 @@ struct gateway_operation {
     .name = #method, .grpc_path = "/norikv.v1." #service "/" #method
 #define GATEWAY_ETCD_METHOD(service, method) \
     .name = #method, .grpc_path = "/etcdserverpb." #service "/" #method
+#define GATEWAY_ELECTION_METHOD(package, service, method) \
+    .name = #method, .grpc_path = "/" #package "." #service "/" #method
 #define GATEWAY_SHARD_OP(op) .shard_op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##op
 
 /* Each row is ROW(identifier, permission, retry class, handler, other fields...). The first four
@@ -241,6 +246,21 @@ struct gateway_operation {
     ROW(ETCD_ALARM, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Alarm)) \
     ROW(ETCD_DEFRAGMENT, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Defragment)) \
     ROW(ETCD_AUTHENTICATE, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Auth, Authenticate)) \
+    \
+    /* The steps of these methods are authorized by their own rows. ETCD_OBSERVE is a stream. */ \
+    ROW(ETCD_LOCK, KEYSPACE, NEEDS_KEY, ELECTIONS, \
+        GATEWAY_ELECTION_METHOD(v3lockpb, Lock, Lock)) \
+    ROW(ETCD_UNLOCK, KEYSPACE, NEEDS_KEY, ELECTIONS, \
+        GATEWAY_ELECTION_METHOD(v3lockpb, Lock, Unlock)) \
+    ROW(ETCD_CAMPAIGN, KEYSPACE, NEEDS_KEY, ELECTIONS, \
+        GATEWAY_ELECTION_METHOD(v3electionpb, Election, Campaign)) \
+    ROW(ETCD_PROCLAIM, KEYSPACE, NEEDS_KEY, ELECTIONS, \
+        GATEWAY_ELECTION_METHOD(v3electionpb, Election, Proclaim)) \
+    ROW(ETCD_RESIGN, KEYSPACE, NEEDS_KEY, ELECTIONS, \
+        GATEWAY_ELECTION_METHOD(v3electionpb, Election, Resign)) \
+    ROW(ETCD_LEADER, KEYSPACE, IDEMPOTENT, ELECTIONS, \
+        GATEWAY_ELECTION_METHOD(v3electionpb, Election, Leader)) \
+    ROW(ETCD_OBSERVE, KEYSPACE, IDEMPOTENT, ELECTIONS, .routing = GATEWAY_ROUTE_NONE) \
     \
     ROW(LIST_KEYSPACES, OPERATE, IDEMPOTENT, KEYSPACES, GATEWAY_METHOD(Admin, ListKeyspaces)) \
     ROW(DELETE_KEYSPACE, ADMIN, NEEDS_KEY, KEYSPACES, \
@@ -365,3 +385,9 @@ const struct gateway_operation *gateway_operation_of(enum gateway_op op);
 
 /* Returns whether the operation is administrative. Such calls are recorded in the audit log. */
 bool gateway_op_is_admin(enum gateway_op op);
+
+/* Returns whether a request may wait for other clients for any length of time. */
+static inline bool gateway_op_is_lasting(enum gateway_op op)
+{
+    return op == GATEWAY_OP_ETCD_LOCK || op == GATEWAY_OP_ETCD_CAMPAIGN;
+}

@@ -131,9 +131,9 @@ struct gateway_request {
     uint64_t deadline_us;
     void (*done)(struct gateway_request *request);
 
-    /* For GATEWAY_OP_ETCD_WATCH, the stream of the message. It must have been opened, and must
-     * remain valid until `done`, even if it closes earlier. A stream may have one request at a
-     * time. */
+    /* For GATEWAY_OP_ETCD_WATCH and GATEWAY_OP_ETCD_OBSERVE, the stream of the message. It must
+     * have been opened, and must remain valid until `done`, even if it closes earlier. A stream may
+     * have one request at a time. */
     struct gateway_watch *stream;
 
     /* The open charge of the request, or NULL if the request is not charged. The frontend charges
@@ -222,7 +222,8 @@ enum gateway_watch_kind {
 
     /* etcdserverpb.Watch. `changed` receives WatchResponse messages. The frontend must send all of
      * them in order, and report each one to gateway_watch_consumed. It submits each WatchRequest as
-     * GATEWAY_OP_ETCD_WATCH. The stream has no `message` and no heartbeats. */
+     * GATEWAY_OP_ETCD_WATCH. The stream has no `message` and no heartbeats. Election.Observe is
+     * such a stream with one request, which is GATEWAY_OP_ETCD_OBSERVE. */
     GATEWAY_WATCH_ETCD,
     GATEWAY_WATCH_KIND_COUNT,
 };

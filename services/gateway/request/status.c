@@ -5,6 +5,7 @@
 
 static const struct gateway_status statuses[] = {
     {NK_OK, 0, "OK", 200, ""},
+    {NK_UNCLASSIFIED, 2, "UNKNOWN", 500, ""},
     {NK_INVALID, 3, "INVALID_ARGUMENT", 400, ""},
     {NK_TOO_LARGE, 3, "INVALID_ARGUMENT", 413, ""},
     {NK_NOT_FOUND, 5, "NOT_FOUND", 404, ""},

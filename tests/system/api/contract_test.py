@@ -492,7 +492,8 @@ class StandardServices(ContractTest):
 
     SERVICES = {"norikv.v1.Kv", "norikv.v1.Meta", "norikv.v1.Admin", "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
-                "grpc.reflection.v1alpha.ServerReflection",
+                "grpc.reflection.v1alpha.ServerReflection", "v3lockpb.Lock",
+                "v3electionpb.Election",
                 *(f"etcdserverpb.{name}"
                   for name in ("KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"))}
 

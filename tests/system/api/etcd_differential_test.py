@@ -256,12 +256,35 @@ class Differential(unittest.TestCase):
             if revision > 1:
                 self.on_both(lambda store: store.watch_compacted(revision - 1), "a compacted watch")
 
+    def run_election(self):
+        """Sends requests of the Lock and Election services. A candidate enters only an empty queue,
+        so no call waits."""
+        rng = self.generator.rng
+        name, lease = rng.choice((b"a", b"e", b"")), rng.choice(LEASES)
+        self.send("Leader", {"name": name})
+        self.send("DeleteRange", etcd.prefix(name))
+        method = rng.choice(("Lock", "Campaign"))
+        value = {"value": self.generator.value()} if method == "Campaign" else {}
+        if not isinstance(self.send(method, {"name": name, "lease": lease, **value}), Failure):
+            self.send("Observe", {"name": name})
+        entry = {"key": b"%s/%x" % (name, lease), "rev": self.generator.revision, "lease": lease}
+        for _ in range(4):
+            leader = self.generator.maybe(0.95, leader={**entry, **self.generator.maybe(
+                0.1, key=self.generator.key(), rev=self.generator.some_revision(),
+                lease=rng.choice(LEASES))})
+            self.send(*rng.choice((("Proclaim", {**leader, "value": self.generator.value()}),
+                                   ("Leader", {"name": name}), ("Resign", leader),
+                                   ("Unlock", {"key": rng.choice((entry["key"], b""))}))))
+        self.send("DeleteRange", etcd.prefix(name))
+
     def test_responses_and_events_are_those_of_etcd(self):
         self.create_watch({"key": b"", "range_end": b"\0", "prev_kv": True})
         while self.counts["requests"] < REQUESTS:
             self.change_watches()
             for _ in range(ROUND_REQUESTS):
                 self.send(*self.generator.request())
+            for _ in range(5):
+                self.run_election()
             self.compare_events()
             if self.generator.chance(0.5):
                 self.compact()

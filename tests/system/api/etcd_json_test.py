@@ -90,6 +90,16 @@ REQUESTS = (
     ("/v3/kv/deleterange", prefix("a", prev_kv=True)),
     ("/v3/kv/compaction", {"revision": 3, "physical": True}),
     ("/v3/kv/range", key("a/1", revision=2)),
+    ("/v3/lease/grant", {"TTL": 600, "ID": 26}),
+    ("/v3/lock/lock", {"name": b64("l"), "lease": 26}),
+    ("/v3/lock/lock", {"name": b64("l"), "lease": 27}),
+    ("/v3/lock/unlock", key("l/1a")),
+    ("/v3/election/leader", {"name": b64("l")}),
+    ("/v3/election/campaign", {"name": b64("l"), "lease": "26", "value": b64("v")}),
+    ("/v3/election/leader", {"name": b64("l")}),
+    ("/v3/election/proclaim", {"leader": key("l/1a", rev=1, lease=26)}),
+    ("/v3/election/resign", {"leader": key("l/1a", rev=1, lease=26)}),
+    ("/v3/election/resign", {}),
     ("/v3/maintenance/alarm", {"action": "GET"}),
     ("/v3/maintenance/defragment", {}),
     ("/v3/auth/authenticate", {"name": "n\u00e9", "password": "p"}),
@@ -178,7 +188,7 @@ class OneNode(harness.NodeTest):
         for route, command in (("cluster/member/add", "norikvctl nodes"),
                                ("auth/user/add", "norikvctl user"),
                                ("maintenance/snapshot", "norikvctl backup create"),
-                               ("lock/lock", "etcdctl lock"), ("unknown", "version 3.6")):
+                               ("unknown", "version 3.6")):
             status, body = self.client.call(f"/v3/{route}", {})
             self.assertEqual((status, body["code"]), (501, 12))
             self.assertIn(command, body["error"])

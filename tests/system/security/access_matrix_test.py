@@ -79,6 +79,10 @@ OPERATIONS = ((READERS, {"get": KEY}), (WRITERS, {"put": PUT}), (WRITERS, {"dele
               (READER_WRITERS, {"increment": INCREMENT}),
               (WRITERS, {"touch": {**KEY, "ttl_ms": 0}}))
 
+# The lease does not exist, so a candidate fails instead of waiting.
+CANDIDATE = {"name": b"k", "lease": 7}
+LEADER = {"leader": {**KEY, "rev": 1, "lease": 7}}
+
 # Each row of the etcd API has the gRPC method, the JSON routes, the callers and the fields.
 ETCD = (
     ("KV/Range", "kv/range", KEYSPACE_READERS, KEY),
@@ -101,6 +105,15 @@ ETCD = (
     ("Maintenance/Defragment", "maintenance/defragment", KEYSPACE_USERS, {}),
     # The password is the caller's token. etcd_test.py covers callers without a token.
     ("Auth/Authenticate", "auth/authenticate", KEYSPACE_USERS, {}),
+    ("v3lockpb.Lock/Lock", "lock/lock", KEYSPACE_OWNERS, CANDIDATE),
+    ("v3lockpb.Lock/Unlock", "lock/unlock", KEYSPACE_WRITERS, KEY),
+    ("v3electionpb.Election/Campaign", "election/campaign", KEYSPACE_OWNERS, CANDIDATE),
+    ("v3electionpb.Election/Proclaim", "election/proclaim", KEYSPACE_OWNERS, LEADER),
+    ("v3electionpb.Election/Resign", "election/resign", KEYSPACE_OWNERS, LEADER),
+    # This put creates the leader that the next rows read.
+    ("KV/Put", "kv/put", KEYSPACE_WRITERS, {"key": b"k/1"}),
+    ("v3electionpb.Election/Leader", "election/leader", KEYSPACE_READERS, {"name": b"k"}),
+    ("v3electionpb.Election/Observe", "election/observe", KEYSPACE_READERS, {"name": b"k"}),
 )
 GRPC = (
     ("Kv/Get", READERS, KEY),
@@ -176,7 +189,8 @@ GRPC = (
     ("Admin/RemoveUser", USER_ADMINS, USER),
     ("Admin/ListUsers", USER_ADMINS, {}),
 
-    *((f"etcdserverpb.{method}", admitted, fields) for method, _, admitted, fields in ETCD),
+    *((method if "." in method else f"etcdserverpb.{method}", admitted, fields)
+      for method, _, admitted, fields in ETCD),
 
     ("grpc.health.v1.Health/Check", EVERYONE, {}),
     ("grpc.health.v1.Health/Watch", EVERYONE, {}),
@@ -245,6 +259,8 @@ def outcome_of(code):
 def status_of(code, message):
     """Returns the status of a call. etcd reports missing credentials as invalid arguments."""
     rejections = ("etcdserver: user name is empty", "etcdserver: authentication failed")
+    if message in ("etcdserver: requested lease not found", "election: not leader"):
+        return "NOT_FOUND"
     return "UNAUTHENTICATED" if message.startswith(rejections) else code
 
 
@@ -342,7 +358,10 @@ class Caller:
                 return "UNIMPLEMENTED"
             if target == "/batch" and response.status == 200:
                 return outcome_of(CODES[json.load(response)["results"][0].get("code", 0)])
-            if target.startswith("/v3/") and response.status in (400, 404):
+            if target.endswith("observe") and response.status == 200:
+                line = json.loads(response.readline())
+                return CODES[line["error"]["grpc_code"]] if "error" in line else ADMITTED
+            if target.startswith("/v3/") and response.status in (400, 404, 500):
                 error = json.load(response)
                 error = error if "code" in error else error["error"]
                 return outcome_of(status_of(CODES[error.get("code") or error["grpc_code"]],

@@ -22,7 +22,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from support import harness
 
 PROTOS = ("norikv/v1/kv.proto", "norikv/v1/meta.proto", "norikv/v1/admin.proto",
-          "etcd/v3/mvcc.proto", "etcd/v3/rpc.proto",
+          "etcd/v3/mvcc.proto", "etcd/v3/rpc.proto", "etcd/v3/lock.proto",
+          "etcd/v3/election.proto",
           "grpc/health/v1/health.proto", "grpc/reflection/v1/reflection.proto",
           "grpc/reflection/v1alpha/reflection.proto")
 

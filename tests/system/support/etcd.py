@@ -15,10 +15,11 @@ import grpc
 from support import clients, commands, golang, harness
 
 rpc = clients.stub_module("etcd.v3.rpc_pb2")
+MODULES = (rpc, *(clients.stub_module(f"etcd.v3.{name}_pb2") for name in ("lock", "election")))
 
 # The Debian releases that contain etcd 3.4.23 and 3.5.16.
 RELEASES = {"3.4": "bookworm", "3.5": "trixie"}
-STREAMS = ("Watch", "LeaseKeepAlive")
+STREAMS = ("Watch", "LeaseKeepAlive", "Observe")
 
 # The fields of a request that select all keys.
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
@@ -151,9 +152,10 @@ class Client:
         self.channel = connect(address)
         case.addCleanup(self.channel.close)
         self._methods = {}
-        for service in rpc.DESCRIPTOR.services_by_name.values():
+        for module, service in ((module, service) for module in MODULES
+                                for service in module.DESCRIPTOR.services_by_name.values()):
             for method in service.methods:
-                request, response = (getattr(rpc, each.name)
+                request, response = (getattr(module, each.name)
                                      for each in (method.input_type, method.output_type))
                 make = self.channel.stream_stream if method.name in STREAMS else \
                     self.channel.unary_unary
@@ -167,6 +169,11 @@ class Client:
         if method in STREAMS:
             return next(function(iter([request(**fields)]), self.timeout_s, self.metadata))
         return function(request(**fields), self.timeout_s, self.metadata)
+
+    def start(self, method, **fields):
+        """Starts a unary call, and returns its future."""
+        request, function = self._methods[method]
+        return function.future(request(**fields), self.timeout_s, self.metadata)
 
     def open(self, method):
         stream = Stream(*self._methods[method], self.metadata)

@@ -39,6 +39,7 @@ static const struct err_case cases[] = {
     {NK_INTERRUPTED, 22, "interrupted"},
     {NK_AWAITING_RESTORE, 23, "awaiting_restore"},
     {NK_RETRY_WINDOW, 24, "retry_window"},
+    {NK_UNCLASSIFIED, 25, "unclassified"},
     {NK_IO, 100, "io"},
     {NK_CORRUPT, 101, "corrupt"},
     {NK_FORMAT_TOO_NEW, 102, "format_too_new"},
