@@ -384,11 +384,42 @@ static void flush_client(struct connection *connection)
     }
 }
 
+static void send_to_client(struct connection *connection, struct nk_bytes bytes)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    if (connection->tls != NULL) {
+        nk_buf_clear(&bridge->ciphertext);
+        enum nk_err err = nk_tls_stream_send(connection->tls, bytes, &bridge->ciphertext);
+        if (err == NK_DENIED) {
+            reject_client(connection, NK_AUDIT_TLS, NK_TLS_EXPIRED_TEXT);
+        } else if (err != NK_OK) {
+            close_client(connection);
+        }
+        bytes = nk_buf_bytes(&bridge->ciphertext);
+    }
+    connection->has_sent = true;
+    connection->has_progressed |= send_data(&connection->client, bytes) > 0;
+}
+
+static void send_protocol_output(struct connection *connection)
+{
+    const struct nk_bridge_protocol *protocol = connection->bridge->options.protocol;
+    if (protocol->produce != NULL && is_open(&connection->client) && is_open(&connection->server)) {
+        struct nk_buf output = {0};
+        protocol->produce(&connection->base, &output);
+        if (output.size > 0) {
+            send_to_client(connection, nk_buf_bytes(&output));
+        }
+        nk_buf_deinit(&output);
+    }
+}
+
 /* Completes any change of a connection. It applies the new state to the budget and the poller, or
  * schedules the connection to be freed. */
 static void update_connection(struct connection *connection)
 {
     const struct nk_bridge_protocol *protocol = connection->bridge->options.protocol;
+    send_protocol_output(connection);
     if (!is_open(&connection->server) && !is_blocked(&connection->client) &&
         (connection->is_attached || connection->has_ended)) {
         flush_client(connection);
@@ -409,24 +440,12 @@ static void update_connection(struct connection *connection)
     request_events(connection);
 }
 
-/* ---- From the server to the client ---- */
-
-static void send_to_client(struct connection *connection, struct nk_bytes bytes)
+void nk_connection_update(struct nk_connection *connection)
 {
-    struct nk_bridge *bridge = connection->bridge;
-    if (connection->tls != NULL) {
-        nk_buf_clear(&bridge->ciphertext);
-        enum nk_err err = nk_tls_stream_send(connection->tls, bytes, &bridge->ciphertext);
-        if (err == NK_DENIED) {
-            reject_client(connection, NK_AUDIT_TLS, NK_TLS_EXPIRED_TEXT);
-        } else if (err != NK_OK) {
-            close_client(connection);
-        }
-        bytes = nk_buf_bytes(&bridge->ciphertext);
-    }
-    connection->has_sent = true;
-    connection->has_progressed |= send_data(&connection->client, bytes) > 0;
+    update_connection(NK_CONTAINER_OF(connection, struct connection, base));
 }
+
+/* ---- From the server to the client ---- */
 
 /* Reads the server's output while the client accepts it. After a hangup, reads all remaining
  * output, which the size of the pair limits, because the poller would keep reporting the hangup. */

@@ -417,6 +417,9 @@ static void start_watch_request(struct call *call)
 static void finish_watch_request(struct call *call, const keyspace_response *status)
 {
     etcd_watches_execute(call->request->stream, call->message, status);
+    if (call->request->is_half_close) {
+        etcd_watches_half_close(call->request->stream);
+    }
     complete_call(call);
 }
 

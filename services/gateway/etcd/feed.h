@@ -63,6 +63,9 @@ struct etcd_stream {
     /* Set if the stream belongs to a module of the gateway instead of a frontend. */
     bool is_internal;
 
+    /* Set once the client can send no further requests. */
+    bool is_half_closed;
+
     /* The charge of the stream, or NULL if it is not charged. */
     struct nk_charge *charge;
 

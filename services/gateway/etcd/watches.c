@@ -346,6 +346,10 @@ static void continue_stream(struct etcd_stream *stream)
         continue_catch_up(stream);
         return;
     }
+    if (stream->is_half_closed && stream->by_id.count == 0) {
+        fail_stream(stream, NK_OK, "");
+        return;
+    }
     answer_progress(stream);
     if (stream->progress_revision == 0) {
         nk_list_remove(&stream->pending_link);
@@ -548,6 +552,15 @@ void etcd_watches_execute(struct gateway_watch *base, const etcd_watch_request *
         break;
     }
     mark_pending(stream);
+}
+
+void etcd_watches_half_close(struct gateway_watch *base)
+{
+    struct etcd_stream *stream = base->entry;
+    if (stream != NULL) {
+        stream->is_half_closed = true;
+        mark_pending(stream);
+    }
 }
 
 /* ---- Streams ---- */

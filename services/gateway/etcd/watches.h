@@ -51,6 +51,10 @@ void etcd_watches_remove(struct gateway_watch *stream);
 void etcd_watches_execute(struct gateway_watch *stream, const etcd_watch_request *request,
                           const keyspace_response *status);
 
+/* Ends a stream with NK_OK in the first tick in which it has no watches. Does nothing if the stream
+ * has ended. */
+void etcd_watches_half_close(struct gateway_watch *stream);
+
 /* Implements gateway_watch_consumed. Returns true if the caller must wake the event loop.
  * Thread-safe. */
 NK_MUST_CHECK bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream,

@@ -133,11 +133,16 @@ static enum nk_err admit_call(struct frontend_call *call)
     if (!handler->is_public && call->caller.user != NK_USER_ID_UNKNOWN) {
         connection->caller = call->caller;
     }
+    call->frames.is_lasting =
+        handler->stream_ops != NULL || gateway_op_is_lasting(call->method->op);
     enum nk_err err =
         frames_call_open(&call->frames, &connection->frames, stream_id, call->caller.account,
                          handler->charge_bytes, &worker->reclaimed);
     if (err == NK_OK) {
         nk_list_append(&worker->calls, &call->link);
+    }
+    if (call->frames.is_lasting) {
+        nk_connection_update(connection->base);
     }
     return err;
 }

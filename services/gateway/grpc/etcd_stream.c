@@ -79,14 +79,16 @@ static void finish_request(struct frontend_task *task)
     nk_free(request);
 }
 
-static void submit_request(struct frontend_stream *stream, struct nk_bytes message)
+static void submit_request(struct frontend_stream *stream, struct nk_bytes message,
+                           bool is_half_close)
 {
     struct etcd_call *call = NK_CONTAINER_OF(stream, struct etcd_call, stream);
     struct stream_request *request = nk_alloc_zero(1, sizeof *request + message.size);
     if (message.size > 0) {
         memcpy(request->message, message.data, message.size);
     }
-    request->base.op = stream->call.method->stream_op;
+    request->base.op = is_half_close ? GATEWAY_OP_ETCD_WATCH : stream->call.method->stream_op;
+    request->base.is_half_close = is_half_close;
     request->base.caller = stream->call.caller;
     request->base.message = nk_bytes_of(request->message, message.size);
     request->base.deadline_us = UINT64_MAX;
@@ -99,6 +101,26 @@ static void submit_request(struct frontend_stream *stream, struct nk_bytes messa
     nk_charge_add(&stream->call.frames.charge, request->charged_bytes);
     call->request_count++;
     frontend_stream_submit(stream, &request->task, &request->base, finish_request);
+}
+
+static void submit_message(struct frontend_stream *stream, struct nk_bytes message)
+{
+    submit_request(stream, message, false);
+}
+
+static void submit_half_close(struct frontend_stream *stream)
+{
+    if (is_watch(stream)) {
+        submit_request(stream, (struct nk_bytes){0}, true);
+    }
+}
+
+/* A watch that ends without an error belongs to a half-closed stream, which is already draining. */
+static void finish_watch(struct frontend_task *task)
+{
+    if (NK_CONTAINER_OF(task, struct frontend_watch, task)->err != NK_OK) {
+        frontend_watch_fail_stream(task);
+    }
 }
 
 /* The requests of a Watch stream depend on each other. Keep-alives are independent. */
@@ -126,13 +148,14 @@ static void open_etcd_call(struct frontend_stream *stream, struct nk_bytes reque
         call->watch.base.kind = GATEWAY_WATCH_ETCD;
         call->watch.base.requires_leader = stream->call.requires_leader;
         call->watch.base.changed = post_watch_response;
-        frontend_stream_open_watch(stream, &call->watch, frontend_watch_fail_stream);
+        frontend_stream_open_watch(stream, &call->watch, finish_watch);
     }
 }
 
 static const struct frontend_stream_ops etcd_ops = {
     .open = open_etcd_call,
-    .receive = submit_request,
+    .receive = submit_message,
+    .half_close = submit_half_close,
     .can_receive = can_submit_request,
     .release = release_response,
 };

@@ -65,13 +65,10 @@ struct frontend_method {
     bool is_etcd;
 };
 
-#define FRONTEND_METHODS_MAX          ((size_t)GATEWAY_OP_END + 13)
-
-/* The maximum number of concurrent calls per connection. Clients queue additional calls. */
-#define FRONTEND_CONNECTION_CALLS_MAX 1024
+#define FRONTEND_METHODS_MAX         ((size_t)GATEWAY_OP_END + 13)
 
 /* The number of requests in progress at which a stream stops receiving. */
-#define FRONTEND_STREAM_REQUESTS_MAX  1024
+#define FRONTEND_STREAM_REQUESTS_MAX 1024
 
 /* A method of one worker's server. */
 struct frontend_endpoint {

@@ -74,7 +74,6 @@ static grpc_server *create_server(const struct gateway_grpc_options *options)
     } settings[] = {
         {GRPC_ARG_MAX_RECEIVE_MESSAGE_LENGTH, (int)options->request_bytes_max},
         {GRPC_ARG_MAX_METADATA_SIZE, METADATA_BYTES_MAX},
-        {GRPC_ARG_MAX_CONCURRENT_STREAMS, FRONTEND_CONNECTION_CALLS_MAX},
         {GRPC_COMPRESSION_CHANNEL_ENABLED_ALGORITHMS_BITSET, IDENTITY_ONLY},
         {GRPC_ARG_KEEPALIVE_TIME_MS, KEEPALIVE_TIME_MS},
         {GRPC_ARG_KEEPALIVE_TIMEOUT_MS, KEEPALIVE_TIMEOUT_MS},

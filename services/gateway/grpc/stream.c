@@ -335,6 +335,9 @@ static void handle_received(struct frontend_tag *tag, bool ok)
     struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, received_tag);
     stream->is_receiving = false;
     if (stream->received == NULL) {
+        if (stream->state == FRONTEND_STREAM_OPEN && stream->ops->half_close != NULL) {
+            stream->ops->half_close(stream);
+        }
         frontend_stream_drain(stream, NK_OK, "");
     } else {
         frontend_call_read(&stream->call, stream->received);

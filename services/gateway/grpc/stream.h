@@ -90,6 +90,9 @@ struct frontend_stream_ops {
      * asked for the request. When the client half-closes the stream, it drains with NK_OK. */
     void (*receive)(struct frontend_stream *stream, struct nk_bytes request);
 
+    /* Called when the client has half-closed an open stream, before the stream drains. */
+    void (*half_close)(struct frontend_stream *stream);
+
     /* Returns whether to ask for another request. gRPC extends the flow control window only while
      * the stream is receiving, so returning false makes the client wait. */
     bool (*can_receive)(const struct frontend_stream *stream);

@@ -136,6 +136,10 @@ struct gateway_request {
      * have one request at a time. */
     struct gateway_watch *stream;
 
+    /* Set instead of a message if the client has half-closed that stream, which then closes with
+     * NK_OK as soon as it has no watches. */
+    bool is_half_close;
+
     /* The open charge of the request, or NULL if the request is not charged. The frontend charges
      * GATEWAY_REQUEST_BYTES and the copies of the message. The gateway adds its own state, and sets
      * the output to the size of the response before `done`. The frontend closes the charge when it

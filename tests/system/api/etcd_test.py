@@ -120,6 +120,42 @@ class OneNode(harness.NodeTest, clients.Assertions):
         self.expect_status("INTERNAL", "error unmarshalling",
                            lambda: next(renew(b"\x78\x00" * 20_000, harness.TIMEOUT_S)))
 
+    def test_a_half_closed_stream_ends_when_it_has_no_watches(self):
+        revision = self.client.call("Put", key=b"compacted").header.revision
+        self.client.call("Compact", revision=revision)
+        empty, compacted = self.client.open("Watch"), self.watch(key=b"k", start_revision=1)
+        for stream in (empty, compacted):
+            stream.half_close()
+        self.assertIsNone(empty.receive())
+        self.assertEqual(compacted.receive().compact_revision, revision)
+        self.assertIsNone(compacted.receive())
+
+    def test_streams_and_bursts_of_calls_do_not_block_their_connection(self):
+        watch = self.client.channel.unary_stream("/etcdserverpb.Watch/Watch",
+                                                 etcd.rpc.WatchRequest.SerializeToString,
+                                                 etcd.rpc.WatchResponse.FromString)
+        request = etcd.rpc.WatchRequest(create_request={"key": b"burst/end"})
+
+        # The deadline of a watch includes the whole burst.
+        watches = [watch(request, 10 * harness.TIMEOUT_S)
+                   for _ in range(5000 if harness.LONG else 1500)]
+        self.assertTrue(all(next(each).created for each in watches))
+        lease = self.client.call("LeaseGrant", TTL=10).ID
+        renewals = self.client.open("LeaseKeepAlive")
+
+        def renew():
+            renewals.send(ID=lease)
+            self.assertEqual(renewals.receive().TTL, 10)
+        renew()
+        with harness.repeating(renew):
+            for call in [self.client.start("Put", key=b"burst")
+                         for _ in range(100_000 if harness.LONG else 5000)]:
+                call.result()
+        self.client.call("Put", key=b"burst/end", lease=lease)
+        self.assertTrue(all(next(each).events for each in watches))
+        for each in watches:
+            each.cancel()
+
     def test_keep_alives_are_answered_in_order(self):
         lease = self.client.call("LeaseGrant", TTL=600).ID
         expected = [(lease, 600) if number % 2 else (number, 0) for number in range(3000)]

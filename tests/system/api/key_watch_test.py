@@ -421,7 +421,6 @@ class RemoteClient(Watches, unittest.TestCase):
         for number in range(count):
             multi.send(number, create={"key": b"many/%d" % number})
 
-        # A connection carries at most 1,024 calls.
         connections = [self.connect() for _ in range(count // 1000)]
         streams = [self.watch(connections[number // 1000], key=b"many/%d" % number)
                    for number in range(count)]

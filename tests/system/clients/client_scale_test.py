@@ -9,7 +9,7 @@ import subprocess
 from support import conformance, drivers, harness
 from support.conformance import Counting, wait_for
 
-# A connection has at most 1,024 streams. Some locks have two waiters.
+# The locks must not need a stream each. Some locks have two waiters.
 WATCHES, LOCKS, WAITERS = (10_000, 1500, 2000) if harness.LONG else (1100, 1050, 1100)
 
 

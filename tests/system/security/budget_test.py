@@ -188,7 +188,6 @@ class FullBudget(BudgetTest):
         self.placeholders = [self.root.watch() for _ in range(10)]
         self.assertTrue(all(map(is_established, self.placeholders)))
 
-        # A connection carries at most 1,024 calls.
         connections = itertools.cycle([self.connect("greedy") for _ in range(4)])
         self.watches = []
 

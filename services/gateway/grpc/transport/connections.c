@@ -99,6 +99,11 @@ static void observe_output(struct nk_connection *base, struct nk_bytes output)
     update_base(connection);
 }
 
+static void announce_limit(struct nk_connection *base, struct nk_buf *out)
+{
+    frames_write_limit(&((struct http2_connection *)base->state)->frames, out);
+}
+
 static void release_retained_frames(struct nk_connection *base)
 {
     frames_drained(&((struct http2_connection *)base->state)->frames);
@@ -115,5 +120,6 @@ const struct nk_bridge_protocol http2_protocol = {
     .receive = receive_frames,
     .sent = observe_output,
     .drained = release_retained_frames,
+    .produce = announce_limit,
     .closed = free_connection,
 };

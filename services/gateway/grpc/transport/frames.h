@@ -16,6 +16,9 @@
  * and can hide the appended header by leaving its last field incomplete, so the value is
  * authenticated.
  *
+ * Finally, the module announces the limit on concurrent streams, because gRPC can only announce a
+ * constant, which open watches would use up.
+ *
  * All other validation is left to gRPC. This module performs no I/O and is not thread-safe. */
 
 #include "common/accounts/accounts.h"
@@ -41,6 +44,11 @@
 
 /* The number of streams that one call of frames_received opens by default. */
 #define FRAMES_SLICE_STREAMS     ((size_t)64)
+
+/* The number of calls that a client should run at once, in addition to its lasting calls. The
+ * announced limit may deviate by the tolerance, so that it changes rarely. */
+#define FRAMES_CALLS_MAX         ((size_t)1024)
+#define FRAMES_CALLS_TOLERANCE   (FRAMES_CALLS_MAX / 4)
 
 /* The name of the header whose value frames_parse_id decodes. */
 #define FRAMES_ID_HEADER         "norikv-connection"
@@ -118,6 +126,15 @@ struct frames {
     /* The client's pings that gRPC has not acknowledged. */
     size_t ping_count;
 
+    /* The streams of lasting calls, and the limit on streams that was announced last, or 0. */
+    size_t lasting_count;
+    size_t announced_limit;
+
+    /* The SETTINGS frames that the client has not acknowledged, and the position of that
+     * announcement among them, counting from 1, or 0 if it has been acknowledged. */
+    size_t settings_count;
+    size_t announcement_position;
+
     size_t waste_count;
     uint64_t waste_second;
 };
@@ -133,6 +150,9 @@ struct frames_call {
     /* The caller sets this flag if even large input should not be denied, because ending the call
      * would fail many requests. nk_charge_add then decides what to reclaim. */
     bool carries_requests;
+
+    /* The caller sets this flag before frames_call_open if the call may stay open indefinitely. */
+    bool is_lasting;
 
     /* Increases whenever a DATA frame of the stream makes progress in either direction. */
     uint64_t progress;
@@ -169,6 +189,10 @@ static inline bool frames_has_streams(const struct frames *frames)
 
 /* Counts a rejected call toward FRAMES_WASTE_MAX, which is checked when the next stream opens. */
 void frames_count_rejection(struct frames *frames);
+
+/* Appends a SETTINGS frame if a new limit on streams is due, and may follow the bytes that were
+ * last passed to frames_sent. The caller must send that frame before any other output. */
+void frames_write_limit(struct frames *frames, struct nk_buf *out);
 
 /* Appends a GOAWAY frame for a violation, unless a frame has been sent only in part. */
 void frames_write_goaway(const struct frames *frames, struct nk_buf *out);

@@ -3,6 +3,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/base/codec.h"
 #include "services/gateway/grpc/transport/frames.h"
 #include "services/gateway/request/request.h"
 #include "tests/unit/gateway/connection.h"
@@ -134,4 +135,49 @@ Test(frames, resets_and_rejections_are_limited_per_second)
     }
     receive_frame(RST_STREAM, 0, 3, 4);
     cr_expect_not_null(frames.violation);
+}
+
+/* Returns the limit that is announced now, or 0. */
+static size_t announce_limit(void)
+{
+    struct nk_buf out = {0};
+    frames_write_limit(&frames, &out);
+    size_t limit = out.size > 0 ? __builtin_bswap32(nk_get_u32(out.data + 11)) : 0;
+    nk_buf_deinit(&out);
+    return limit;
+}
+
+/* Returns whether gRPC receives an acknowledgment of settings. */
+static bool acknowledge_settings(void)
+{
+    struct nk_buf out = {0};
+    frames_received(&frames, &(struct nk_bytes){(const uint8_t *)"\0\0\0\4\1\0\0\0\0", 9}, now_us,
+                    &out);
+    bool is_forwarded = out.size > 0;
+    nk_buf_deinit(&out);
+    return is_forwarded;
+}
+
+Test(frames, the_limit_on_streams_is_announced_between_frames_and_one_at_a_time)
+{
+    cr_expect_eq(announce_limit(), 0);
+    frames_sent(&frames, BYTES("\0\0\0\4\0\0\0\0\0"));
+    cr_expect_eq(announce_limit(), FRAMES_CALLS_MAX);
+    frames.lasting_count = FRAMES_CALLS_TOLERANCE;
+    cr_expect_eq(announce_limit(), 0);
+    cr_expect(acknowledge_settings());
+    cr_expect_not(acknowledge_settings());
+
+    /* A header block and then a payload are incomplete. */
+    frames_sent(&frames, BYTES("\0\0\0\1\0\0\0\0\1"));
+    cr_expect_eq(announce_limit(), 0);
+    frames_sent(&frames, BYTES("\0\0\1\11\4\0\0\0\1"));
+    cr_expect_eq(announce_limit(), 0);
+    frames_sent(&frames, BYTES("x"));
+    cr_expect_eq(announce_limit(), FRAMES_CALLS_MAX + FRAMES_CALLS_TOLERANCE);
+    cr_expect_not(acknowledge_settings());
+    frames.lasting_count = 1;
+    cr_expect_eq(announce_limit(), 0);
+    frames.lasting_count = 0;
+    cr_expect_eq(announce_limit(), FRAMES_CALLS_MAX);
 }
