@@ -66,7 +66,7 @@
 /* The limits of a keyspace (keyspace.proto). A client's request has the same limit as in etcd, and
  * the message that carries it to the shardhost may be larger. */
 #define NK_KEYSPACE_NAME_BYTES_MAX      ((size_t)64)
-#define NK_KEYSPACE_KEY_BYTES_MAX       ((size_t)1000)
+#define NK_KEYSPACE_KEY_BYTES_MAX       ((size_t)4096)
 #define NK_ETCD_REQUEST_BYTES_MAX       ((size_t)(1536 * NK_KIB))
 #define NK_KEYSPACE_PACKED_BYTES_MAX    ((size_t)(1792 * NK_KIB))
 #define NK_KEYSPACE_OPS_MAX             ((size_t)10000)
@@ -74,6 +74,12 @@
 #define NK_KEYSPACE_CHUNK_KEYS_MAX      ((size_t)512)
 #define NK_KEYSPACE_LEASES_MAX          ((size_t)100000)
 #define NK_KEYSPACE_LEASE_TTL_S_MAX     ((int64_t)9000000000)
+
+/* The longest key of a keyspace before cluster version 0.12.0. */
+#define NK_KEYSPACE_KEY_BYTES_MAX_0_11  ((size_t)1000)
+
+/* The longest key in a shard's tree, which is a keyspace's key with a prefix. */
+#define NK_TREE_KEY_BYTES_MAX           (NK_KEYSPACE_KEY_BYTES_MAX + 32)
 
 /* A recovery assumes that the lost replicas are fewer than this many terms ahead of the survivors
  * or of the Unix time, whichever is higher. A shard with a lower term has never been recovered. */

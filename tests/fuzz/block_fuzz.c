@@ -28,7 +28,7 @@ static bool has_full_key(struct nk_bytes entries, size_t offset)
  * to entries with a full key. */
 static bool well_formed(struct nk_bytes raw, size_t *out_count)
 {
-    static struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     static struct nk_buf last;
     *out_count = 0;
     nk_buf_clear(&last);
@@ -63,7 +63,7 @@ static uint32_t offsets[1 << 16];
 
 static size_t find_offsets(struct nk_bytes raw)
 {
-    static struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     size_t count = 0;
     if (lsm_block_open(&cursor, raw) != NK_OK) {
         return 0;
@@ -79,7 +79,7 @@ static size_t find_offsets(struct nk_bytes raw)
  * preceding entry. */
 static void scan_backward(struct nk_bytes raw, bool valid, size_t count)
 {
-    static struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     enum nk_err err = lsm_block_open(&cursor, raw);
     if (err == NK_OK) {
         err = lsm_block_last(&cursor);
@@ -108,7 +108,7 @@ static void scan_backward(struct nk_bytes raw, bool valid, size_t count)
 /* Counts the entries with a key less than `key`, including an equal key if `equal` is set. */
 static size_t count_before(struct nk_bytes raw, struct nk_bytes key, bool equal)
 {
-    static struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     size_t count = 0;
     NK_ASSERT(lsm_block_open(&cursor, raw) == NK_OK);
     while (lsm_block_next(&cursor) == NK_OK &&
@@ -123,7 +123,7 @@ static void check_seek_result(struct nk_bytes raw, const struct lsm_block_cursor
 {
     NK_ASSERT(err == (expected < count ? NK_OK : NK_NOT_FOUND));
     if (err == NK_OK) {
-        static struct lsm_block_cursor scanned;
+        struct lsm_block_cursor scanned = LSM_BLOCK_CURSOR_INIT;
         NK_ASSERT(found->offset == offsets[expected]);
         NK_ASSERT(lsm_block_open(&scanned, raw) == NK_OK);
         for (size_t i = 0; i <= expected; i++) {
@@ -137,7 +137,7 @@ static void check_seek_result(struct nk_bytes raw, const struct lsm_block_cursor
 
 static void check_seeks(struct nk_bytes raw, struct nk_bytes key, bool valid, size_t count)
 {
-    static struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
 
     /* Seek to the first key >= `key`, the last key < `key`, and the last key <= `key`. */
     for (int mode = 0; mode < 3; mode++) {
@@ -164,7 +164,7 @@ static void fuzz_bytes(struct nk_bytes raw)
         NK_ASSERT(find_offsets(raw) == count);
     }
     scan_backward(raw, valid, count);
-    static struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     size_t step = count / SEEKS_MAX + 1;
     if (lsm_block_open(&cursor, raw) == NK_OK) {
         for (size_t i = 0; lsm_block_next(&cursor) == NK_OK; i++) {
@@ -232,7 +232,7 @@ static void fuzz_entries(struct nk_reader *input)
 
         /* Rebuilding the block from its own entries must produce identical bytes. */
         struct lsm_block_builder again;
-        static struct lsm_block_cursor cursor;
+        struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
         lsm_block_builder_init(&again, interval);
         NK_ASSERT(lsm_block_open(&cursor, built) == NK_OK);
         while (lsm_block_next(&cursor) == NK_OK) {

@@ -248,7 +248,7 @@ static void seal_below(struct sealing *sealing, struct lsm_handle handle, int de
         return;
     }
     uint8_t *raw = nk_alloc(raw_size + 1);
-    struct lsm_block_cursor *cursor = nk_alloc(sizeof *cursor);
+    struct lsm_block_cursor *cursor = &(struct lsm_block_cursor)LSM_BLOCK_CURSOR_INIT;
     if (lsm_decompress(trailer[0], nk_bytes_of(stored, handle.size), raw, raw_size) == NK_OK &&
         lsm_block_open(cursor, nk_bytes_of(raw, raw_size)) == NK_OK) {
         while (sealing->left > 0 && lsm_block_next(cursor) == NK_OK) {
@@ -258,7 +258,6 @@ static void seal_below(struct sealing *sealing, struct lsm_handle handle, int de
             }
         }
     }
-    nk_free(cursor);
     nk_free(raw);
 }
 

@@ -86,7 +86,7 @@ static void show_progress(void *ctx, const char *step, int percent)
 static const char *find_problem(const struct import *import, const Mvccpb__KeyValue *kv)
 {
     if (kv->key.len > NK_KEYSPACE_KEY_BYTES_MAX) {
-        return "the key is longer than 1,000 bytes";
+        return "the key is longer than 4,096 bytes";
     }
     if (kv->key.len + kv->value.len > NK_ETCD_REQUEST_BYTES_MAX) {
         return "the key and its value are larger than 1.5 MiB";

@@ -152,7 +152,7 @@ static struct etcd_error add_put(struct etcd_txn *txn, Etcdserverpb__PutRequest 
         return ETCD_ERROR(NK_INVALID, "etcdserver: lease is provided");
     }
     if (put->key.len > NK_KEYSPACE_KEY_BYTES_MAX) {
-        return ETCD_ERROR(NK_TOO_LARGE, "a key may have at most 1,000 bytes");
+        return ETCD_ERROR(NK_TOO_LARGE, "a key may have at most 4,096 bytes");
     }
     append_op(txn, guard, KEYSPACE_PB(OP__OP_PUT))->message.put = put;
     txn->has_writes = true;

@@ -21,10 +21,11 @@ def contents(client):
 
 
 def fill(client, count, lease=0):
-    """Writes 100 keys in each revision."""
+    """Writes 100 keys in each revision. Every tenth key has the maximum size."""
     for first in range(0, count, 100):
         client.call("Txn", success=[
-            {"request_put": {"key": b"k%d" % number, "value": os.urandom(500), "lease": lease}}
+            {"request_put": {"key": (b"k%d" % number).ljust(4096 * (number % 10 == 9), b"."),
+                             "value": os.urandom(500), "lease": lease}}
             for number in range(first, first + 100)])
 
 
@@ -193,8 +194,8 @@ class Imports(KeyspaceTest):
                 source.call("LeaseRevoke", ID=1000)
                 source.call("Put", key=b"k200", value=b"created again", lease=-5)
                 source.call("Put", key=b"\xff\0", value=os.urandom(1_400_000))
-                source.call("Put", key=b"x" * 1001)
-                source.call("DeleteRange", key=b"x" * 1001)
+                source.call("Put", key=b"x" * 4097)
+                source.call("DeleteRange", key=b"x" * 4097)
                 expected = source.call("Range", **ALL_KEYS)
                 self.expect_import(member.save_snapshot(), client, expected, leases)
 
@@ -228,7 +229,7 @@ class Imports(KeyspaceTest):
         member = etcd.Member(self, "etcd")
         fill(member.client, 1200)
         snapshot = member.save_snapshot().read_bytes()
-        member.client.call("Put", key=b"x" * 1001)
+        member.client.call("Put", key=b"x" * 4097)
         self.start_tenants()
         client = self.tenant("a")
         client.call("Put", key=b"old")
@@ -260,7 +261,7 @@ class Imports(KeyspaceTest):
                 (decrement(database, page + 10), f"page {page // page_bytes} is invalid"),
                 (database[:page] + bytes(page_bytes) + database[page + page_bytes:], "corrupt"),
                 (decrement(database, record + 10), "the record of a key is invalid"),
-                (member.save_snapshot(), "xxx...: the key is longer than 1,000 bytes")):
+                (member.save_snapshot(), "xxx...: the key is longer than 4,096 bytes")):
             with self.subTest(message):
                 expect_rejection(source, message)
         for flags in ([], ["--dry-run"]):

@@ -199,7 +199,7 @@ class Inspect(unittest.TestCase):
         work_dir = self.prepare("nothing", "lz4", ())
         (work_dir / "empty").mkdir()
         newer = bytearray((DATABASES / VERSION / "lz4" / OLD).read_bytes())
-        newer[-16] = 5
+        newer[-16] = 6
         newer[-12:-8] = sst_reader.crc32c(newer[-76:-12]).to_bytes(4, "little")
         (work_dir / "later.sst").write_bytes(newer)
         os.mkfifo(work_dir / "fifo")

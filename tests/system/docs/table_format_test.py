@@ -74,7 +74,7 @@ class Tables(unittest.TestCase):
 
     def test_golden_tables(self):
         paths = sorted(GOLDEN.glob("v*/*/*.sst"))
-        self.assertEqual(len(paths), 19)
+        self.assertEqual(len(paths), 20)
         for path in paths:
             with self.subTest(path):
                 self.assertGreater(self.check(path), 10)

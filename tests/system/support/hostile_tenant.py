@@ -40,7 +40,7 @@ WAVE_BYTES = 64 << 20
 PARAMETERS = {
     # The keys of one area and size are adjacent, and are numbered.
     "area": (b"a", b"b", b"c"),
-    "key_bytes": (10, 100, 1000),
+    "key_bytes": (10, 100, 1000, 4096),
     "first": (0, 5000, 100_000, 1_000_000),
     "width": (9_000_000, 1, 900, 10_000, 200_000),
     # The distance between the keys of consecutive requests, as a multiple of their number.

@@ -8,7 +8,7 @@ import pathlib
 import struct
 import sys
 
-FOOTER, TRAILER, RAW_MAX, KEY_MAX = 76, 9, 64 << 20, 1025
+FOOTER, TRAILER, RAW_MAX = 76, 9, 64 << 20
 TABLE = list(range(256))
 for _ in range(8):
     TABLE = [n >> 1 ^ (0x82F63B78 if n & 1 else 0) for n in TABLE]
@@ -41,7 +41,8 @@ class Table:
         self.limit, footer = len(self.data) - FOOTER, footer[:64]
         *handles, size = struct.unpack("<7Q", footer[:56])
         self.check(magic == b"NKtable1" and crc == crc32c(footer), self.limit, "footer")
-        self.check(version in (2, 3, 4) and size == len(self.data), self.limit, "version, size")
+        self.check(version in (2, 3, 4, 5) and size == len(self.data), self.limit, "version, size")
+        self.key_max = 4128 if version == 5 else 1025
         self.top, self.properties = handles[0:2], handles[4:6]
 
     def check(self, condition, offset, description):
@@ -74,7 +75,7 @@ class Table:
             shared, position = varint(raw, position)
             unshared, position = varint(raw, position)
             length, position = varint(raw, position)
-            self.check(shared <= len(key) and shared + unshared <= KEY_MAX, offset, "key")
+            self.check(shared <= len(key) and shared + unshared <= self.key_max, offset, "key")
             key = key[:shared] + raw[position:position + unshared]
             yield key, raw[position + unshared:position + unshared + length]
             position += unshared + length

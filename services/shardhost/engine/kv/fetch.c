@@ -14,7 +14,7 @@
  * copy of the whole value. */
 #define WHOLE_VALUE_FLAG 0x8000
 
-static_assert(1 + NK_KEY_BYTES_MAX < WHOLE_VALUE_FLAG, "a key size must leave room for the flag");
+static_assert(NK_TREE_KEY_BYTES_MAX < WHOLE_VALUE_FLAG, "a key size must leave room for the flag");
 
 struct listed_key {
     struct nk_bytes key;

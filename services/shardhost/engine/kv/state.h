@@ -87,7 +87,7 @@ enum kv_space {
 };
 
 struct kv_key {
-    uint8_t bytes[1 + NK_KEY_BYTES_MAX];
+    uint8_t bytes[NK_TREE_KEY_BYTES_MAX];
     size_t size;
 };
 

@@ -6,7 +6,7 @@
 
 #define SUFFIX_COPY ((size_t)16)
 
-static_assert(sizeof(((struct lsm_block_cursor *)0)->key) >= LSM_KEY_BYTES_MAX + SUFFIX_COPY,
+static_assert(LSM_KEY_BUFFER_BYTES(0) >= SUFFIX_COPY,
               "the key buffer must have padding for fixed-size copies");
 
 enum nk_err lsm_block_open(struct lsm_block_cursor *cursor, struct nk_bytes raw)
@@ -51,7 +51,7 @@ enum nk_err lsm_block_next(struct lsm_block_cursor *cursor)
     uint64_t unshared = lsm_read_varint(&reader);
     uint64_t value_size = lsm_read_varint(&reader);
     size_t left = nk_reader_remaining(&reader);
-    if (reader.failed || shared > cursor->key_size || unshared > LSM_KEY_BYTES_MAX - shared ||
+    if (reader.failed || shared > cursor->key_size || unshared > cursor->key_bytes_max - shared ||
         unshared > left || value_size > left - unshared) {
         return NK_CORRUPT;
     }

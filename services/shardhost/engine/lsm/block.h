@@ -18,9 +18,19 @@ struct lsm_block_cursor {
     struct nk_bytes value;
     size_t key_size;
 
-    /* The current key, padded because block.c copies short suffixes with a fixed-size memcpy. */
-    uint8_t key[LSM_KEY_BYTES_MAX + 16];
+    /* The owner sets these fields before it opens a block. `key` receives the current key, and has
+     * LSM_KEY_BUFFER_BYTES(key_bytes_max). A longer key counts as corruption. */
+    uint8_t *key;
+    size_t key_bytes_max;
 };
+
+/* A buffer is padded because block.c copies short suffixes with a fixed-size memcpy. */
+#define LSM_KEY_BUFFER_BYTES(key_bytes_max) ((key_bytes_max) + 16)
+
+/* Initializes a local cursor with a buffer for any key. */
+#define LSM_BLOCK_CURSOR_INIT                                                                      \
+    {.key = (uint8_t[LSM_KEY_BUFFER_BYTES(LSM_KEY_BYTES_MAX)]){0},                                 \
+     .key_bytes_max = LSM_KEY_BYTES_MAX}
 
 /* Positions the cursor before the first entry of `raw`, which must outlive the cursor. */
 NK_MUST_CHECK enum nk_err lsm_block_open(struct lsm_block_cursor *cursor, struct nk_bytes raw);

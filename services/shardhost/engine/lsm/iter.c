@@ -238,7 +238,8 @@ size_t lsm_iter_memory_bytes(const struct lsm_iter *iter)
     for (size_t i = 0; i < iter->merge.source_count; i++) {
         const struct lsm_table_cursor *cursor = iter->merge.sources[i].cursor;
         if (cursor != NULL) {
-            bytes += sizeof *cursor + (cursor->data != NULL ? cursor->data->size : 0);
+            bytes += sizeof *cursor + (cursor->data != NULL ? cursor->data->size : 0) +
+                     (cursor->long_keys != NULL ? LSM_LONG_KEYS_BYTES : 0);
         }
     }
     return bytes;

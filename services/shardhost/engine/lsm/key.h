@@ -7,10 +7,13 @@
 #include "common/base/limits.h"
 #include "services/shardhost/engine/lsm/lsm.h"
 
-#define LSM_KEY_BYTES_MAX   (NK_KEY_BYTES_MAX + 1)
+#define LSM_KEY_BYTES_MAX       NK_TREE_KEY_BYTES_MAX
+
+/* The longest key in a table of version 4 or earlier. */
+#define LSM_SHORT_KEY_BYTES_MAX ((size_t)1025)
 
 /* The maximum encoded size of the tag, sequence, expiry time and origin. */
-#define LSM_ENTRY_BYTES_MAX ((size_t)51)
+#define LSM_ENTRY_BYTES_MAX     ((size_t)51)
 
 /* Reads a varint like nk_read_varint, with a fast path for one- and two-byte values. */
 static inline uint64_t lsm_read_varint(struct nk_reader *reader)

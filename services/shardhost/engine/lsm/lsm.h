@@ -225,7 +225,7 @@ void *lsm_user(const struct lsm_db *db);
 #define LSM_STATE_BYTES_MAX ((size_t)256)
 
 struct lsm_record {
-    /* The key has 1 to NK_KEY_BYTES_MAX + 1 bytes. */
+    /* The key has 1 to NK_TREE_KEY_BYTES_MAX bytes. */
     struct nk_bytes key;
     struct nk_bytes value;
     struct lsm_sequence sequence;

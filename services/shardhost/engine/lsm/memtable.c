@@ -67,7 +67,7 @@
 /* The match length of two keys that are equal when padded with zeros. It exceeds any real key
  * length. */
 #define MATCH_ALL         ((size_t)8192)
-#define KEY_BYTES_LIMIT   (NK_KEY_BYTES_MAX + 1)
+#define KEY_BYTES_LIMIT   NK_TREE_KEY_BYTES_MAX
 
 static_assert(MATCH_ALL > KEY_BYTES_LIMIT + LINK_KEY_BYTES,
               "MATCH_ALL must exceed any real match length");

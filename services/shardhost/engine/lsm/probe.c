@@ -64,6 +64,7 @@ struct probe {
     const struct lsm_cached *block;
     struct lsm_cached *reference;
     struct lsm_block_cursor cursor;
+    uint8_t key[LSM_KEY_BUFFER_BYTES(LSM_KEY_BYTES_MAX)];
 };
 
 typedef enum step_result step_function(struct probe *probe);
@@ -186,6 +187,8 @@ static bool request_restart_entry(struct probe *probe)
 
 static enum step_result open_block(struct probe *probe)
 {
+    probe->cursor.key = probe->key;
+    probe->cursor.key_bytes_max = LSM_KEY_BYTES_MAX;
     if (lsm_block_open(&probe->cursor, lsm_cached_bytes(probe->block)) != NK_OK) {
         return STEP_MAY_HAVE_RECORDS;
     }

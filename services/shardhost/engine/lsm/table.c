@@ -168,7 +168,7 @@ static void erase_cached_blocks(struct lsm_table *table)
     struct lsm_lookup lookup = {.reach = LSM_MEMORY, .bypass_cache = true};
     struct lsm_cached *top = NULL;
     struct lsm_cached *reference = NULL;
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     struct lsm_index_value child;
     if (lsm_table_top(table, footer->index, &lookup, &top, &reference) == NK_OK &&
         lsm_block_open(&cursor, lsm_cached_bytes(top)) == NK_OK) {

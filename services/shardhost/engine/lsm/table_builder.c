@@ -32,6 +32,7 @@ struct lsm_table_builder {
     struct lsm_options options;
     char path[NK_PATH_BYTES_MAX];
     struct nk_file *file;
+    bool has_long_key;
 
     /* The number of bytes written to the file. `output` buffers the bytes that follow. */
     uint64_t written;
@@ -221,6 +222,7 @@ enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_b
                                   const struct lsm_entry *entry, struct nk_bytes value)
 {
     NK_ASSERT(key.size > 0);
+    builder->has_long_key |= key.size > LSM_SHORT_KEY_BYTES_MAX;
     bool is_large = value.size >= LSM_LARGE_VALUE_BYTES;
     enum nk_err err = is_large && builder->data.count > 0 ? finish_data_block(builder) : NK_OK;
     if (err != NK_OK) {
@@ -422,7 +424,8 @@ enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
     b->meta.shadowed_bytes = b->meta.tombstone_count * b->shadowed_bytes_per_tombstone;
     b->meta.smallest = nk_buf_bytes(&b->smallest);
     b->meta.largest = nk_buf_bytes(&b->data.last_key);
-    struct warm warm = {.footer.version = LSM_TABLE_VERSION};
+    struct warm warm = {.footer.version =
+                            b->has_long_key ? LSM_TABLE_VERSION : LSM_TABLE_VERSION_SHORT_KEYS};
     enum nk_err err = write_remaining_blocks(b, &warm);
     if (err == NK_OK) {
         struct lsm_table *table = NULL;

@@ -40,7 +40,7 @@ static enum nk_err for_each_handle(struct check *check, struct lsm_handle handle
 {
     struct lsm_lookup lookup = {.reach = LSM_DISK, .bypass_cache = true};
     struct lsm_cached *block = NULL;
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     enum nk_err err = lsm_table_block(check->table, handle, LSM_CACHE_TRANSIENT, &lookup, &block);
     if (err != NK_OK) {
         return err;

@@ -6,33 +6,37 @@
 #include "common/base/codec.h"
 #include "services/shardhost/engine/lsm/table.h"
 
-#define LSM_TABLE_MAGIC           UINT64_C(0x31656C6261744B4E) /* "NKtable1" */
-#define LSM_TABLE_VERSION         UINT32_C(4)
-#define LSM_TABLE_VERSION_MIN     UINT32_C(2)
-#define LSM_FOOTER_BYTES          ((size_t)76)
-#define LSM_TRAILER_BYTES         ((size_t)9)
-#define LSM_HANDLE_BYTES_MAX      (2 * NK_VARINT_BYTES_MAX)
-#define LSM_INDEX_VALUE_BYTES_MAX (LSM_HANDLE_BYTES_MAX + LSM_ENTRY_BYTES_MAX)
+#define LSM_TABLE_MAGIC              UINT64_C(0x31656C6261744B4E) /* "NKtable1" */
+#define LSM_TABLE_VERSION            UINT32_C(5)
+#define LSM_TABLE_VERSION_MIN        UINT32_C(2)
+#define LSM_FOOTER_BYTES             ((size_t)76)
+#define LSM_TRAILER_BYTES            ((size_t)9)
+#define LSM_HANDLE_BYTES_MAX         (2 * NK_VARINT_BYTES_MAX)
+#define LSM_INDEX_VALUE_BYTES_MAX    (LSM_HANDLE_BYTES_MAX + LSM_ENTRY_BYTES_MAX)
+
+/* The version of a table that has no key above LSM_SHORT_KEY_BYTES_MAX, which release 0.11.0 can
+ * read. */
+#define LSM_TABLE_VERSION_SHORT_KEYS UINT32_C(4)
 
 /* The version that release 0.10.0 wrote. It has no origins, no prefix filter and no
  * filter partitions. */
-#define LSM_TABLE_VERSION_0_10    UINT32_C(3)
+#define LSM_TABLE_VERSION_0_10       UINT32_C(3)
 
 /* The target size of a data or index block. */
-#define LSM_BLOCK_BYTES           ((size_t)4096)
+#define LSM_BLOCK_BYTES              ((size_t)4096)
 
 /* A record is large if its value has at least this size. A large record has a data block of its
  * own, and its key and metadata are repeated in the index. */
-#define LSM_LARGE_VALUE_BYTES     LSM_BLOCK_BYTES
+#define LSM_LARGE_VALUE_BYTES        LSM_BLOCK_BYTES
 
 /* The maximum uncompressed size of any block. */
-#define LSM_BLOCK_RAW_BYTES_MAX   ((size_t)(64 * NK_MIB))
-#define LSM_RESTARTS_DATA         16
-#define LSM_RESTARTS_INDEX        4
+#define LSM_BLOCK_RAW_BYTES_MAX      ((size_t)(64 * NK_MIB))
+#define LSM_RESTARTS_DATA            16
+#define LSM_RESTARTS_INDEX           4
 
 /* A data block also gets a restart point after this many bytes, which shortens the linear scan when
  * records are large. */
-#define LSM_RESTART_BYTES         ((size_t)1024)
+#define LSM_RESTART_BYTES            ((size_t)1024)
 
 /* Encodes the trailer of a block that is stored at `offset`. */
 void lsm_trailer_encode(struct nk_bytes stored, uint64_t offset, uint8_t type, uint32_t raw_size,

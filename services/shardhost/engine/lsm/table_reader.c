@@ -5,6 +5,7 @@
 
 #include "services/shardhost/engine/lsm/table_reader.h"
 
+#include "common/base/alloc.h"
 #include "services/shardhost/engine/lsm/table_format.h"
 
 static enum nk_err check_prefix_filter(struct lsm_table_cursor *cursor);
@@ -74,6 +75,7 @@ void lsm_table_cursor_init(struct lsm_table_cursor *cursor, struct lsm_table *ta
     cursor->index = NULL;
     cursor->data = NULL;
     cursor->block_offset = 0;
+    cursor->long_keys = NULL;
 }
 
 void lsm_table_cursor_deinit(struct lsm_table_cursor *cursor)
@@ -81,6 +83,23 @@ void lsm_table_cursor_deinit(struct lsm_table_cursor *cursor)
     lsm_cached_release(&cursor->top);
     lsm_cached_release(&cursor->index);
     lsm_cached_release(&cursor->data);
+    nk_free(cursor->long_keys);
+    cursor->long_keys = NULL;
+}
+
+static void assign_key_buffers(struct lsm_table_cursor *cursor, const struct lsm_footer *footer)
+{
+    bool is_long = footer->version > LSM_TABLE_VERSION_SHORT_KEYS;
+    if (is_long && cursor->long_keys == NULL) {
+        cursor->long_keys = nk_alloc(LSM_LONG_KEYS_BYTES);
+    }
+    uint8_t *keys = is_long ? cursor->long_keys : cursor->short_keys;
+    size_t bytes_max = is_long ? LSM_KEY_BYTES_MAX : LSM_SHORT_KEY_BYTES_MAX;
+    struct lsm_block_cursor *levels[] = {&cursor->at_top, &cursor->at_index, &cursor->at_data};
+    for (size_t i = 0; i < NK_COUNT_OF(levels); i++) {
+        levels[i]->key = keys + i * LSM_KEY_BUFFER_BYTES(bytes_max);
+        levels[i]->key_bytes_max = bytes_max;
+    }
 }
 
 /* Completes a movement within the current data block that returned `err`. If the block is
@@ -198,6 +217,7 @@ static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
     struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
     enum nk_err err = lsm_table_footer(cursor->table, lookup->reach, &footer);
     if (err == NK_OK) {
+        assign_key_buffers(cursor, footer);
         cursor->block_offset = footer->index.offset;
         err = lsm_table_top(cursor->table, footer->index, lookup, &block, &cursor->top);
     }

@@ -81,7 +81,14 @@ struct lsm_table_cursor {
     /* The current record, which is valid until the cursor moves. */
     struct lsm_entry entry;
     struct nk_bytes value;
+
+    /* The keys of the three block cursors. A table with long keys uses `long_keys` instead, because
+     * a scan may hold thousands of cursors. */
+    uint8_t *long_keys;
+    uint8_t short_keys[3 * LSM_KEY_BUFFER_BYTES(LSM_SHORT_KEY_BYTES_MAX)];
 };
+
+#define LSM_LONG_KEYS_BYTES (3 * LSM_KEY_BUFFER_BYTES(LSM_KEY_BYTES_MAX))
 
 /* Initializes an unpositioned cursor without reading from the table, which must outlive the
  * cursor. */

@@ -13,7 +13,7 @@
 #include "tests/sim/cluster/frontend.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
-/* The keys are single letters from "a" on. Those from KEYSPACE_GROUP on are always put together and
+/* The keys start with single letters from "a" on. Those from KEYSPACE_GROUP on are always put and
  * deleted together, so a part of a revision is recognizable even after a restore or a recovery. */
 #define KEYSPACE_KEYS     16
 #define KEYSPACE_GROUP    8

@@ -42,9 +42,12 @@ static uint64_t draw_below(struct keyspace *keyspace, uint64_t bound)
     return nk_prng_below(keyspace->swarm->scenario.prng, bound);
 }
 
+/* The key "c" is padded to the maximum size, so its puts fail at the previous cluster version. */
 static ProtobufCBinaryData key_name(size_t key)
 {
-    return nk_binary_of(nk_bytes_of(&"abcdefghijklmnopq"[key], 1));
+    static const char long_key[NK_KEYSPACE_KEY_BYTES_MAX] = "c";
+    return nk_binary_of(key == 2 ? nk_bytes_of(long_key, sizeof long_key)
+                                 : nk_bytes_of(&"abcdefghijklmnopq"[key], 1));
 }
 
 static Etcdserverpb__RangeRequest range_of_all_keys(void)

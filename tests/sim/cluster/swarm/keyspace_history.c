@@ -35,7 +35,10 @@ void keyspace_observe(struct keyspace *keyspace, struct keyspace_moment sent, in
 void keyspace_add_change(struct keyspace *keyspace, const Mvccpb__KeyValue *kv, bool is_deletion,
                          struct keyspace_changes *changes)
 {
-    size_t key = kv->key.len == 1 ? (size_t)(kv->key.data[0] - 'a') : SIZE_MAX;
+    size_t key =
+        kv->key.len == (kv->key.len > 0 && kv->key.data[0] == 'c' ? NK_KEYSPACE_KEY_BYTES_MAX : 1)
+            ? (size_t)(kv->key.data[0] - 'a')
+            : SIZE_MAX;
     if (key >= KEYSPACE_KEYS || changes->values[key] != 0 || (!is_deletion && kv->value.len < 4)) {
         sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE, "a key is unknown, repeated or malformed");
     } else {

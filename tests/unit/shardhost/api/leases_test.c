@@ -99,6 +99,29 @@ static void use_previous_version(struct test_cluster *cluster)
     }
 }
 
+Test(shardhost_leases, long_keys_require_the_current_cluster_version)
+{
+    static char key[NK_KEYSPACE_KEY_BYTES_MAX + 1];
+    for (int is_current = 0; is_current < 2; is_current++) {
+        struct test_cluster cluster;
+        test_cluster_open(&cluster);
+        if (!is_current) {
+            use_previous_version(&cluster);
+        }
+        struct test_host *leader = &cluster.hosts[0];
+        (void)send_write(leader, test_write_grant(1, 60));
+        const size_t sizes[] = {1000, 1001, NK_KEYSPACE_KEY_BYTES_MAX};
+        for (size_t i = 0; i < NK_COUNT_OF(sizes); i++) {
+            memset(key, 'k', sizes[i]);
+            key[sizes[i]] = '\0';
+            uint64_t id = send_write(leader, WRITE({.put = key, .value = "1", .lease = 1}));
+            test_cluster_run(&cluster, 100);
+            cr_expect_eq(test_host_err(leader, id), is_current || i == 0 ? NK_OK : NK_INVALID);
+        }
+        test_cluster_close(&cluster);
+    }
+}
+
 /* ---- Renewals ---- */
 
 Test(shardhost_leases, renewing_ten_thousand_leases_writes_nothing)

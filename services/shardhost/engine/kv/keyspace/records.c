@@ -4,7 +4,7 @@
 #define META_VERSION          1
 #define META_VERSION_DELETING 2
 
-static_assert(KEYSPACE_PREFIX_BYTES + 8 + NK_KEYSPACE_KEY_BYTES_MAX + 1 <= 1 + NK_KEY_BYTES_MAX,
+static_assert(KEYSPACE_PREFIX_BYTES + 8 + NK_KEYSPACE_KEY_BYTES_MAX + 1 <= NK_TREE_KEY_BYTES_MAX,
               "an attachment must fit in a tree key");
 
 /* ---- Keys ---- */

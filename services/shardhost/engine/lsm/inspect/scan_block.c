@@ -150,7 +150,7 @@ static struct nk_bytes separator_of(const struct table_scan *scan,
 static void read_data(struct table_scan *scan, const struct block_location *block,
                       struct nk_bytes raw, struct finding *finding)
 {
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     uint32_t restarts = 0;
     enum nk_err err = lsm_block_open(&cursor, raw);
     if (err == NK_OK) {
@@ -195,7 +195,7 @@ static void read_data(struct table_scan *scan, const struct block_location *bloc
 static void write_records(struct table_scan *scan, struct nk_bytes raw)
 {
     struct report *report = scan->report;
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     enum nk_err err = lsm_block_open(&cursor, raw);
     while (err == NK_OK && (err = lsm_block_next(&cursor)) == NK_OK) {
         struct lsm_entry entry;
@@ -231,7 +231,7 @@ static void write_records(struct table_scan *scan, struct nk_bytes raw)
 
 static void read_index(struct table_scan *scan, struct nk_bytes raw, struct finding *finding)
 {
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     uint32_t restarts = 0;
     enum nk_err err = lsm_block_open(&cursor, raw);
     if (err == NK_OK) {

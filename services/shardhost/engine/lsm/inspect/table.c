@@ -158,7 +158,7 @@ static void add_child_blocks(struct table_scan *scan, enum block_kind kind,
 {
     uint8_t type = 0;
     struct nk_bytes raw;
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     if (scan_unpack_block(scan, handle, &type, &raw) != NULL ||
         lsm_block_open(&cursor, raw) != NK_OK) {
         return;

@@ -269,7 +269,7 @@ KEYSPACE_TEST(invalid_requests_are_not_proposed)
 {
     const write_message *requests[] = {
         WRITE({.put = "", .value = "1"}),
-        WRITE({.put = test_keyspace_printf("%01001d", 0), .value = "1"}),
+        WRITE({.put = test_keyspace_printf("%04097d", 0), .value = "1"}),
         WRITE({.guard = 1, .compare = "a"}),
         WRITE({.get = "a"}, {.guard = -1, .get = "a"}),
         WRITE({.guard = INT32_MIN, .get = "a"}),
@@ -287,8 +287,8 @@ KEYSPACE_TEST(invalid_requests_are_not_proposed)
 
 KEYSPACE_TEST(bounds_may_be_longer_than_any_key)
 {
-    const char *key = test_keyspace_printf("%01000d", 0);
-    const char *longer = test_keyspace_printf("%02000d", 0);
+    const char *key = test_keyspace_printf("%04096d", 0);
+    const char *longer = test_keyspace_printf("%05000d", 0);
     (void)put(key, "1");
     cr_expect_eq(run_read(READ({.get = "0", .end = longer}))->results[0]->page->count, 1);
     EXPECT_READ(READ({.get = longer}, {.get = longer, .end = ""}, {.get = "b", .end = "a"}),

@@ -42,7 +42,7 @@ Test(lsm_block, iterates_in_order)
     for (uint32_t interval = 1; interval <= 17; interval += 4) {
         struct nk_buf bytes = {0};
         build_block(&bytes, interval, COUNT);
-        struct lsm_block_cursor cursor;
+        struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
         cr_assert_eq(lsm_block_open(&cursor, nk_buf_bytes(&bytes)), NK_OK);
         for (unsigned i = 0; i < COUNT; i++) {
             char key[32];
@@ -63,7 +63,7 @@ Test(lsm_block, seek_finds_first_key_at_or_after)
     for (uint32_t interval = 1; interval <= 17; interval += 4) {
         struct nk_buf bytes = {0};
         build_block(&bytes, interval, COUNT);
-        struct lsm_block_cursor cursor;
+        struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
         cr_assert_eq(lsm_block_open(&cursor, nk_buf_bytes(&bytes)), NK_OK);
         for (unsigned i = 0; i < 2 * COUNT; i++) {
             char key[32];
@@ -88,7 +88,7 @@ Test(lsm_block, iterates_backward)
         struct nk_buf bytes = {0};
         char key[32];
         build_block(&bytes, interval, COUNT);
-        struct lsm_block_cursor cursor;
+        struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
         cr_assert_eq(lsm_block_open(&cursor, nk_buf_bytes(&bytes)), NK_OK);
         cr_assert_eq(lsm_block_last(&cursor), NK_OK);
         for (unsigned i = COUNT; i-- > 0;) {
@@ -127,7 +127,7 @@ Test(lsm_block, stores_smallest_and_largest_entries)
     lsm_block_builder_add(&builder, nk_bytes_of("k", 1), nk_bytes_of("", 0), nk_bytes_of("", 0));
     lsm_block_builder_add(&builder, nk_bytes_of(long_key, sizeof long_key), nk_bytes_of("", 0),
                           nk_bytes_of(long_value, sizeof long_value));
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     cr_assert_eq(lsm_block_open(&cursor, lsm_block_builder_finish(&builder)), NK_OK);
     cr_assert_eq(lsm_block_next(&cursor), NK_OK);
     cr_expect_eq(cursor.value.size, 0);
@@ -144,7 +144,7 @@ Test(lsm_block, builder_is_reusable)
     for (unsigned round = 0; round < 3; round++) {
         lsm_block_builder_add(&builder, nk_bytes_of("a", 1), nk_bytes_of("1", 1),
                               nk_bytes_of("", 0));
-        struct lsm_block_cursor cursor;
+        struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
         cr_assert_eq(lsm_block_open(&cursor, lsm_block_builder_finish(&builder)), NK_OK);
         cr_assert_eq(lsm_block_next(&cursor), NK_OK);
         cr_assert_eq(lsm_block_next(&cursor), NK_NOT_FOUND);
@@ -166,7 +166,7 @@ Test(lsm_block, corrupt_block_causes_no_out_of_bounds_read)
             cr_assert_not_null(copy);
             memcpy(copy, bytes.data, bytes.size);
             copy[at] ^= (uint8_t)(1u << bit);
-            struct lsm_block_cursor cursor;
+            struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
             enum nk_err err = lsm_block_open(&cursor, nk_bytes_of(copy, bytes.size));
             for (unsigned steps = 0; err == NK_OK; steps++) {
                 cr_assert_lt(steps, 1000);
@@ -191,7 +191,7 @@ Test(lsm_block, corrupt_block_causes_no_out_of_bounds_read)
 
 Test(lsm_block, rejects_malformed_blocks)
 {
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     static const uint8_t zeros[16];
     for (size_t size = 0; size <= sizeof zeros; size++) {
         cr_expect_eq(lsm_block_open(&cursor, nk_bytes_of(zeros, size)), NK_CORRUPT, "size %zu",

@@ -249,7 +249,7 @@ Test(lsm_compact, splits_output_at_target_size)
 Test(lsm_compact, splits_output_when_index_is_full)
 {
     enum { RECORDS = 66000 };
-    static uint8_t key[LSM_KEY_BYTES_MAX];
+    static uint8_t key[LSM_SHORT_KEY_BYTES_MAX];
 
     /* The value is large enough that each data block holds one record. */
     static uint8_t value[3100];

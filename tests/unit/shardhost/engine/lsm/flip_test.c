@@ -101,7 +101,7 @@ static void record_block_offsets(struct file *file, struct lsm_handle handle, un
     struct nk_buf raw = {0};
     cr_assert(lsm_trailer_decode(stored.data, stored.size, handle.offset, &type, &raw_size));
     cr_assert_eq(lsm_decompress(type, stored, nk_buf_extend(&raw, raw_size), raw_size), NK_OK);
-    struct lsm_block_cursor at;
+    struct lsm_block_cursor at = LSM_BLOCK_CURSOR_INIT;
     cr_assert_eq(lsm_block_open(&at, nk_buf_bytes(&raw)), NK_OK);
     while (lsm_block_next(&at) == NK_OK) {
         struct lsm_index_value lower;

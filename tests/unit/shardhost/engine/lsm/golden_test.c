@@ -41,7 +41,7 @@ static const struct variant variants[] = {
 #define FLUSHED_ONCE 28u
 
 struct golden_record {
-    uint8_t key[LSM_KEY_BYTES_MAX];
+    uint8_t key[LSM_SHORT_KEY_BYTES_MAX];
     size_t key_size;
     uint8_t value[6000];
     size_t value_size;
@@ -132,7 +132,7 @@ static void read_golden(const char *version, const char *variant, const char *na
     (void)snprintf(path, sizeof path, "%s/%s/%s/%s", GOLDEN_DIRECTORY, version, variant, name);
     FILE *file = fopen(path, "rb");
     cr_assert_not_null(file, "%s", path);
-    static uint8_t bytes[1 << 17];
+    static uint8_t bytes[1 << 18];
     size_t size = fread(bytes, 1, sizeof bytes, file);
     (void)fclose(file);
     nk_buf_clear(out);
@@ -259,7 +259,7 @@ Test(lsm_golden, golden_database_accepts_writes)
 
 Test(lsm_golden, output_matches_newest_version)
 {
-    cr_assert_eq(LSM_TABLE_VERSION, 4);
+    cr_assert_eq(LSM_TABLE_VERSION_SHORT_KEYS, 4);
     has_origins = true;
     struct rig rig;
     struct nk_buf golden = {0};
@@ -330,6 +330,41 @@ Test(lsm_golden, partitioned_filters_match_newest_version)
         char key[16];
         (void)snprintf(key, sizeof key, "p/%04u:k", i);
         cr_assert_str_eq(rig_get(&rig, key), "v");
+    }
+    nk_buf_deinit(&golden);
+    nk_buf_deinit(&written);
+    rig_deinit(&rig);
+}
+
+/* ---- Long keys ---- */
+
+#define LONG_KEYS 12u
+
+/* The keys differ only at their ends, so the index has long keys too. */
+static const char *long_key(unsigned number)
+{
+    static char key[LSM_KEY_BYTES_MAX + 1];
+    (void)snprintf(key, sizeof key, "%0*u", (int)LSM_KEY_BYTES_MAX, number);
+    return key;
+}
+
+Test(lsm_golden, long_keys_match_version_5)
+{
+    struct rig rig;
+    struct nk_buf golden = {0};
+    struct nk_buf written = {0};
+    rig_of(&rig, &variants[0]);
+    rig_must_open(&rig);
+    for (unsigned i = 1; i <= LONG_KEYS; i++) {
+        rig_put(&rig, i, long_key(i), "v");
+    }
+    rig_flush(&rig);
+    sim_fs_read(rig.sim, RIG_DIRECTORY "/0000000001.sst", &written);
+    read_golden("v5", "long", names[1], &golden);
+    cr_assert(nk_bytes_equal(nk_buf_bytes(&golden), nk_buf_bytes(&written)));
+    rig_reopen(&rig);
+    for (unsigned i = 1; i <= LONG_KEYS; i++) {
+        cr_assert_str_eq(rig_get(&rig, long_key(i)), "v");
     }
     nk_buf_deinit(&golden);
     nk_buf_deinit(&written);

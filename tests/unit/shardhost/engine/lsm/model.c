@@ -16,7 +16,8 @@ static int compare_keys(const void *a, const void *b)
 
 static void random_key(struct model_key *key, struct nk_prng *prng)
 {
-    static const size_t sizes[] = {1, 2, 3, 4, 8, 16, 40, 254, 255, 256, 257, 258, 300, 1025};
+    static const size_t sizes[] = {
+        1, 2, 3, 4, 8, 16, 40, 254, 255, 256, 257, 258, 300, 1025, NK_TREE_KEY_BYTES_MAX};
     bool long_key = nk_prng_chance(prng, 300000);
     size_t choices = sizeof sizes / sizeof sizes[0];
     key->size = sizes[nk_prng_below(prng, long_key ? choices : 7)];

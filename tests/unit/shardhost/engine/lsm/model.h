@@ -19,7 +19,7 @@ struct model_version {
 };
 
 struct model_key {
-    uint8_t bytes[1025];
+    uint8_t bytes[NK_TREE_KEY_BYTES_MAX];
     size_t size;
 
     /* The versions in ascending index order. */

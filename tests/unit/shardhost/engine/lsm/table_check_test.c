@@ -75,7 +75,7 @@ static struct lsm_cached *cached_block(struct lsm_handle handle)
 
 static struct lsm_cached *first_child(const struct lsm_cached *index)
 {
-    struct lsm_block_cursor cursor;
+    struct lsm_block_cursor cursor = LSM_BLOCK_CURSOR_INIT;
     struct lsm_index_value child;
     cr_assert_eq(lsm_block_open(&cursor, lsm_cached_bytes(index)), NK_OK);
     cr_assert_eq(lsm_block_next(&cursor), NK_OK);
