@@ -393,7 +393,7 @@ void frontend_call_count_rejection(const struct frontend_call *call)
 {
     struct http2_connection *connection = connection_of(call);
     if (connection != NULL) {
-        frames_count_rejection(&connection->frames);
+        frames_count_rejection(&connection->frames, &call->frames);
     }
 }
 

@@ -357,9 +357,9 @@ bool frames_need_input(const struct frames *frames)
 
 /* ---- Received frames ---- */
 
-void frames_count_rejection(struct frames *frames)
+void frames_count_rejection(struct frames *frames, const struct frames_call *call)
 {
-    frames->waste_count++;
+    frames->waste_count += frames->lasting_count == 0 || call->carries_requests;
 }
 
 static void check_waste(struct frames *frames, uint64_t now_us)
@@ -457,10 +457,12 @@ static void begin_control_frame(struct frames *frames, const struct frames_heade
     retain_bytes(frames, reset != NULL ? reset->fixed_bytes + input_bytes_of(reset)
                          : is_ping     ? PING_BYTES
                                        : FRAME_BYTES);
+    bool is_exempt = is_ping || header->type == WINDOW_UPDATE ||
+                     (header->type == RST_STREAM && frames->lasting_count > 0);
+    frames->waste_count += !is_exempt;
     if (reset != NULL) {
         close_stream(frames, header->stream);
     }
-    frames->waste_count += !is_ping && header->type != WINDOW_UPDATE;
     frames->ping_count += is_ping;
     if (header->size > FRAMES_CONTROL_BYTES_MAX) {
         frames->violation = "a control frame exceeds the size limit";

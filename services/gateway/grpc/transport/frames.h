@@ -36,7 +36,8 @@
 /* The limit on the size of a frame that carries neither headers nor data. */
 #define FRAMES_CONTROL_BYTES_MAX ((size_t)(4 * NK_KIB))
 
-/* The limit on the rejected calls and the frames without request data in one second. */
+/* The limit on the rejected calls and the frames without request data in one second. Rejected and
+ * reset streams do not count while the connection has a lasting call. */
 #define FRAMES_WASTE_MAX         ((size_t)16384)
 
 /* The limit on the pings that have not been acknowledged. A client normally has one or two. */
@@ -188,7 +189,7 @@ static inline bool frames_has_streams(const struct frames *frames)
 }
 
 /* Counts a rejected call toward FRAMES_WASTE_MAX, which is checked when the next stream opens. */
-void frames_count_rejection(struct frames *frames);
+void frames_count_rejection(struct frames *frames, const struct frames_call *call);
 
 /* Appends a SETTINGS frame if a new limit on streams is due, and may follow the bytes that were
  * last passed to frames_sent. The caller must send that frame before any other output. */

@@ -128,10 +128,25 @@ Test(frames, resets_and_rejections_are_limited_per_second)
         now_us += NK_US_PER_SEC;
         receive_frame(DATA, 0, 3, 1);
         for (size_t i = 0; i < FRAMES_WASTE_MAX / 2; i++) {
-            frames_count_rejection(&frames);
+            frames_count_rejection(&frames, &(struct frames_call){0});
             receive_frame(RST_STREAM, 0, 3, 4);
         }
         cr_assert_null(frames.violation);
+    }
+    receive_frame(RST_STREAM, 0, 3, 4);
+    cr_expect_not_null(frames.violation);
+}
+
+Test(frames, unary_calls_do_not_close_a_connection_that_has_a_lasting_call)
+{
+    frames.lasting_count = 1;
+    for (size_t i = 0; i < 100000; i++) {
+        frames_count_rejection(&frames, &(struct frames_call){0});
+        receive_frame(RST_STREAM, 0, 3, 4);
+    }
+    cr_assert_null(frames.violation);
+    for (size_t i = 0; i <= FRAMES_WASTE_MAX; i++) {
+        frames_count_rejection(&frames, &(struct frames_call){.carries_requests = true});
     }
     receive_frame(RST_STREAM, 0, 3, 4);
     cr_expect_not_null(frames.violation);
