@@ -843,7 +843,8 @@ void gateway_abort(struct gateway *gateway)
     gateway_stop(gateway);
     gateway_dispatcher_abort_all(gateway->dispatcher);
 
-    /* Repeat, because a frontend thread may be in the middle of a submit or cancel call. */
+    /* Repeat, because a frontend thread may be in the middle of a submit or cancel call, and a
+     * waiter for a lock may submit a deletion. */
     while (!gateway_stopped(gateway)) {
         drain_request_queues(gateway);
         drain_watch_queues(gateway);
@@ -851,6 +852,7 @@ void gateway_abort(struct gateway *gateway)
         keyspace_client_tick(&gateway->keyspace_client);
         (void)etcd_calls_tick(&gateway->etcd_calls);
         etcd_elections_tick(&gateway->etcd_elections);
+        gateway_dispatcher_abort_all(gateway->dispatcher);
         nk_calls_cancel_all(gateway->calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
     }

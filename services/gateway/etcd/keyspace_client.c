@@ -88,6 +88,9 @@ void keyspace_client_write(struct keyspace_client *client, struct keyspace_call 
     /* Only a renewal and the commands of a copy may be applied twice. */
     call->internal.has_idempotency_key =
         write->command_case == KEYSPACE_PB(WRITE__COMMAND_RENEW_LEASE) || write->copy_id != 0;
+
+    /* Persistent writes maintain the key of a waiter, which must leave its queue at a shutdown. */
+    call->internal.is_cleanup = call->is_persistent;
     start_call(client, call, GATEWAY_OP_KEYSPACE_WRITE, &write->base);
 }
 

@@ -87,7 +87,8 @@ struct gateway_dispatcher {
 static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
                                  struct gateway_request *request, struct nk_text *text);
 static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
-                             struct nk_text *text, struct gateway_entry **out_entry);
+                             bool is_cleanup, struct nk_text *text,
+                             struct gateway_entry **out_entry);
 static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
@@ -273,7 +274,8 @@ void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     struct gateway_entry *entry = NULL;
-    enum nk_err err = add_entry(dispatcher, &internal->request, &text, &entry);
+    enum nk_err err =
+        add_entry(dispatcher, &internal->request, internal->is_cleanup, &text, &entry);
     if (err != NK_OK) {
         set_result(dispatcher, &internal->request, err, memory);
         internal->request.done(&internal->request);
@@ -527,7 +529,7 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
     }
     struct gateway_entry *entry = NULL;
     if (err == NK_OK) {
-        err = add_entry(dispatcher, request, text, &entry);
+        err = add_entry(dispatcher, request, false, text, &entry);
     }
     if (err != NK_OK) {
         return err;
@@ -546,9 +548,10 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
 
 /* Adds a request to the in-flight table. On failure, appends the reason to `text`. */
 static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
-                             struct nk_text *text, struct gateway_entry **out_entry)
+                             bool is_cleanup, struct nk_text *text,
+                             struct gateway_entry **out_entry)
 {
-    if (dispatcher->stopping) {
+    if (dispatcher->stopping && !is_cleanup) {
         nk_text_add(text, stopping_text);
         return NK_UNAVAILABLE;
     }

@@ -77,6 +77,9 @@ struct gateway_internal_request {
     uint32_t node;
     bool has_idempotency_key;
 
+    /* Set for a write that is attempted once even after gateway_dispatcher_stop. */
+    bool is_cleanup;
+
     /* Set for a read that a follower may serve. */
     bool any_replica;
 

@@ -127,7 +127,7 @@ class Failures(clients.Assertions):
         leaders = cluster.leaders().values()
         return next(node for node in cluster.nodes if node.node_id in leaders)
 
-    def test_waiters_survive_outages_and_keep_their_places_after_a_shutdown(self):
+    def test_waiters_survive_outages_and_leave_the_queue_at_a_shutdown(self):
         cluster = Cluster(self, shards=1)
         nodes = cluster.bootstrap()
         leader = self.leader_of(cluster)
@@ -149,9 +149,10 @@ class Failures(clients.Assertions):
         self.assertEqual(calls[2].result().key, b"l/3")
 
         self.assertEqual(gateway.stop(), 0)
-        self.expect_status("UNAVAILABLE", "", calls[3].result)
+        self.expect_status("UNAVAILABLE", "etcdserver: server stopped", calls[3].result)
         client = etcd.Client(self, other.rpc_address)
-        self.assertEqual(clients.retry(lambda: client.call("Range", **prefix(b"l"))).count, 2)
+        queue = clients.retry(lambda: client.call("Range", **prefix(b"l")))
+        self.assertEqual([each.key for each in queue.kvs], [b"l/3"])
 
     def test_contenders_exclude_each_other_while_nodes_are_killed(self):
         cluster = Cluster(self, shards=1)
