@@ -106,10 +106,12 @@ static void fail_call(struct call *call, struct etcd_error error)
     complete_call(call);
 }
 
+/* The gateway has validated the request, so only a size limit can have made it invalid. */
 static void fail_with_shard_error(struct call *call)
 {
+    const struct gateway_request *failed = &call->shard.internal.request;
     fail_call(call,
-              ETCD_ERROR(call->shard.internal.request.err, call->shard.internal.request.text));
+              failed->err == NK_INVALID ? ETCD_TOO_LARGE : ETCD_ERROR(failed->err, failed->text));
 }
 
 static void fail_with_invalid_response(struct call *call)
@@ -148,9 +150,7 @@ static bool reserve_response(struct call *call, size_t remaining_bytes)
     size_t bytes_max = call->calls->response_bytes_max;
     if (remaining_bytes > bytes_max || call->received_bytes > bytes_max - remaining_bytes) {
         fail_call(call,
-                  ETCD_ERROR(NK_RESPONSE_FULL,
-                             "the response exceeds half of the gateway's budget; read the range in "
-                             "pages without sorting it, or raise memory.limit_bytes"));
+                  ETCD_ERROR(NK_RESPONSE_FULL, "grpc: trying to send message larger than max"));
         return false;
     }
     return reserve_memory(call, call->received_bytes + 2 * remaining_bytes);

@@ -25,13 +25,9 @@ struct etcd_error etcd_error_of_response(const keyspace_response *response)
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_DUPLICATE_KEY):
         return ETCD_ERROR(NK_INVALID, ETCD_DUPLICATE_KEY_TEXT);
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_KEYS):
-        return ETCD_ERROR(
-            NK_TOO_LARGE,
-            "a transaction may compare or delete at most 10,000 keys, 8 MiB and 256 ranges, "
-            "which may contain up to 1,000,000 keys that have been deleted but not compacted; "
-            "delete a large range in a request of its own");
+        return ETCD_ERROR(NK_INVALID, ETCD_TOO_MANY_OPS_TEXT);
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_LEASES):
-        return ETCD_ERROR(NK_RESPONSE_FULL, "a keyspace may have at most 100,000 leases");
+        return ETCD_ERROR(NK_RESPONSE_FULL, NO_SPACE.text);
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_NOT_FOUND):
         return ETCD_ERROR(NK_NOT_FOUND, "no such keyspace");
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_EXISTS):
@@ -57,10 +53,7 @@ struct etcd_error etcd_error_for_client(struct etcd_error error,
     case NK_AWAITING_RESTORE:
         return ETCD_NO_LEADER;
     case NK_UNAVAILABLE:
-        /* A missing secret keeps its explanation, because no retry can succeed. */
-        return strcmp(error.text, GATEWAY_NO_SECRET_TEXT) == 0         ? error
-               : strstr(error.text, GATEWAY_NOT_EXECUTED_TEXT) != NULL ? STOPPED
-                                                                       : ETCD_NO_LEADER;
+        return strstr(error.text, GATEWAY_NOT_EXECUTED_TEXT) != NULL ? STOPPED : ETCD_NO_LEADER;
     case NK_TIMEOUT:
     case NK_EXPIRED:
         return ETCD_ERROR(NK_UNAVAILABLE, "etcdserver: request timed out");

@@ -25,6 +25,7 @@ struct etcd_error {
 #define ETCD_TOO_LARGE          ETCD_ERROR(NK_TOO_LARGE, "etcdserver: request is too large")
 #define ETCD_OVERLOADED         ETCD_ERROR(NK_BUSY, "etcdserver: too many requests")
 
+#define ETCD_TOO_MANY_OPS_TEXT  "etcdserver: too many operations in txn request"
 #define ETCD_DUPLICATE_KEY_TEXT "etcdserver: duplicate key given in txn request"
 
 /* Returns the error for a KeyspaceResponse. */

@@ -3,7 +3,7 @@
 #include <stdlib.h>
 
 #define EMPTY_KEY    ETCD_ERROR(NK_INVALID, "etcdserver: key is not provided")
-#define TOO_MANY_OPS ETCD_ERROR(NK_INVALID, "etcdserver: too many operations in txn request")
+#define TOO_MANY_OPS ETCD_ERROR(NK_INVALID, ETCD_TOO_MANY_OPS_TEXT)
 
 static struct etcd_error add_txn(struct etcd_txn *txn, const etcd_txn_request *request,
                                  int32_t guard, size_t ops_max);
@@ -152,7 +152,7 @@ static struct etcd_error add_put(struct etcd_txn *txn, Etcdserverpb__PutRequest 
         return ETCD_ERROR(NK_INVALID, "etcdserver: lease is provided");
     }
     if (put->key.len > NK_KEYSPACE_KEY_BYTES_MAX) {
-        return ETCD_ERROR(NK_TOO_LARGE, "a key may have at most 4,096 bytes");
+        return ETCD_TOO_LARGE;
     }
     append_op(txn, guard, KEYSPACE_PB(OP__OP_PUT))->message.put = put;
     txn->has_writes = true;

@@ -47,8 +47,8 @@ class OneNode(harness.NodeTest, clients.Assertions):
         revision = self.client.call("Status").header.revision
         self.expect_status("INVALID_ARGUMENT", "etcdserver: request is too large", self.client.call,
                            method="Put", key=b"k", value=bytes(3 * MIB // 2))
-        self.expect_status("INVALID_ARGUMENT", "4,096 bytes", self.client.call, method="Put",
-                           key=bytes(4097))
+        self.expect_status("INVALID_ARGUMENT", "etcdserver: request is too large", self.client.call,
+                           method="Put", key=bytes(4097))
         self.expect_status("INVALID_ARGUMENT", "invalid sort option", self.client.call,
                            method="Range", key=b"k", sort_target=9)
         self.expect_status("INTERNAL", "error unmarshalling", self.client.call, method="Txn",

@@ -79,11 +79,11 @@ class FailedLogins(UsersTest, clients.Assertions):
             self.assertEqual(response.status, 503)
             return NO_SECRET.encode() in response.body
         harness.wait_for(is_explained, "the reason")
-        with self.assertRaisesRegex(grpc.RpcError, NO_SECRET):
+        with self.assertRaisesRegex(grpc.RpcError, "etcdserver: no leader"):
             self.read(node, token)
 
         # etcd's clients discard their credentials if the server has no authentication.
-        with self.assertRaisesRegex(grpc.RpcError, NO_SECRET):
+        with self.assertRaisesRegex(grpc.RpcError, "etcdserver: no leader"):
             self.connect(node).call("Authenticate", name="shop", password=token)
         self.assertIn(NO_SECRET, node.ctl("keyspace", "list").stderr)
         harness.wait_for(lambda: b"no-users" in node.http("gateway", "GET", "/readyz").body,

@@ -143,6 +143,7 @@ class Tenants(clients.Assertions):
         self.add_tenant("small", "--quota", "1MiB")
         for number in range(11):
             client.call("Put", key=b"%d" % number, value=bytes(100_000))
+        self.assertEqual(client.call("Status").dbSizeQuota, 1 << 20)
         for method, fields in (("Put", {"key": b"k"}), ("LeaseGrant", {"TTL": 1})):
             self.assertEqual(outcome(client, method, fields),
                              ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded"))

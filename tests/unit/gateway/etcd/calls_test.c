@@ -253,7 +253,7 @@ Test(etcd_calls, rejects_a_response_that_exceeds_half_of_the_budget)
     etcd_range_request request = range_request();
     etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE, &request.base);
     reply_with_page((struct page){"a", "b", .remaining_bytes = ETCD_RIG_BYTES_MAX / 2});
-    expect_error(NK_RESPONSE_FULL, "memory.limit_bytes");
+    expect_error(NK_RESPONSE_FULL, "grpc: trying to send message larger than max");
 }
 
 Test(etcd_calls, does_not_shorten_a_response_that_has_no_memory)
