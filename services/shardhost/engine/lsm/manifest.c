@@ -19,17 +19,21 @@
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
+#include "services/shardhost/engine/lsm/key.h"
 #include "services/shardhost/engine/lsm/names.h"
 
-#define MANIFEST_MAGIC       UINT64_C(0x3174736566696E6D) /* "mnifest1" */
-#define MANIFEST_VERSION     UINT32_C(3)
+#define MANIFEST_MAGIC              UINT64_C(0x3174736566696E6D) /* "mnifest1" */
+#define MANIFEST_VERSION            UINT32_C(4)
+
+/* The version of a manifest that has no key above LSM_SHORT_KEY_BYTES_MAX. */
+#define MANIFEST_VERSION_SHORT_KEYS UINT32_C(3)
 
 /* The oldest version that can be read. */
-#define MANIFEST_VERSION_MIN UINT32_C(2)
+#define MANIFEST_VERSION_MIN        UINT32_C(2)
 
 /* The file is rewritten when it exceeds twice its initial size plus this amount. The amount is
  * small, because it applies to every shard and is not reclaimed on a full disk. */
-#define LENGTH_SLACK         ((uint64_t)(4 * NK_KIB))
+#define LENGTH_SLACK                ((uint64_t)(4 * NK_KIB))
 
 void lsm_manifest_init(struct lsm_manifest *manifest, const struct nk_fs *fs, const char *directory,
                        struct lsm_fault_box *faults)
@@ -64,7 +68,7 @@ static uint32_t slot_crc(const uint8_t *slot)
 static void slot_encode(const struct lsm_slot *slot, uint8_t out[LSM_SLOT_BYTES])
 {
     nk_put_u64(out, MANIFEST_MAGIC);
-    nk_put_u32(out + 8, MANIFEST_VERSION);
+    nk_put_u32(out + 8, slot->format);
     nk_put_u64(out + 16, slot->sequence);
     nk_put_u64(out + 24, slot->length);
     nk_put_u32(out + 12, slot_crc(out));
@@ -78,6 +82,7 @@ enum nk_err lsm_slot_decode(const uint8_t in[LSM_SLOT_BYTES], struct lsm_slot *o
     if (nk_get_u32(in + 8) > MANIFEST_VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
+    out_slot->format = nk_get_u32(in + 8);
     out_slot->sequence = nk_get_u64(in + 16);
     out_slot->length = nk_get_u64(in + 24);
     return nk_get_u32(in + 8) >= MANIFEST_VERSION_MIN ? NK_OK : NK_CORRUPT;
@@ -208,6 +213,19 @@ enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest
 
 #define FIRST_SLOT_SEQUENCE 1
 
+static uint32_t required_format(const struct lsm_version *version)
+{
+    for (uint32_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        for (size_t t = 0; t < version->levels[i].count; t++) {
+            const struct lsm_table_meta *meta = lsm_table_meta(version->levels[i].tables[t]);
+            if (nk_max_size(meta->smallest.size, meta->largest.size) > LSM_SHORT_KEY_BYTES_MAX) {
+                return MANIFEST_VERSION;
+            }
+        }
+    }
+    return MANIFEST_VERSION_SHORT_KEYS;
+}
+
 void lsm_manifest_encode(const struct lsm_position *position, uint64_t number_next,
                          const struct lsm_version *version, struct nk_buf *out)
 {
@@ -217,8 +235,9 @@ void lsm_manifest_encode(const struct lsm_position *position, uint64_t number_ne
     memset(nk_buf_extend(out, LSM_RECORDS_AT), 0, LSM_RECORDS_AT);
     put_record(out, nk_buf_bytes(&payload), LSM_RECORDS_AT);
     nk_buf_deinit(&payload);
+    struct lsm_slot slot = {
+        .format = required_format(version), .sequence = FIRST_SLOT_SEQUENCE, .length = out->size};
     for (size_t i = 0; i < LSM_SLOT_COUNT; i++) {
-        struct lsm_slot slot = {.sequence = FIRST_SLOT_SEQUENCE, .length = out->size};
         slot_encode(&slot, out->data + i * LSM_SLOT_STRIDE);
     }
 }
@@ -260,6 +279,7 @@ enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest, const struct lsm
     lsm_path(manifest->directory, LSM_MANIFEST_NEW_NAME, path_new);
     struct nk_buf contents = {0};
     lsm_manifest_encode(position, number_next, version, &contents);
+    manifest->format = required_format(version);
     manifest->slot_sequence = FIRST_SLOT_SEQUENCE;
     manifest->length = 0;
     enum nk_err err = replace_file(manifest, nk_buf_bytes(&contents), path_new, path);
@@ -277,7 +297,9 @@ enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest, const struct lsm
 static void commit_length(struct lsm_manifest *manifest, struct nk_file *file)
 {
     manifest->slot_sequence++;
-    struct lsm_slot slot = {.sequence = manifest->slot_sequence, .length = manifest->length};
+    struct lsm_slot slot = {.format = manifest->format,
+                            .sequence = manifest->slot_sequence,
+                            .length = manifest->length};
     uint8_t bytes[LSM_SLOT_BYTES];
     slot_encode(&slot, bytes);
     uint64_t offset = manifest->slot_sequence % LSM_SLOT_COUNT * LSM_SLOT_STRIDE;
@@ -318,6 +340,7 @@ enum nk_err lsm_manifest_sync(struct lsm_manifest *manifest)
         uint64_t end = end_of_records(nk_buf_bytes(&contents), slot.length);
         err = nk_fs_pwrite(manifest->fs, file, slot.length,
                            nk_bytes_of(contents.data + slot.length, (size_t)(end - slot.length)));
+        manifest->format = slot.format;
         manifest->slot_sequence = slot.sequence;
         manifest->length = end;
     }
@@ -367,7 +390,8 @@ enum nk_err lsm_manifest_install(struct lsm_manifest *manifest, struct nk_bytes 
                                  const struct lsm_version *version)
 {
     NK_ASSERT(edit.size > 0);
-    if (manifest->length == 0 || manifest->length > manifest->length_limit) {
+    if (manifest->length == 0 || manifest->length > manifest->length_limit ||
+        required_format(version) > manifest->format) {
         return lsm_manifest_rewrite(manifest, position, number_next, version);
     }
     return append_record(manifest, edit);

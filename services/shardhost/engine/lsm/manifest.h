@@ -20,6 +20,9 @@ struct lsm_manifest {
     /* The length beyond which the file is rewritten. */
     uint64_t length_limit;
     uint64_t slot_sequence;
+
+    /* The format version in the slots. Only a rewrite changes it. */
+    uint32_t format;
 };
 
 /* Initializes the manifest of a database. `directory` and `faults` must outlive it. */
@@ -76,6 +79,7 @@ NK_MUST_CHECK enum nk_err lsm_manifest_install(struct lsm_manifest *manifest, st
 #define LSM_MANIFEST_BYTES_MAX ((uint64_t)(1 * NK_GIB))
 
 struct lsm_slot {
+    uint32_t format;
     uint64_t sequence;
     uint64_t length;
 };

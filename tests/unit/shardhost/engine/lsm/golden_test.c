@@ -371,6 +371,29 @@ Test(lsm_golden, long_keys_match_version_5)
     rig_deinit(&rig);
 }
 
+static void expect_manifest_version(struct rig *rig, uint32_t version)
+{
+    struct nk_buf manifest = {0};
+    sim_fs_read(rig->sim, RIG_DIRECTORY "/manifest", &manifest);
+    cr_expect_eq(nk_get_u32(manifest.data + 8), version);
+    cr_expect_eq(nk_get_u32(manifest.data + 512 + 8), version);
+    nk_buf_deinit(&manifest);
+}
+
+Test(lsm_golden, a_long_key_raises_the_version_of_the_manifest)
+{
+    struct rig rig;
+    rig_of(&rig, &variants[0]);
+    rig_must_open(&rig);
+    const char *keys[] = {"a", long_key(1), "b"};
+    for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
+        rig_put(&rig, i + 1, keys[i], "v");
+        rig_flush(&rig);
+        expect_manifest_version(&rig, i == 0 ? 3 : 4);
+    }
+    rig_deinit(&rig);
+}
+
 /* ---- Unsupported versions ---- */
 
 /* Checks that a manifest with the given format version is rejected and left unmodified. */
@@ -402,7 +425,7 @@ static void check_rejected(uint32_t version, enum nk_err expected, const char *m
 
 Test(lsm_golden, rejects_newer_version)
 {
-    check_rejected(4, NK_FORMAT_TOO_NEW, "written by a newer version");
+    check_rejected(5, NK_FORMAT_TOO_NEW, "written by a newer version");
 }
 
 Test(lsm_golden, rejects_version_1)
