@@ -120,6 +120,27 @@ class OneNode(harness.NodeTest, clients.Assertions):
         self.expect_status("INTERNAL", "error unmarshalling",
                            lambda: next(renew(b"\x78\x00" * 20_000, harness.TIMEOUT_S)))
 
+    def test_long_keys_are_listed_sorted_watched_and_deleted(self):
+        keys = [b"long/%04091d" % number for number in range(3000)]
+        lease = self.client.call("LeaseGrant", TTL=600).ID
+        for first in range(0, len(keys), 100):
+            self.client.call("Txn", success=[{"request_put": {"key": key, "lease": lease}}
+                                             for key in keys[first:first + 100]])
+        for first in range(0, len(keys), 500):
+            page = self.client.call("Range", key=keys[first], range_end=b"long0", limit=500)
+            self.assertEqual(([each.key for each in page.kvs], page.count),
+                             (keys[first:first + 500], len(keys) - first))
+        for limit in (1, 2500):
+            page = self.client.call("Range", **prefix(b"long"), sort_order="DESCEND", limit=limit)
+            self.assertEqual([each.key for each in page.kvs], keys[::-1][:limit])
+        self.expect_status("INVALID_ARGUMENT", "etcdserver: too many operations in txn request",
+                           self.client.call, method="Txn",
+                           success=[{"request_delete_range": prefix(b"long")},
+                                    {"request_put": {"key": b"k"}}])
+        watch = self.watch(**prefix(b"long"))
+        self.client.call("LeaseRevoke", ID=lease)
+        self.assertEqual([event.kv.key for event in watch.receive().events], keys)
+
     def test_a_half_closed_stream_ends_when_it_has_no_watches(self):
         revision = self.client.call("Put", key=b"compacted").header.revision
         self.client.call("Compact", revision=revision)

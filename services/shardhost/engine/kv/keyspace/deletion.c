@@ -63,19 +63,25 @@ static enum nk_err read_bounds(struct keyspace_view *view, const struct kv_key *
 
 /* ---- Steps ---- */
 
-/* Returns the disk space for the event, the head and the removed attachment of a deleted key. */
-static uint64_t space_of(struct nk_bytes key)
+static size_t weight_of(struct nk_bytes key)
 {
-    return KV_DELETED_KEY_BYTES + 2 * key.size;
+    return 1 + key.size / KEY_UNIT_BYTES;
+}
+
+/* Returns the disk space for the event, the head and the removed attachment of a deleted key. */
+static uint64_t space_of(const struct keyspace_deletion *deletion, struct nk_bytes key,
+                         const struct keyspace_head *head)
+{
+    return KV_DELETED_KEY_BYTES + (deletion->lease != 0 || head->lease != 0 ? 3 : 2) * key.size;
 }
 
 static void measure_key(struct keyspace_deletion *deletion, struct deletion_bounds *bounds,
-                        struct nk_bytes key)
+                        struct nk_bytes key, const struct keyspace_head *head)
 {
     if (deletion->key_count++ == 0) {
         set_bound(&bounds->start, key);
     }
-    deletion->bytes += space_of(key);
+    deletion->bytes += space_of(deletion, key, head);
 }
 
 /* `head` is only valid if the deletion has a range. */
@@ -92,8 +98,8 @@ static enum nk_err delete_key(struct keyspace_plan *plan, struct nk_bytes key,
     keyspace_plan_event(plan, key, &head, &(struct keyspace_head){.position = deletion->position},
                         (struct nk_bytes){0});
     deletion->position.event++;
-    deletion->bytes -= nk_min_u64(space_of(key), deletion->bytes);
-    plan->read_keys++;
+    deletion->bytes -= nk_min_u64(space_of(deletion, key, &head), deletion->bytes);
+    plan->read_keys += weight_of(key);
     return NK_OK;
 }
 
@@ -124,11 +130,11 @@ static enum nk_err visit_keys(struct keyspace_plan *plan, struct deletion_bounds
             break;
         }
         bool deletes = head.version != 0 && deletion->phase == KEYSPACE_DELETING;
-        work += (deletes ? VISITS_PER_DELETION : 1) * (1 + key.size / KEY_UNIT_BYTES);
+        work += (deletes ? VISITS_PER_DELETION : 1) * weight_of(key);
         if (deletes) {
             err = delete_key(plan, key, head);
         } else if (head.version != 0) {
-            measure_key(deletion, bounds, key);
+            measure_key(deletion, bounds, key, &head);
         }
     }
     keyspace_cursor_close(&cursor);
@@ -183,8 +189,10 @@ static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_
         set_bound(&bounds->next, nk_buf_bytes(&bounds->start));
         err = NK_OK;
     }
-    if (deletion->phase == KEYSPACE_MEASURED &&
-        (is_admitted || deletion->key_count <= NK_KEYSPACE_READ_KEYS_MAX)) {
+    bool is_small = deletion->key_count <= NK_KEYSPACE_READ_KEYS_MAX &&
+                    deletion->bytes <=
+                        deletion->key_count * KV_DELETED_KEY_BYTES + 3 * NK_KEYSPACE_READ_BYTES_MAX;
+    if (deletion->phase == KEYSPACE_MEASURED && (is_admitted || is_small)) {
         deletion->phase = KEYSPACE_DELETING;
     }
     if (deletion->phase == KEYSPACE_DELETING) {

@@ -81,7 +81,7 @@ int64_t kv_revision_floor(const struct kv *kv);
 
 /* ---- Deletions that span several commands (deletion.c) ---- */
 
-/* The size of the records that the deletion of a key writes, apart from two copies of the key. */
+/* The size of the records that the deletion of a key writes, apart from the copies of the key. */
 #define KV_DELETED_KEY_BYTES ((size_t)128)
 
 #define KV_DELETION_STEP(name)                                                                     \

@@ -4,8 +4,13 @@
 
 #include "commands.h"
 
-/* An expiration does not start on another lease once it has deleted this many keys. */
+/* An expiration does not start on another lease once it has deleted this many short keys. */
 #define EXPIRED_KEYS_SOFT ((size_t)1024)
+
+/* The total size of the keys that a command without steps may revoke. The keys of version 0.11.0
+ * cannot reach it, so the replicas of both versions have the same outcome. */
+#define REVOKED_KEY_BYTES_MAX                                                                      \
+    ((NK_KEYSPACE_READ_KEYS_MAX + EXPIRED_KEYS_SOFT) * NK_KEYSPACE_KEY_BYTES_MAX_0_11)
 
 enum nk_err keyspace_require_lease(struct keyspace_plan *plan, int64_t id,
                                    struct keyspace_lease *out_lease)
@@ -54,7 +59,9 @@ static enum nk_err revoke_lease_without_steps(struct keyspace_plan *plan, int64_
     struct nk_bytes key;
     enum nk_err err;
     while ((err = keyspace_next_key(&cursor, &key)) == NK_OK &&
-           plan->event_count < NK_KEYSPACE_READ_KEYS_MAX) {
+           plan->event_count < NK_KEYSPACE_READ_KEYS_MAX &&
+           plan->read_bytes < REVOKED_KEY_BYTES_MAX) {
+        plan->read_bytes += key.size;
         struct keyspace_head head;
         err = keyspace_get_head(&plan->view, key, &head);
         if (err != NK_OK || head.lease != id || head.version == 0) {
@@ -91,8 +98,9 @@ enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id)
 
 enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids, size_t count)
 {
-    for (size_t i = 0; i < count && plan->read_keys < EXPIRED_KEYS_SOFT &&
-                       !keyspace_is_deleting(&plan->view.meta);
+    for (size_t i = 0;
+         i < count && plan->read_keys < EXPIRED_KEYS_SOFT &&
+         plan->read_bytes < REVOKED_KEY_BYTES_MAX && !keyspace_is_deleting(&plan->view.meta);
          i++) {
         /* Each lease is checked again, because it may have been written or revoked since the leader
          * found it. */

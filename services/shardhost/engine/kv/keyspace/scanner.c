@@ -5,7 +5,8 @@
 #include "common/base/alloc.h"
 
 /* The number of deleted keys that a transaction may skip. A deleted key keeps its head until its
- * history is collected, and takes about 100 ns to skip. */
+ * history is collected, and takes about 100 ns to skip. A long key counts once more for each
+ * KiB. */
 #define SKIPPED_KEYS_MAX ((size_t)1000000)
 
 struct keyspace_live_key {
@@ -162,7 +163,7 @@ static enum nk_err read_head(struct keyspace_scanner *scanner)
     if (head.version != 0) {
         add_live_key(scanner, span, key, &head);
     } else {
-        span->deleted_count++;
+        span->deleted_count += 1 + key.size / NK_KIB;
     }
     return NK_OK;
 }

@@ -31,7 +31,7 @@ enum nk_err keyspace_get(struct keyspace_view *view, const struct kv_key *key)
     nk_buf_clear(&view->value);
     enum nk_err err = lsm_snapshot_get(view->reader->snapshot, kv_key_bytes(key), view->reach,
                                        &entry, &view->value);
-    view->work += 1 + view->value.size / WORK_UNIT_BYTES;
+    view->work += 1 + (key->size + view->value.size) / WORK_UNIT_BYTES;
     return err == NK_OK && entry.tombstone ? NK_NOT_FOUND : err;
 }
 
@@ -257,7 +257,8 @@ static enum nk_err step_iterator(struct keyspace_cursor *cursor, struct nk_bytes
     uint64_t shadowed_before = lsm_iter_shadowed_count(cursor->iter);
     enum nk_err err = lsm_iter_next(cursor->iter, out_key, &cursor->entry, out_value);
     size_t shadowed = (size_t)(lsm_iter_shadowed_count(cursor->iter) - shadowed_before);
-    view->work += 1 + shadowed + (err == NK_OK ? out_value->size / WORK_UNIT_BYTES : 0);
+    view->work +=
+        1 + shadowed + (err == NK_OK ? (out_key->size + out_value->size) / WORK_UNIT_BYTES : 0);
     if (err != NK_OK) {
         return err;
     }

@@ -1361,6 +1361,43 @@ KEYSPACE_TEST(a_deletion_that_does_not_fit_on_disk_changes_nothing)
     cr_expect_str_eq(finish_deletion(response, 500, 0, NULL), "13: -10001");
 }
 
+#define LONG_KEY_COUNT 3000
+
+static void put_long_keys(void)
+{
+    (void)apply_write(test_write_grant(1, 10));
+    for (int64_t i = 0; i < LONG_KEY_COUNT; i++) {
+        static char key[NK_KEYSPACE_KEY_BYTES_MAX + 1];
+        (void)snprintf(key, sizeof key, "n%0*" PRId64, (int)NK_KEYSPACE_KEY_BYTES_MAX - 1, i);
+        (void)apply_write(WRITE({.put = key, .value = "v", .lease = 1}));
+    }
+}
+
+KEYSPACE_TEST(a_deletion_of_long_keys_needs_space_for_every_copy)
+{
+    put_long_keys();
+    write_message *request = in_steps(WRITE({.remove = "n", .end = ""}), 2048);
+    uint64_t bytes = LONG_KEY_COUNT * (KV_DELETED_KEY_BYTES + 3 * NK_KEYSPACE_KEY_BYTES_MAX);
+    cr_expect_str_eq(finish_deletion(apply_write(request), 2048, KV_DELETION_STEP(REJECT), NULL),
+                     "NO_SPACE");
+    response_message *response = apply_write(request);
+    (void)apply_step(2048, KV_DELETION_STEP(UNDECIDED));
+    cr_expect_eq(kv_measured_bytes(store.kv), bytes);
+    (void)apply_step(2048, KV_DELETION_STEP(ADMIT));
+    cr_expect_lt(bytes - kv_deletion_bytes(store.kv), 2 * NK_MIB);
+    cr_expect_str_eq(finish_deletion(response, 2048, KV_DELETION_STEP(UNDECIDED), NULL),
+                     "3002: -3000");
+}
+
+KEYSPACE_TEST(a_revocation_without_steps_is_limited_by_the_size_of_its_keys)
+{
+    put_long_keys();
+    (void)apply_write(COMMAND(REVOKE_LEASE, 1));
+    cr_expect_gt(run_read(test_read_status())->status->keys, 0);
+    (void)apply_write(COMMAND(REVOKE_LEASE, 1));
+    cr_expect_eq(run_read(test_read_status())->status->keys, 0);
+}
+
 static void expect_reads_to_wait(void)
 {
     expect_invariants();
