@@ -158,7 +158,7 @@ class OneNode(harness.NodeTest, clients.Assertions):
         request = etcd.rpc.WatchRequest(create_request={"key": b"burst/end"})
 
         # The deadline of a watch includes the whole burst.
-        watches = [watch(request, 10 * harness.TIMEOUT_S)
+        watches = [watch(request, 2 * harness.TIMEOUT_S)
                    for _ in range(5000 if harness.LONG else 1500)]
         self.assertTrue(all(next(each).created for each in watches))
         lease = self.client.call("LeaseGrant", TTL=10).ID

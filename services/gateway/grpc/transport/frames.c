@@ -273,6 +273,7 @@ static void close_stream(struct frames *frames, uint32_t id)
     }
     if (stream->call != NULL) {
         frames->lasting_count -= stream->call->is_lasting;
+        frames->unary_count -= !stream->call->is_lasting;
         stream->call->stream = NULL;
     }
     frames->blocked_bytes -= stream->blocked_bytes;
@@ -296,6 +297,8 @@ enum nk_err frames_call_open(struct frames_call *call, struct frames *frames, ui
     }
     call->stream = stream;
     frames->lasting_count += call->is_lasting;
+    frames->unary_count += !call->is_lasting;
+    frames->has_had_burst |= frames->unary_count >= FRAMES_SLICE_STREAMS;
     update_stream(stream);
     return NK_OK;
 }
@@ -320,6 +323,7 @@ void frames_call_close(struct frames_call *call)
 {
     if (call->stream != NULL) {
         call->stream->frames->lasting_count -= call->is_lasting;
+        call->stream->frames->unary_count -= !call->is_lasting;
         call->stream->call = NULL;
         update_stream(call->stream);
         call->stream = NULL;
@@ -609,7 +613,8 @@ void frames_write_limit(struct frames *frames, struct nk_buf *out)
     size_t limit = frames->lasting_count + FRAMES_CALLS_MAX;
     bool is_current = limit < frames->announced_limit + FRAMES_CALLS_TOLERANCE &&
                       frames->announced_limit < limit + FRAMES_CALLS_TOLERANCE;
-    if (is_current || frames->announcement_position > 0 || !is_between_frames(frames)) {
+    if (!frames->has_had_burst || is_current || frames->announcement_position > 0 ||
+        !is_between_frames(frames)) {
         return;
     }
     frames->announced_limit = limit;

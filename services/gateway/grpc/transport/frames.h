@@ -131,6 +131,10 @@ struct frames {
     size_t lasting_count;
     size_t announced_limit;
 
+    /* The streams of the other calls. No limit is announced until they have filled a slice. */
+    size_t unary_count;
+    bool has_had_burst;
+
     /* The SETTINGS frames that the client has not acknowledged, and the position of that
      * announcement among them, counting from 1, or 0 if it has been acknowledged. */
     size_t settings_count;

@@ -175,8 +175,12 @@ static bool acknowledge_settings(void)
 
 Test(frames, the_limit_on_streams_is_announced_between_frames_and_one_at_a_time)
 {
+    frames.has_had_burst = true;
     cr_expect_eq(announce_limit(), 0);
+    frames.has_had_burst = false;
     frames_sent(&frames, BYTES("\0\0\0\4\0\0\0\0\0"));
+    cr_expect_eq(announce_limit(), 0);
+    frames.has_had_burst = true;
     cr_expect_eq(announce_limit(), FRAMES_CALLS_MAX);
     frames.lasting_count = FRAMES_CALLS_TOLERANCE;
     cr_expect_eq(announce_limit(), 0);
