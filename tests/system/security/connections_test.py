@@ -59,8 +59,11 @@ class Identities(unittest.TestCase):
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with self.contexts[user].wrap_socket(plain, server_hostname=host) as connection:
-            connection.sendall(frames[:rng.choice((None, rng.randrange(len(frames))))] or frames)
-            if rng.random() < 0.7:
+            sent = frames[:rng.choice((None, rng.randrange(len(frames))))] or frames
+            connection.sendall(sent)
+
+            # The gateway need not respond to a part of the preface, which selects the protocol.
+            if rng.random() < 0.7 and len(sent) >= len(http2.PREFACE):
                 connection.recv(4096)
 
     def idle_usage(self):
