@@ -18,8 +18,12 @@
 #include "services/shardhost/engine/lsm/table_format.h"
 
 /* Output is buffered and written in units of about this size. */
-#define WRITE_BYTES          ((size_t)(512 * NK_KIB))
-#define META_BLOCK_BYTES_MAX (LSM_BLOCK_RAW_BYTES_MAX / 4)
+#define WRITE_BYTES                ((size_t)(512 * NK_KIB))
+#define META_BLOCK_BYTES_MAX       (LSM_BLOCK_RAW_BYTES_MAX / 4)
+
+/* One long key fills an index block, so the top-level index could otherwise be half as large as the
+ * data. A flush cannot be divided, and its top-level index must fit into one block. */
+#define LONG_KEY_INDEX_ENTRIES_MIN 16
 
 /* The two limits are defined independently. */
 /* NOLINTNEXTLINE(misc-redundant-expression) */
@@ -137,7 +141,8 @@ static void add_index_entry(struct lsm_table_builder *builder, struct nk_bytes k
     size_t size = lsm_index_value_encode(&builder->data_block, value);
     lsm_block_builder_add(&builder->index, key, nk_bytes_of(value, size), no_bytes());
     builder->data_block = (struct lsm_index_value){0};
-    if (lsm_block_builder_size(&builder->index) >= LSM_BLOCK_BYTES) {
+    if (lsm_block_builder_size(&builder->index) >= LSM_BLOCK_BYTES &&
+        (!builder->has_long_key || builder->index.count >= LONG_KEY_INDEX_ENTRIES_MIN)) {
         finish_index_block(builder);
     }
 }

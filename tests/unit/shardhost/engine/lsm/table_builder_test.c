@@ -74,6 +74,18 @@ Test(lsm_table_builder, reports_full_index)
 {
     struct lsm_options options = {.compression = LSM_COMPRESSION_LZ4};
     open_fixture(&options);
-    expect_full(LSM_KEY_BYTES_MAX, 2000000);
+    expect_full(LSM_SHORT_KEY_BYTES_MAX, 2000000);
+    close_fixture();
+}
+
+/* A flush ignores lsm_table_builder_full, and a memtable has at most four times this size. */
+Test(lsm_table_builder, long_keys_do_not_fill_the_index)
+{
+    struct lsm_options options = {.compression = LSM_COMPRESSION_LZ4};
+    open_fixture(&options);
+    while (fixture.records * LSM_KEY_BYTES_MAX < 128 * NK_MIB) {
+        add_record(LSM_KEY_BYTES_MAX);
+    }
+    cr_expect_not(lsm_table_builder_full(fixture.builder));
     close_fixture();
 }
