@@ -122,6 +122,16 @@ static bool may_propose_steps(const struct replica *replica)
            replica_check_open(replica, NULL) == NK_OK;
 }
 
+/* Returns the space that the deletions on this host have requested, but not yet reserved. */
+static uint64_t measured_bytes_of(const struct host *host)
+{
+    uint64_t bytes = 0;
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
+        bytes += replica->state == REPLICA_RUNNING ? kv_measured_bytes(replica->kv) : 0;
+    }
+    return bytes;
+}
+
 /* Returns the next step of a keyspace's deletion, whose bytes are stored in `packed`. A step that
  * follows the last one has no effect. */
 static struct request build_step(struct replica *replica, const struct lease_keyspace *keyspace,
@@ -130,10 +140,14 @@ static struct request build_step(struct replica *replica, const struct lease_key
     write_message step = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
     step.keyspace = nk_binary_of(nk_bytes_of(keyspace->state.name, keyspace->state.name_size));
     step.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_CONTINUE_DELETION;
-    step.continue_deletion = KV_DELETION_STEP(UNDECIDED);
+    Norikv__Internal__V1__KeyspaceDeletionStep admission =
+        NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__INIT;
+    step.continue_deletion = &admission;
+    admission.space_bytes = disk_pressure_deletion_space_bytes(replica);
     if (keyspace->state.is_measured) {
-        step.continue_deletion = disk_pressure_admits_deletions(replica) ? KV_DELETION_STEP(ADMIT)
-                                                                         : KV_DELETION_STEP(REJECT);
+        /* Of two concurrent deletions, at least the later one takes the other into account. */
+        admission.is_admitted = measured_bytes_of(replica->host) <= admission.space_bytes;
+        admission.space_bytes = admission.is_admitted ? admission.space_bytes : 0;
     }
     step.step_keys = replica->host->config->limits.step_keys;
     nk_buf_clear(packed);

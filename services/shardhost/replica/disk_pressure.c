@@ -230,7 +230,7 @@ static int64_t spare_bytes_of(const struct host *host, const struct raft_member 
                : INT64_MAX;
 }
 
-bool disk_pressure_admits_deletions(const struct replica *replica)
+uint64_t disk_pressure_deletion_space_bytes(const struct replica *replica)
 {
     const struct host *host = replica->host;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
@@ -251,11 +251,8 @@ bool disk_pressure_admits_deletions(const struct replica *replica)
     /* Without a responsive quorum, nothing is known about the peers. */
     int64_t bytes = copy_space_spare_bytes(host);
     bytes = quorum_bytes != INT64_MIN && quorum_bytes < bytes ? quorum_bytes : bytes;
-    int64_t needed_bytes = -(int64_t)disk_margin_bytes(&host->disk);
-    WORK_QUEUE_FOR_EACH (other, host, WORK_DELETIONS) {
-        needed_bytes += other->state == REPLICA_RUNNING ? (int64_t)kv_measured_bytes(other->kv) : 0;
-    }
-    return needed_bytes <= bytes;
+    uint64_t margin_bytes = disk_margin_bytes(&host->disk);
+    return bytes >= -(int64_t)margin_bytes ? (uint64_t)bytes + margin_bytes : 0;
 }
 
 bool disk_pressure_withholds_entries(const struct replica *replica, uint64_t store)

@@ -46,11 +46,10 @@ bool disk_pressure_may_delay_puts(const struct replica *replica);
  * they are flushed. */
 enum disk_state disk_pressure_state_after_flushes(const struct replica *replica);
 
-/* Returns whether all measured deletions on this host fit on its disk and on a quorum of the shard.
- * A deletion is admitted only after its measurement has been applied, so of two concurrent
- * deletions, at least the later one takes the other into account. They may use a quarter of the
- * reserve, because a deletion is the first step in freeing a full disk. */
-bool disk_pressure_admits_deletions(const struct replica *replica);
+/* Returns the space that large deletions may use on this host and on a quorum of the shard. It
+ * includes a quarter of the reserve, because a deletion is the first step in freeing a full
+ * disk. */
+uint64_t disk_pressure_deletion_space_bytes(const struct replica *replica);
 
 /* Returns whether the leader is withholding entries from the replica on `store`. The entries are
  * sent with a later heartbeat, once that disk has space or the quorum needs the replica. */

@@ -21,7 +21,7 @@ NK_MUST_CHECK enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int
 /* Continues the deletion in progress, if there is one. */
 NK_MUST_CHECK enum nk_err
 keyspace_plan_deletion_step(struct keyspace_plan *plan,
-                            Norikv__Internal__V1__KeyspaceDeletionStep step);
+                            const Norikv__Internal__V1__KeyspaceDeletionStep *step);
 
 /* ---- Leases (lease.c) ---- */
 

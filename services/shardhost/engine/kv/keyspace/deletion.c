@@ -228,7 +228,7 @@ enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease, st
 }
 
 enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan,
-                                        Norikv__Internal__V1__KeyspaceDeletionStep step)
+                                        const Norikv__Internal__V1__KeyspaceDeletionStep *step)
 {
     struct keyspace_meta *meta = &plan->view.meta;
     if (!keyspace_is_deleting(meta)) {
@@ -238,9 +238,9 @@ enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan,
     keyspace_table_key(&name, meta->id, KEYSPACE_DELETION);
     struct deletion_bounds bounds = {0};
     enum nk_err err = read_bounds(&plan->view, &name, &bounds);
-    err = err == NK_OK ? advance_deletion(plan, &bounds, step == KV_DELETION_STEP(ADMIT)) : err;
+    err = err == NK_OK ? advance_deletion(plan, &bounds, step->is_admitted) : err;
     if (err == NK_OK && meta->deletion.phase == KEYSPACE_MEASURED &&
-        step == KV_DELETION_STEP(REJECT)) {
+        meta->deletion.bytes > step->space_bytes) {
         err = reject_deletion(plan);
     }
     if (err == NK_OK && keyspace_is_deleting(meta)) {

@@ -84,9 +84,6 @@ int64_t kv_revision_floor(const struct kv *kv);
 /* The size of the records that the deletion of a key writes, apart from the copies of the key. */
 #define KV_DELETED_KEY_BYTES ((size_t)128)
 
-#define KV_DELETION_STEP(name)                                                                     \
-    NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__KEYSPACE_DELETION_STEP_##name
-
 /* What remains to be done for the request of a command that has been applied. */
 enum kv_keyspace_progress {
     KV_KEYSPACE_DONE,

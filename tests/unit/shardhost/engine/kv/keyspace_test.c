@@ -1222,26 +1222,29 @@ static write_message *in_steps(write_message *request, uint32_t step_keys)
     return request;
 }
 
-typedef Norikv__Internal__V1__KeyspaceDeletionStep step_kind;
-
-static struct kv_result apply_step(uint32_t step_keys, step_kind kind)
+/* Only unlimited space admits a deletion. */
+static struct kv_result apply_step(uint32_t step_keys, uint64_t space_bytes)
 {
     write_message *step = in_steps(COMMAND(CONTINUE_DELETION, 0), step_keys);
-    step->continue_deletion = kind;
+    Norikv__Internal__V1__KeyspaceDeletionStep admission =
+        NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__INIT;
+    admission.space_bytes = space_bytes;
+    admission.is_admitted = space_bytes == UINT64_MAX;
+    step->continue_deletion = &admission;
     return apply_request(KV_OP_KEYSPACE, test_keyspace_pack(step));
 }
 
 /* Applies the remaining steps of a deletion, and returns the completed `response`. Calls
  * `between_steps` before each step, unless it is NULL. */
-static const char *finish_deletion(response_message *response, uint32_t step_keys, step_kind kind,
-                                   void (*between_steps)(void))
+static const char *finish_deletion(response_message *response, uint32_t step_keys,
+                                   uint64_t space_bytes, void (*between_steps)(void))
 {
     for (;;) {
         cr_assert_eq(kv_deletion_count(store.kv), 1);
         if (between_steps != NULL) {
             between_steps();
         }
-        struct kv_result result = apply_step(step_keys, kind);
+        struct kv_result result = apply_step(step_keys, space_bytes);
         if (result.keyspace_progress == KV_KEYSPACE_DELETION_ENDED) {
             cr_assert_eq(kv_deletion_count(store.kv) + kv_deletion_bytes(store.kv), 0);
             return kv_complete_deletion_response(result.keyspace, response)
@@ -1345,17 +1348,17 @@ KEYSPACE_TEST(a_deletion_that_does_not_fit_on_disk_changes_nothing)
     uint64_t bytes =
         (NK_KEYSPACE_READ_KEYS_MAX + 1) * (KV_DELETED_KEY_BYTES + 2 * strlen("n00000"));
     response_message *response = apply_write(request);
-    (void)apply_step(500, KV_DELETION_STEP(UNDECIDED));
-    (void)apply_step(500, KV_DELETION_STEP(UNDECIDED));
+    (void)apply_step(500, bytes);
+    (void)apply_step(500, bytes);
     store_flush(&store);
     store_close(&store);
     store_recover(&store);
     cr_expect_eq(kv_measured_bytes(store.kv), bytes);
     cr_expect_eq(kv_deletion_bytes(store.kv), 0);
-    cr_expect_str_eq(finish_deletion(response, 500, KV_DELETION_STEP(REJECT), NULL), "NO_SPACE");
+    cr_expect_str_eq(finish_deletion(response, 500, bytes - 1, NULL), "NO_SPACE");
     cr_expect_eq(run_read(test_read_status())->status->keys, NK_KEYSPACE_READ_KEYS_MAX + 1);
     response = apply_write(request);
-    (void)apply_step(500, KV_DELETION_STEP(ADMIT));
+    (void)apply_step(500, UINT64_MAX);
     cr_expect_eq(kv_measured_bytes(store.kv), 0);
     cr_expect_gt(kv_deletion_bytes(store.kv), bytes / 2);
     cr_expect_str_eq(finish_deletion(response, 500, 0, NULL), "13: -10001");
@@ -1378,15 +1381,13 @@ KEYSPACE_TEST(a_deletion_of_long_keys_needs_space_for_every_copy)
     put_long_keys();
     write_message *request = in_steps(WRITE({.remove = "n", .end = ""}), 2048);
     uint64_t bytes = LONG_KEY_COUNT * (KV_DELETED_KEY_BYTES + 3 * NK_KEYSPACE_KEY_BYTES_MAX);
-    cr_expect_str_eq(finish_deletion(apply_write(request), 2048, KV_DELETION_STEP(REJECT), NULL),
-                     "NO_SPACE");
+    cr_expect_str_eq(finish_deletion(apply_write(request), 2048, bytes - 1, NULL), "NO_SPACE");
     response_message *response = apply_write(request);
-    (void)apply_step(2048, KV_DELETION_STEP(UNDECIDED));
+    (void)apply_step(2048, bytes);
     cr_expect_eq(kv_measured_bytes(store.kv), bytes);
-    (void)apply_step(2048, KV_DELETION_STEP(ADMIT));
+    (void)apply_step(2048, UINT64_MAX);
     cr_expect_lt(bytes - kv_deletion_bytes(store.kv), 2 * NK_MIB);
-    cr_expect_str_eq(finish_deletion(response, 2048, KV_DELETION_STEP(UNDECIDED), NULL),
-                     "3002: -3000");
+    cr_expect_str_eq(finish_deletion(response, 2048, bytes, NULL), "3002: -3000");
 }
 
 KEYSPACE_TEST(a_revocation_without_steps_is_limited_by_the_size_of_its_keys)
