@@ -599,7 +599,9 @@ static void finish_status(struct call *call, const keyspace_response *result)
     response.storageversion = etcd_string(ETCD_CLUSTER_VERSION);
     response.downgradeinfo = &(Etcdserverpb__DowngradeInfo)ETCD_PB(DOWNGRADE_INFO__INIT);
     response.dbsizequota = (int64_t)nk_min_u64(call->tenant.quota_bytes, INT64_MAX);
-    response.dbsize = response.dbsizeinuse = (int64_t)result->bytes;
+
+    /* etcdctl divides by the size, which is never 0 in etcd. */
+    response.dbsize = response.dbsizeinuse = (int64_t)nk_max_u64(result->bytes, 1);
     response.raftindex = response.raftappliedindex = result->status->applied_index;
     response.raftterm = result->raft_term;
     response.errors = (char *[]){etcd_string(ETCD_NO_LEADER.text)};
@@ -796,6 +798,14 @@ void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bo
     call->is_step = true;
     call->shard.is_persistent = is_persistent;
     start_call(calls, step, call);
+}
+
+void etcd_calls_stop_retrying(struct gateway_request *step)
+{
+    struct call *call = step->entry;
+    if (call != NULL) {
+        gateway_dispatcher_stop_retrying(call->calls->client->dispatcher, &call->shard.internal);
+    }
 }
 
 void etcd_calls_cancel(struct gateway_request *request)

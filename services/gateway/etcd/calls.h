@@ -57,5 +57,8 @@ void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bo
  * it after keyspace_client_tick. */
 uint64_t etcd_calls_tick(struct etcd_calls *calls);
 
+/* Lets a step complete after its current attempt. Does nothing if it has completed. */
+void etcd_calls_stop_retrying(struct gateway_request *step);
+
 /* Drops a canceled request without calling `completed`. Does nothing if it has completed. */
 void etcd_calls_cancel(struct gateway_request *request);

@@ -375,13 +375,21 @@ static void grant_leadership(struct call *call, etcd_header *header)
     complete_call(call, call->request->op == GATEWAY_OP_ETCD_LOCK ? &lock.base : &campaign.base);
 }
 
+static void fail_without_entry(struct call *call)
+{
+    call->put_revision = 0;
+    fail_call(call, call->request->op == GATEWAY_OP_ETCD_LOCK
+                        ? ETCD_ERROR(NK_UNCLASSIFIED, "mutex: session is expired")
+                        : NOT_LEADER);
+}
+
 static void handle_entry_put(struct call *call, const void *result)
 {
     const Etcdserverpb__TxnResponse *txn = result;
     const etcd_key_value *entry = key_read_by(txn, 1);
     const etcd_key_value *leader = key_read_by(txn, 2);
     if (entry == NULL || leader == NULL) {
-        fail_call(call, ETCD_ERROR(NK_CORRUPT, "the shardhost did not return a key after its put"));
+        fail_without_entry(call);
         return;
     }
 
@@ -399,15 +407,19 @@ static void handle_entry_put(struct call *call, const void *result)
 }
 
 /* An existing entry is put again, which keeps its place and protects it from the deletion by an
- * earlier call that has been canceled. */
+ * earlier call that has been canceled. A call that has already been in the queue neither recreates
+ * its entry nor changes the value, which may be that of a later call. */
 static void put_entry(struct call *call)
 {
+    Etcdserverpb__Compare compare = compare_creation(call);
     Etcdserverpb__PutRequest put = put_of_key(call);
+    put.ignore_value = call->create_revision != 0;
+    put.value.len = put.ignore_value ? 0 : put.value.len;
     etcd_range_request entry = range_of_entry(call);
     etcd_range_request leader = range_of_leader(call);
     etcd_request_op *ops[] = {OPERATION(PUT, put, &put), OPERATION(RANGE, range, &entry),
                               OPERATION(RANGE, range, &leader)};
-    start_txn(call, NULL, ops, NK_COUNT_OF(ops), handle_entry_put);
+    start_txn(call, put.ignore_value ? &compare : NULL, ops, NK_COUNT_OF(ops), handle_entry_put);
 }
 
 /* The entry and its predecessor are read at one revision, and the end of a lease deletes its entry.
@@ -418,10 +430,7 @@ static void handle_predecessor(struct call *call, const void *result)
     const etcd_key_value *entry = key_read_by(txn, 0);
     const etcd_key_value *predecessor = key_read_by(txn, 1);
     if (entry == NULL) {
-        call->put_revision = 0;
-        fail_call(call, call->request->op == GATEWAY_OP_ETCD_LOCK
-                            ? ETCD_ERROR(NK_UNCLASSIFIED, "mutex: session is expired")
-                            : NOT_LEADER);
+        fail_without_entry(call);
     } else if (predecessor != NULL) {
         start_watch(call, txn, predecessor, read_predecessor);
     } else if (entry->mod_revision != call->put_revision) {
@@ -620,7 +629,8 @@ bool etcd_elections_cancel(struct gateway_request *request)
         return true;
     }
 
-    /* A put in progress is awaited, because the deletion needs its revision. */
+    /* A put in progress is awaited, because the deletion needs its revision. It is not repeated,
+     * because it could then overwrite the entry of the call that has replaced this one. */
     bool is_writing = call->is_leaving || call->resume == handle_entry_put;
     if (!is_writing && call->put_revision == 0) {
         free_call(call);
@@ -629,6 +639,8 @@ bool etcd_elections_cancel(struct gateway_request *request)
     call->is_canceled = true;
     if (!is_writing) {
         fail_call(call, ETCD_ERROR(NK_CANCELLED, ""));
+    } else if (!call->is_leaving) {
+        etcd_calls_stop_retrying(&call->step);
     }
     return false;
 }

@@ -120,7 +120,7 @@ void keyspace_client_tick(struct keyspace_client *client)
         struct keyspace_call *call =
             NK_CONTAINER_OF(nk_heap_peek(&client->due), struct keyspace_call, due);
         nk_heap_remove(&client->due, &call->due);
-        if (call->needs_retry && !client->is_stopping) {
+        if (call->needs_retry && !client->is_stopping && !call->internal.is_last_attempt) {
             submit_attempt(call);
             continue;
         }

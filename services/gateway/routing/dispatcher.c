@@ -305,6 +305,22 @@ void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
     }
 }
 
+void gateway_dispatcher_stop_retrying(struct gateway_dispatcher *dispatcher,
+                                      struct gateway_internal_request *internal)
+{
+    struct gateway_entry *entry = internal->request.entry;
+    internal->is_last_attempt = true;
+    if (entry != NULL && entry->rpc.state != NK_RPC_SENT) {
+        nk_rpc_cancel(dispatcher->rpc, &entry->rpc);
+        fail_unsent(dispatcher, entry);
+    }
+}
+
+static bool is_last_attempt(const struct gateway_entry *entry)
+{
+    return entry->internal != NULL && entry->internal->is_last_attempt;
+}
+
 void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
                                        const struct nk_cluster *cluster, uint64_t now_us)
 {
@@ -655,7 +671,7 @@ static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway
     /* A read of an unavailable shard must not hold memory that other reads could use. */
     release_output(entry);
     entry->withheld_count = 0;
-    if (should_fail_early(dispatcher, entry)) {
+    if (should_fail_early(dispatcher, entry) || is_last_attempt(entry)) {
         complete_entry(dispatcher, entry, NK_NO_QUORUM, no_quorum_text);
         return;
     }
@@ -923,7 +939,7 @@ static void retry_entry(struct gateway_dispatcher *dispatcher, struct gateway_en
                         bool immediately)
 {
     nk_counter_add(&dispatcher->retries, 1);
-    if (dispatcher->stopping) {
+    if (dispatcher->stopping || is_last_attempt(entry)) {
         fail_unsent(dispatcher, entry);
     } else if (immediately) {
         entry->attempt_count++;
@@ -1062,7 +1078,8 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
     }
 }
 
-/* Fails a request whose next attempt cannot be sent because the gateway is shutting down. */
+/* Fails a request whose next attempt must not be sent, normally because the gateway is shutting
+ * down. */
 static void fail_unsent(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     if (entry->outcome_unknown) {

@@ -80,6 +80,9 @@ struct gateway_internal_request {
     /* Set for a write that is attempted once even after gateway_dispatcher_stop. */
     bool is_cleanup;
 
+    /* Set by gateway_dispatcher_stop_retrying. */
+    bool is_last_attempt;
+
     /* Set for a read that a follower may serve. */
     bool any_replica;
 
@@ -120,6 +123,11 @@ void gateway_dispatcher_submit(struct gateway_dispatcher *dispatcher,
  * the request has already completed. */
 void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request);
+
+/* Fails an internal request at once unless it is awaiting a response, and in that case does not
+ * send it again. A later submission of the struct is attempted only once too. */
+void gateway_dispatcher_stop_retrying(struct gateway_dispatcher *dispatcher,
+                                      struct gateway_internal_request *internal);
 
 /* Returns the timeout of a request whose client has set no deadline. */
 uint64_t gateway_dispatcher_default_timeout_us(const struct gateway_dispatcher *dispatcher);

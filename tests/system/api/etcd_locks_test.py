@@ -98,6 +98,16 @@ class OneNode(harness.NodeTest, clients.Assertions):
         second.result()
         self.assertEqual(self.queue(), [lease])
 
+    def test_a_handover_keeps_the_value_of_the_latest_campaign(self):
+        holder, _ = self.enqueue("Campaign")
+        lease, first = self.enqueue("Campaign", value=b"old")
+        _, second = self.enqueue("Campaign", lease=lease, value=b"new")
+        self.wait_for_waiters(2)
+        self.client.call("LeaseRevoke", ID=holder)
+        first.result()
+        second.result()
+        self.assertEqual(self.client.call("Leader", name=self.name).kv.value, b"new")
+
     def test_observers_see_every_value_of_every_leader(self):
         stream = self.client.open("Observe")
         stream.send(name=self.name)
@@ -153,6 +163,31 @@ class Failures(clients.Assertions):
         client = etcd.Client(self, other.rpc_address)
         queue = clients.retry(lambda: client.call("Range", **prefix(b"l")))
         self.assertEqual([each.key for each in queue.kvs], [b"l/3"])
+
+    def test_a_call_that_was_canceled_during_an_outage_does_not_overwrite_its_successor(self):
+        cluster = Cluster(self, shards=1)
+        nodes = cluster.bootstrap()
+        leader = self.leader_of(cluster)
+        gateway, other = (node for node in nodes if node is not leader)
+        client, impatient = (etcd.Client(self, gateway.rpc_address) for _ in range(2))
+        impatient.timeout_s = 0.5
+        client.call("LeaseGrant", ID=1, TTL=600)
+        leader.kill()
+        other.kill()
+        self.expect_status("UNAVAILABLE", "", client.call, method="Leader")
+        names = [b"%d" % number for number in range(30)]
+        for call in [impatient.start("Campaign", name=name, lease=1, value=b"old")
+                     for name in names]:
+            self.assertEqual(call.code().name, "DEADLINE_EXCEEDED")
+        calls = [client.start("Campaign", name=name, lease=1, value=b"new") for name in names]
+        leader.start()
+        other.start()
+        for call in calls:
+            call.result()
+        self.assertEqual(gateway.stop(), 0)
+        client = etcd.Client(self, other.rpc_address)
+        listing = clients.retry(lambda: client.call("Range", **etcd.ALL_KEYS))
+        self.assertEqual([(each.value, each.version) for each in listing.kvs], [(b"new", 1)] * 30)
 
     def test_contenders_exclude_each_other_while_nodes_are_killed(self):
         cluster = Cluster(self, shards=1)
