@@ -10,6 +10,7 @@ struct page {
 
     /* The Accept header, or NULL. */
     const char *accept;
+    const char *query;
 
     /* Selects status 200 if true, and 503 otherwise. */
     bool ok;
@@ -25,8 +26,16 @@ static void render_quick(struct page *page)
 
 static void render_health(struct page *page)
 {
-    page->ok = nk_health_status(page->health) != NK_UNHEALTHY;
     page->content_type = "application/json";
+    if (strstr(page->query, "serializable=true") != NULL) {
+        /* This is the liveness probe of older etcd deployments, so it must not require a quorum. */
+        const char *failing;
+        page->ok = nk_health_live(page->health, &failing);
+        nk_buf_append_string(&page->body,
+                             page->ok ? "{\"health\":\"true\"}\n" : "{\"health\":\"false\"}\n");
+        return;
+    }
+    page->ok = nk_health_status(page->health) != NK_UNHEALTHY;
     nk_health_json(page->health, &page->body);
 }
 
@@ -116,6 +125,7 @@ bool routes_serve(struct exchange *exchange, const struct http_server_options *o
         .metrics = options->metrics,
         .settings = options->settings,
         .accept = MHD_lookup_connection_value(exchange->connection, MHD_HEADER_KIND, "Accept"),
+        .query = exchange->base.query,
         .ok = true,
         .content_type = "text/plain; charset=utf-8",
     };

@@ -11,8 +11,9 @@ uint64_t etcd_member_id(const char *node_id)
 }
 
 /* Writes the host and port that the client dialed, or "" if they are unknown. HTTP omits the
- * default port of the scheme, whereas some versions of etcd's gRPC client omit any port. */
-static void read_dialed_address(const struct nk_cluster_member *self,
+ * default port of the scheme, whereas some gRPC clients omit any port. Returns false in that case,
+ * because such a client may also send a fixed name, such as "etcd". */
+static bool read_dialed_address(const struct nk_cluster_member *self,
                                 const struct gateway_request *request,
                                 char out_address[static NK_ADDRESS_BYTES_MAX + 1])
 {
@@ -20,7 +21,8 @@ static void read_dialed_address(const struct nk_cluster_member *self,
     nk_text_init(&text, out_address, NK_ADDRESS_BYTES_MAX + 1);
     nk_text_add_bytes(&text, request->authority);
     struct nk_config_address parsed;
-    if (nk_config_address_parse(out_address, &parsed) != NK_OK &&
+    bool has_port = nk_config_address_parse(out_address, &parsed) == NK_OK;
+    if (!has_port &&
         nk_config_address_parse(request->is_on_http_port ? self->http_address : self->rpc_address,
                                 &parsed) == NK_OK) {
         nk_text_printf(&text, ":%u", !request->is_http ? parsed.port : self->tls ? 443u : 80u);
@@ -28,6 +30,7 @@ static void read_dialed_address(const struct nk_cluster_member *self,
     if (text.truncated || nk_config_address_parse(out_address, &parsed) != NK_OK) {
         out_address[0] = '\0';
     }
+    return has_port || request->is_http;
 }
 
 /* Appends a response with one member, because protobuf merges concatenated messages. */
@@ -53,10 +56,13 @@ void etcd_pack_members(const struct nk_cluster *cluster, const struct nk_cluster
                        struct nk_buf *out)
 {
     char dialed[NK_ADDRESS_BYTES_MAX + 1];
-    read_dialed_address(self, request, dialed);
+    bool is_reliable = read_dialed_address(self, request, dialed);
     struct nk_cluster_view_client client = {
         .node_id = self->node_id, .address = dialed, .uses_http_port = request->is_on_http_port};
     nk_cluster_locate_client(cluster, &request->caller.address, &client);
+    if (!is_reliable && client.route == NK_ROUTE_INDIRECT) {
+        client.address = "";
+    }
 
     Etcdserverpb__MemberListResponse response = ETCD_PB(MEMBER_LIST_RESPONSE__INIT);
     response.header = header;

@@ -132,9 +132,9 @@ static enum nk_err admit_call(struct frontend_call *call)
     }
     if (!handler->is_public && call->caller.user != NK_USER_ID_UNKNOWN) {
         connection->caller = call->caller;
+        call->frames.is_lasting =
+            handler->stream_ops != NULL || gateway_op_is_lasting(call->method->op);
     }
-    call->frames.is_lasting =
-        handler->stream_ops != NULL || gateway_op_is_lasting(call->method->op);
     enum nk_err err =
         frames_call_open(&call->frames, &connection->frames, stream_id, call->caller.account,
                          handler->charge_bytes, &worker->reclaimed);
@@ -338,8 +338,12 @@ void frontend_call_translate(const struct frontend_call *call, enum nk_err *err,
     if (call->method->is_etcd) {
         struct etcd_error error = etcd_error_for_client(ETCD_ERROR(*err, *text), &call->caller);
 
-        /* etcd's clients resume a watch only if it was unavailable. */
+        /* etcd's clients resume a watch only if it was unavailable, and not for lack of a
+         * leader. */
         bool is_watch = call->method->watch_kind == GATEWAY_WATCH_ETCD;
+        if (is_watch && !call->requires_leader && strcmp(error.text, ETCD_NO_LEADER.text) == 0) {
+            error = etcd_error_for_client(ETCD_ERROR(NK_TIMEOUT, ""), &call->caller);
+        }
         *err = is_watch && error.err == NK_BUSY ? NK_UNAVAILABLE : error.err;
         *text = error.text;
     }

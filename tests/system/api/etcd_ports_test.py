@@ -32,13 +32,16 @@ def connect(address):
 
 
 class Plaintext(UsersTest):
-    def member_urls(self, address, authority):
-        """Returns the URL that gRPC lists and the URL that JSON lists."""
+    def grpc_urls(self, address, authority):
         client = etcd.Client(self, address, connect=lambda target: grpc.insecure_channel(
             target, (("grpc.default_authority", authority),)))
+        return client.call("MemberList").members[0].clientURLs
+
+    def member_urls(self, address, authority):
+        """Returns the URL that gRPC lists and the URL that JSON lists."""
         _, body = etcd.JsonClient(self, address, {"Host": authority}).call(
             "/v3/cluster/member/list")
-        return [*client.call("MemberList").members[0].clientURLs, *body["members"][0]["clientURLs"]]
+        return [*self.grpc_urls(address, authority), *body["members"][0]["clientURLs"]]
 
     def test_the_protocol_is_detected_if_it_arrives_byte_by_byte(self):
         node = self.start(*settings(server__gateway_workers=2))
@@ -60,10 +63,14 @@ class Plaintext(UsersTest):
             self.assertEqual(self.member_urls(address, "localhost:1"), ["http://localhost:1"] * 2)
             self.assertEqual(self.member_urls(address, "localhost"),
                              [f"http://localhost:{address.split(':')[1]}", "http://localhost:80"])
+        self.assertEqual(self.grpc_urls(node.rpc_address, "etcd"), [f"http://{node.rpc_address}"])
         node = self.start(*settings(advertise_rpc_addr="rpc:1", advertise_http_addr="web:2"),
                           name="advertised")
         self.assertEqual([self.member_urls(address, "web:3") for address in ports_of(node)],
                          [["http://rpc:1"] * 2, ["http://web:2"] * 2])
+
+    def test_an_empty_keyspace_has_a_size(self):
+        self.assertEqual(etcd.Client(self, self.start().rpc_address).call("Status").dbSize, 1)
 
     def test_a_loopback_grpc_port_validates_the_host(self):
         page = etcd.JsonClient(self, self.start().rpc_address, {"Host": "attacker.example"})

@@ -261,6 +261,8 @@ class Failures(clients.Assertions):
                                ("Put", {"key": b"k"})):
             self.expect_status("UNAVAILABLE", "etcdserver: no leader", client.call, method=method,
                                **fields)
+        for path in ("/livez", "/health?serializable=true"):
+            self.assertEqual(survivor.http("gateway", "GET", path).status, 200)
 
         other.start()
         self.put(client, b"2")

@@ -104,6 +104,8 @@ class Cancellations(unittest.TestCase):
         connection.send(http2.call(stream, http2.PUT, http2.message(http2.VALID_PUT)))
         self.assertEqual(connection.status(stream), http2.OK)
 
+        # A stream that needs no credentials does not exempt the connection.
+        connection.send(http2.call(next(streams), http2.HEALTH_WATCH, http2.message(b"")))
         resets = http2.frame(http2.RST_STREAM, 0, 1, http2.CANCEL) * 20000
         harness.wait_for(lambda: connection.send(resets) or not connection.open,
                          "the connection to close")

@@ -82,6 +82,11 @@ class FailedLogins(UsersTest, clients.Assertions):
         with self.assertRaisesRegex(grpc.RpcError, "etcdserver: no leader"):
             self.read(node, token)
 
+        # The Go client gives up its watches after "no leader".
+        stream = self.connect(node, token).open("Watch")
+        stream.send(create_request={"key": b"k"})
+        self.expect_status("UNAVAILABLE", "etcdserver: request timed out", stream.receive)
+
         # etcd's clients discard their credentials if the server has no authentication.
         with self.assertRaisesRegex(grpc.RpcError, "etcdserver: no leader"):
             self.connect(node).call("Authenticate", name="shop", password=token)
