@@ -436,7 +436,10 @@ bool lease_table_receive_handover(struct host *host,
         return false;
     }
     struct replica *replica = host->by_shard[message->shard];
-    if (replica == NULL) {
+
+    /* After two transfers in quick succession, the times of the first leader can arrive last. */
+    if (replica == NULL ||
+        (replica->leases.handover != NULL && replica->leases.handover->term > message->term)) {
         return true;
     }
     if (replica->leases.handover == NULL || replica->leases.handover->term != message->term) {

@@ -454,6 +454,11 @@ Test(shardhost_leases, the_times_reach_a_follower_that_is_elected_instead_of_the
     test_cluster_isolate(&cluster, 1, true);
     transfer(&cluster, 0, 1);
     test_cluster_run(&cluster, 10);
+
+    /* The late times of an earlier leader do not replace them. */
+    Norikv__Internal__V1__LeaseHandover late = NORIKV__INTERNAL__V1__LEASE_HANDOVER__INIT;
+    late.shard = TEST_HOST_SHARD;
+    cr_assert(lease_table_receive_handover(cluster.hosts[2].role, &late));
     replica_campaign(replica_of(&cluster.hosts[2]));
     cr_assert_eq(test_cluster_leader(&cluster, 500), 2);
     test_cluster_run(&cluster, 3000);
