@@ -24,6 +24,10 @@ jobs:
     needs: check
     uses: ./.github/workflows/ci.yml
 
+  long:
+    needs: check
+    uses: ./.github/workflows/long.yml
+
   package:
     needs: check
     strategy:
@@ -90,7 +94,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: [test, package, images, clients]
+    needs: [test, long, package, images, clients]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     permissions:

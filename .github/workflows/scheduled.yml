@@ -81,23 +81,8 @@ jobs:
             build/fuzz/tests/fuzz/*-oom-*
             build/fuzz/tests/fuzz/*-timeout-*
 
-  upgrade:
-    runs-on: ubuntu-latest
-    timeout-minutes: 90
-    container:
-      image: debian:13
-      options: --init
-    steps:
-      # The test builds the last release from the Git history.
-      - name: Install Git
-        run: |
-          apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0
-      - run: tests/run long upgrade
+  long:
+    uses: ./.github/workflows/long.yml
 
   list-simulations:
     runs-on: ubuntu-latest

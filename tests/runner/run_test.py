@@ -25,6 +25,8 @@ foreach(name fast other slow)
 endforeach()
 set_tests_properties(fast PROPERTIES LABELS quick)
 set_tests_properties(slow PROPERTIES LABELS slow)
+add_test(NAME skipping COMMAND echo "SKIPPED Cases.test_server: requires a server")
+set_tests_properties(skipping PROPERTIES LABELS api)
 """
 STEP = 'case " $FAILING " in *" $1 "*) exit 1 ;; esac\n'
 
@@ -45,9 +47,9 @@ class Failures(unittest.TestCase):
             "configurePresets": [{"name": preset["name"], "generator": "Ninja",
                                   "binaryDir": "build/${presetName}"} for preset in presets]}))
 
-    def run_script(self, *command, failing):
+    def run_script(self, *command, failing, forbid_skips=""):
         """Returns the exit status, and the lines from the last heading onward."""
-        environment = {**os.environ, "FAILING": failing}
+        environment = {**os.environ, "FAILING": failing, "NK_FORBID_SKIPS": forbid_skips}
         environment.pop("NK_FAILURES_FILE", None)
         result = subprocess.run(command, cwd=self.root, env=environment, capture_output=True,
                                 text=True, check=False)
@@ -78,6 +80,12 @@ class Failures(unittest.TestCase):
             self.assertEqual(self.run_script("tests/run", tier, failing="dev.slow"),
                              (1, ["Failures", "dev: slow"]))
         self.assertEqual(self.run_script(".ci/run", failing="dev.slow"), (0, ["All stages passed"]))
+
+    def test_a_skipped_case_is_a_failure_only_if_skips_are_forbidden(self):
+        self.assertEqual(self.run_script("tests/run", "api", failing="")[0], 0)
+        self.assertEqual(self.run_script("tests/run", "quick", failing="", forbid_skips="1")[0], 0)
+        self.assertEqual(self.run_script("tests/run", "api", failing="", forbid_skips="1"),
+                         (1, ["Failures", "dev: the check of skipped tests"]))
 
 
 if __name__ == "__main__":

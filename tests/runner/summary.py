@@ -3,9 +3,11 @@
   Usage: summary.py REPORT
 
 CTest treats a whole program as one test. A program reports each case that it skipped with a line
-of the form "SKIPPED CASE: REASON"."""
+of the form "SKIPPED CASE: REASON". If NK_FORBID_SKIPS is 1, the exit status is 1 if any case was
+skipped."""
 
 import collections
+import os
 import re
 import sys
 from xml.etree import ElementTree
@@ -33,6 +35,8 @@ def main(report):
         print(f"  {reason}")
         for name in sorted(names):
             print(f"    {name}")
+    if cases and os.environ.get("NK_FORBID_SKIPS") == "1":
+        sys.exit("Test cases were skipped although NK_FORBID_SKIPS is 1.")
 
 
 if __name__ == "__main__":

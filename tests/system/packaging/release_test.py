@@ -1,7 +1,9 @@
 """Checks the GitHub workflows with actionlint, and runs deploy/release in a small sample tree."""
 
+import fnmatch
 import hashlib
 import json
+import re
 import shutil
 import subprocess
 import tarfile
@@ -37,6 +39,13 @@ def job_text(workflow, job):
                      for step in jobs_of(workflow)[job]["steps"])
 
 
+def long_tests(option):
+    """Returns the names that `tests/run long` prints with this option."""
+    result = run("tests/run", "long", option, cwd=harness.SOURCE)
+    assert result.returncode == 0, result.stdout
+    return {line.split()[0] for line in result.stdout.splitlines()}
+
+
 class Workflows(unittest.TestCase):
     def test_ci_installs_helm_and_actionlint_before_the_tests(self):
         for package in ("kubernetes-helm", "actionlint"):
@@ -59,6 +68,24 @@ class Workflows(unittest.TestCase):
     def test_ci_covers_each_debian_release_that_has_a_package(self):
         self.assertEqual(jobs_of("ci.yml")["test"]["strategy"]["matrix"]["debian"],
                          jobs_of("release.yml")["package"]["strategy"]["matrix"]["debian"])
+
+    def test_the_required_long_tests_run_weekly_and_before_a_release_without_skips(self):
+        for workflow in ("scheduled.yml", "release.yml"):
+            self.assertEqual(jobs_of(workflow)["long"]["uses"], "./.github/workflows/long.yml")
+        self.assertIn("long", jobs_of("release.yml")["publish"]["needs"])
+        self.assertIn("--list-required", job_text("long.yml", "list"))
+        self.assertEqual(jobs_of("long.yml")["test"]["steps"][-1]["env"]["NK_FORBID_SKIPS"], 1)
+
+    def test_a_long_test_is_required_unless_it_is_listed_as_optional(self):
+        names, required = (long_tests(option) for option in ("--list", "--list-required"))
+        text = (harness.SOURCE / "tests/runner/optional_long_tests.txt").read_text("utf-8")
+        optional = set()
+        for pattern in re.sub("#.*", "", text).split():
+            self.assertTrue(fnmatch.filter(names, pattern), f"no long test matches {pattern}")
+            optional.update(fnmatch.filter(names, pattern))
+        self.assertEqual(required, names - optional)
+        self.assertLessEqual({"etcd-apiserver", "etcd-differential", "etcd-suite", "hostile-tenant",
+                              "overwrites", "patroni", "upgrade"}, required)
 
     @requires("actionlint", "actionlint")
     def test_actionlint_accepts_the_workflows(self):
