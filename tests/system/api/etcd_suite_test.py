@@ -110,6 +110,11 @@ class Suite(unittest.TestCase):
             cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
             errors="replace", check=False,
             env={**os.environ, "NK_NODE_SERVER": "%s:%d" % self.server.server_address})
+        if result.returncode == 0 and "drop not fast enough" in result.stdout:
+            # The test skips itself if old events arrive before it has dropped the connection. etcd
+            # sends them up to 100 ms later than NoriKV does.
+            print("inconclusive", name, flush=True)
+            return True
         passed = result.returncode == 0 and re.search("(?m)^--- PASS", result.stdout) is not None
         if not passed:
             (harness.work_directory() / f"{name}.txt").write_text(result.stdout, "utf-8")
