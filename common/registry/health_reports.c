@@ -172,6 +172,7 @@ static struct nk_reported_host *record_host(struct nk_health_reports *reports, c
         .store = report->store,
         .reported_us = report->request_sent_us,
         .conditions = report->conditions,
+        .disk_reclaiming = report->disk_reclaiming,
         .links = nk_alloc_zero(report->n_link_store + 1, sizeof *host.links),
         .link_count = report->n_link_store,
         .corrupt_shards = nk_alloc_zero(report->n_corrupt_shards + 1, sizeof *host.corrupt_shards),

@@ -38,6 +38,7 @@ struct nk_reported_host {
 
     /* A set of conditions (node_condition.h). */
     uint32_t conditions;
+    bool disk_reclaiming;
 
     /* The working links to other stores. */
     struct nk_reported_link *links;

@@ -114,7 +114,7 @@ static void print_text(const Norikv__V1__OkToStopRequest *request,
         print_shards(response->at_risk[i]);
     }
     if (response->n_lagging_nodes > 0) {
-        (void)fputs("nodes that are down or have replicas that are not following: ", stdout);
+        (void)fputs("nodes that are down, lagging or short of disk space: ", stdout);
         print_names(response->lagging_nodes, response->n_lagging_nodes);
         (void)putchar('\n');
     }

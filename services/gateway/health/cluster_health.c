@@ -183,12 +183,14 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
         return false;
     }
 
-    /* Before nodes are stopped, the remaining members must have the current configuration. */
+    /* Before nodes are stopped, the remaining members must have the current configuration, and must
+     * accept puts. Reclaiming space does not affect the health, because it is usually brief. */
+    const struct nk_reported_host *host = evaluation->stores[member->store].host;
     if (evaluation->query->stopping_count > 0 &&
-        member->caught_up_us < evaluation->reports->shards[id].configured_us) {
+        (member->caught_up_us < evaluation->reports->shards[id].configured_us ||
+         (host != NULL && host->disk_reclaiming))) {
         return false;
     }
-    const struct nk_reported_host *host = evaluation->stores[member->store].host;
     uint64_t store = evaluation->reports->registry.stores[member->store].store;
     return member->caught_up_us > progress_cutoff_us(evaluation, id, store) &&
            are_linked(evaluation, member->store, evaluation->reports->shards[id].leader) &&

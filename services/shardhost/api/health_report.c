@@ -339,6 +339,7 @@ static void send_positions(struct host *host, struct caller caller, uint64_t kno
     host_problems_find(host, &problems);
     nk_problem_list_pack(&problems, &packed_problems);
     report->conditions = active_conditions(host, &problems);
+    report->disk_reclaiming = disk_is_reclaiming(&host->disk);
     report->problems = (ProtobufCBinaryData){packed_problems.size, packed_problems.data};
     Norikv__Internal__V1__DataSize leader_size = measure_leader_size(host);
     positions.leader_size = &leader_size;

@@ -406,6 +406,23 @@ Test(cluster_health, replicas_on_full_disks_still_count_as_copies)
     cr_expect_eq(health.single_copy, 0);
 }
 
+Test(cluster_health, a_disk_that_is_reclaiming_space_is_healthy_but_cannot_replace_a_stopped_node)
+{
+    reports_init(&reports, REPORTS_STORES_MAX, 3, "VVV---", "VVVVV-");
+    reports.shards_hash = 7;
+    poll();
+    reports.shards_unchanged = true;
+    reports.stores[1].disk_reclaiming = true;
+    poll();
+    cr_expect_eq(health.healthy, ALL_SHARDS);
+    cr_expect_eq(health.at_risk_if_a_node_fails, 0);
+    cr_expect_eq(risk_of("n3"), SHARD_RISK_NO_QUORUM);
+    cr_expect_eq(risk_of("n2"), SHARD_RISK_NONE);
+    reports.stores[1].disk_reclaiming = false;
+    poll();
+    cr_expect_eq(risk_of("n3"), SHARD_RISK_NONE);
+}
+
 Test(cluster_health, an_absent_store_counts_even_without_replicas)
 {
     reports_init(&reports, 6, 3, "VVV", "VVVVV");

@@ -71,6 +71,7 @@ void reports_pack(const struct reports *reports, size_t store, uint64_t request_
     report.request_sent_us = request_sent_us;
     report.store = FIRST_STORE + store;
     report.conditions = reports->stores[store].conditions;
+    report.disk_reclaiming = reports->stores[store].disk_reclaiming;
     report.corrupt_shards = (uint32_t[]){0};
     report.problems = nk_binary_of(reports->stores[store].problems);
     report.n_corrupt_shards = reports->stores[store].shard0_corrupt;

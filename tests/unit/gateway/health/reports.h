@@ -11,6 +11,7 @@
 struct reports_store {
     bool silent;
     uint32_t conditions;
+    bool disk_reclaiming;
     bool shard0_corrupt;
     uint64_t disk_free_bytes;
 

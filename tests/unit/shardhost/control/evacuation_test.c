@@ -80,6 +80,39 @@ Test(shardhost_evacuation, slow_reclaiming_transfers_leadership_if_a_quorum_has_
     }
 }
 
+static bool reports_reclaiming(struct test_cluster *cluster, size_t at)
+{
+    Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
+    uint64_t id = test_host_send_message(
+        &cluster->hosts[at], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT, &request.base);
+    test_cluster_run(cluster, 1);
+    ProtobufCBinaryData bytes = test_host_reply(&cluster->hosts[at], id)->response;
+    Norikv__Internal__V1__ShardPositions *positions =
+        norikv__internal__v1__shard_positions__unpack(NULL, bytes.len, bytes.data);
+    cr_expect_eq(positions->report->conditions, 0);
+    bool is_reclaiming = positions->report->disk_reclaiming;
+    norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
+    return is_reclaiming;
+}
+
+Test(shardhost_evacuation, a_follower_that_cannot_complete_a_quorum_for_puts_reports_reclaiming)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    pin_disk(&cluster, 1);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    cr_expect(reports_reclaiming(&cluster, 1));
+    cr_expect_not(reports_reclaiming(&cluster, 2));
+
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 3000);
+    uint64_t put = test_host_send_put(&cluster.hosts[0], "a", "2");
+    test_cluster_run(&cluster, 5000);
+    cr_expect_eq(test_host_err(&cluster.hosts[0], put), NK_BUSY);
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_evacuation, full_quorum_rejects_puts_and_accepts_deletes)
 {
     struct test_cluster cluster;
