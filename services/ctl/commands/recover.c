@@ -428,7 +428,8 @@ static void print_precautions(const recover_response *plan, struct precautions *
         (void)fputs(
             "Warning: Restarting the system shard of a cluster with a secret denies all\n"
             "anonymous access, so norikvctl needs --secret-file or --token-file. To grant the\n"
-            "access again, run \"norikvctl user set anonymous --admin\".\n",
+            "access again, run \"norikvctl user set anonymous --admin\". First add any missing\n"
+            "tenants again. If etcd clients have no credentials, add \"--keyspace default\".\n",
             stream);
     }
     (void)fflush(stream);

@@ -25,6 +25,9 @@ struct situation {
     uint64_t extra_entries;
     bool has_backup;
 
+    /* Whether the cluster version is the previous release. */
+    bool is_upgrading;
+
     /* Whether a recovery has already banned the lost store, and saved a term of 1000. */
     bool banned;
 
@@ -125,7 +128,7 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
     struct recovery_report report = {.node_id = "n1", .message = &message};
     report.registry = (struct nk_cluster_registry){
         .version = {.recovery = 1, .index = situation.unfinished ? 0 : 7},
-        .cluster_version = nk_version_current(),
+        .cluster_version = situation.is_upgrading ? nk_version_oldest() : nk_version_current(),
         .recovery_term = situation.banned ? 1000 : 0,
         .settings.total_shards = 1,
         .recreated_shards = (uint32_t[]){0},
@@ -260,6 +263,32 @@ Test(recovery_plan, a_recreated_system_shard_denies_anonymous_access_if_there_is
         norikv__internal__v1__recovery_steps__free_unpacked(steps, NULL);
         nk_buf_deinit(&bytes);
     }
+}
+
+static bool records_tenants(struct situation situation)
+{
+    struct nk_buf bytes = {0};
+    situation.has_secret = true;
+    cr_assert_eq(plan_recovery(situation, &bytes).err, NK_OK);
+    Norikv__Internal__V1__RecoverySteps *steps =
+        norikv__internal__v1__recovery_steps__unpack(NULL, bytes.size, bytes.data);
+    const Norikv__Internal__V1__RestoreCommand *command =
+        steps->steps[steps->n_steps - 1]->first_command;
+    ProtobufCBinaryData value = command->records[command->n_records - 1]->value;
+    Norikv__Internal__V1__UserList *list =
+        norikv__internal__v1__user_list__unpack(NULL, value.len, value.data);
+    bool has_had_tenants = list->has_had_tenants;
+    norikv__internal__v1__user_list__free_unpacked(list, NULL);
+    norikv__internal__v1__recovery_steps__free_unpacked(steps, NULL);
+    nk_buf_deinit(&bytes);
+    return has_had_tenants;
+}
+
+Test(recovery_plan, a_restarted_system_shard_assumes_that_it_has_lost_tenants)
+{
+    cr_expect(records_tenants((struct situation){0}));
+    cr_expect(records_tenants((struct situation){.system_survivor = true}));
+    cr_expect_not(records_tenants((struct situation){.is_upgrading = true}));
 }
 
 Test(recovery_plan, bans_a_replacement_only_with_the_id_of_the_plan)
