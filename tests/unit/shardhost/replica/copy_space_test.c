@@ -246,50 +246,103 @@ Test(shardhost_copy_space, a_voter_above_the_watermark_still_receives_a_snapshot
     test_cluster_close(&cluster);
 }
 
+/* A client that keeps overwriting the keys of a shard. */
+struct overwriter {
+    struct test_host *leader;
+    struct nk_prng prng;
+    char value[4 * NK_KIB];
+
+    /* The ID of the latest put, or 0. */
+    uint64_t put;
+};
+
+#define OVERWRITTEN_KEY_COUNT 600
+
+/* Fills a shard, and starts to copy it to host 2 over a slow link. */
+static void start_slow_copy(struct test_cluster *cluster, struct overwriter *client)
+{
+    test_cluster_open(cluster);
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        test_cluster_kill(cluster, at);
+        cluster->hosts[at].fake.config.raft.entry_cache_bytes = 0;
+        cluster->hosts[at].fake.config.raft.segment_bytes = 64 * NK_KIB;
+        cluster->hosts[at].fake.config.lsm.memtable_bytes = 32 * NK_KIB;
+    }
+    test_cluster_start(cluster, 0);
+    test_cluster_start(cluster, 1);
+    size_t at = test_cluster_leader(cluster, 10000);
+    *client = (struct overwriter){.leader = &cluster->hosts[at]};
+    nk_prng_init(&client->prng, 1);
+    for (size_t i = 0; i + 1 < sizeof client->value; i++) {
+        client->value[i] = (char)nk_prng_between(&client->prng, 1, 255);
+    }
+    for (size_t i = 0; i < OVERWRITTEN_KEY_COUNT; i++) {
+        char key[24];
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(test_cluster_put(cluster, at, key, client->value), NK_OK);
+    }
+    cluster->bytes_per_ms[at] = 500;
+    test_cluster_start(cluster, 2);
+}
+
+/* Sends a put unless the previous put is pending, and runs the cluster for 20 ms. Returns the
+ * result of the previous put, or NK_OK if it has no result. */
+static enum nk_err overwrite_key(struct test_cluster *cluster, struct overwriter *client)
+{
+    enum nk_err err = NK_OK;
+    if (client->put == 0 || test_host_reply(client->leader, client->put) != NULL) {
+        err = client->put != 0 ? test_host_err(client->leader, client->put) : NK_OK;
+        char key[24];
+        (void)snprintf(key, sizeof key, "k%u",
+                       (unsigned)nk_prng_below(&client->prng, OVERWRITTEN_KEY_COUNT));
+        client->put = test_host_send_put(client->leader, key, client->value);
+    }
+    test_cluster_run(cluster, 20);
+    return err;
+}
+
 /* The leader's disk cannot hold the shard twice, and without pacing, compactions would rewrite the
  * tables of every snapshot faster than the network sends them. */
 Test(shardhost_copy_space, a_follower_gets_a_snapshot_although_the_first_one_yields)
 {
-    enum { KEY_COUNT = 600 };
     struct test_cluster cluster;
-    test_cluster_open(&cluster);
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        test_cluster_kill(&cluster, at);
-        cluster.hosts[at].fake.config.raft.entry_cache_bytes = 0;
-        cluster.hosts[at].fake.config.raft.segment_bytes = 64 * NK_KIB;
-        cluster.hosts[at].fake.config.lsm.memtable_bytes = 32 * NK_KIB;
-    }
-    test_cluster_start(&cluster, 0);
-    test_cluster_start(&cluster, 1);
-    size_t at = test_cluster_leader(&cluster, 10000);
-    struct test_host *leader = &cluster.hosts[at];
-    struct nk_prng prng;
-    nk_prng_init(&prng, 1);
-    char key[24], value[4 * NK_KIB] = "";
-    for (size_t i = 0; i + 1 < sizeof value; i++) {
-        value[i] = (char)nk_prng_between(&prng, 1, 255);
-    }
-    for (size_t i = 0; i < KEY_COUNT; i++) {
-        (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(test_cluster_put(&cluster, at, key, value), NK_OK);
-    }
-    sim_fs_limit_space(leader->fake.fs, 4 * NK_MIB);
-    cluster.bytes_per_ms[at] = 500;
-    test_cluster_start(&cluster, 2);
-
+    struct overwriter client;
+    start_slow_copy(&cluster, &client);
+    sim_fs_limit_space(client.leader->fake.fs, 4352 * NK_KIB);
     struct fake_env *follower = &cluster.hosts[2].fake;
-    uint64_t put = 0;
     for (size_t ms = 0; fake_env_metric(follower, "shardhost_snapshots_installed_total") == 0;
          ms += 20) {
-        cr_assert_lt(ms, 40000, "the follower never finished a snapshot");
-        if (put == 0 || test_host_reply(leader, put) != NULL) {
-            cr_assert(put == 0 || test_host_err(leader, put) != NK_NO_SPACE);
-            (void)snprintf(key, sizeof key, "k%u", (unsigned)nk_prng_below(&prng, KEY_COUNT));
-            put = test_host_send_put(leader, key, value);
-        }
-        test_cluster_run(&cluster, 20);
+        cr_assert_lt(ms, 15000, "the follower never finished a snapshot");
+        cr_assert_eq(overwrite_key(&cluster, &client), NK_OK);
     }
-    cr_expect_gt(nk_counter_get(&host_at(&cluster, at)->metrics.space_yields), 0);
+    struct host *host = client.leader->role;
+    cr_expect(host->by_shard[TEST_HOST_SHARD]->is_leader, "another host has sent the snapshot");
+    cr_expect_gt(nk_counter_get(&host->metrics.space_yields), 0);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_copy_space, a_paced_put_succeeds_although_the_follower_has_crashed)
+{
+    struct test_cluster cluster;
+    struct overwriter client;
+    start_slow_copy(&cluster, &client);
+    client.leader->timeout_ms = client.leader->fake.config.limits.request_timeout_ms;
+    struct replica *leader = ((struct host *)client.leader->role)->by_shard[TEST_HOST_SHARD];
+
+    /* Pretend that a snapshot has yielded, so that no put waits for disk space. */
+    leader->source.repeats_until_us = UINT64_MAX;
+    for (size_t ms = 0; !leader->source.paces_puts; ms += 20) {
+        cr_assert_lt(ms, 10000, "the puts were never paced");
+        cr_assert_eq(overwrite_key(&cluster, &client), NK_OK);
+    }
+    test_cluster_kill(&cluster, 2);
+    for (size_t ms = 0; ms < 1000; ms += 20) {
+        cr_assert_eq(overwrite_key(&cluster, &client), NK_OK);
+    }
+    cr_assert_null(test_host_reply(client.leader, client.put));
+    test_cluster_run(&cluster, client.leader->timeout_ms);
+    cr_expect_eq(test_host_err(client.leader, client.put), NK_OK);
+    cr_expect_not_null(leader->source.checkpoint);
     test_cluster_close(&cluster);
 }
 
