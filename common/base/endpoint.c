@@ -23,12 +23,6 @@ bool nk_endpoint_is_loopback(const struct nk_endpoint *endpoint)
                : memcmp(endpoint->ip, ipv6_loopback, sizeof ipv6_loopback) == 0;
 }
 
-bool nk_endpoint_is_localhost(const struct nk_endpoint *endpoint)
-{
-    static const uint8_t last[3] = {0, 0, 1};
-    return nk_endpoint_is_loopback(endpoint) && memcmp(endpoint->ip + 13, last, sizeof last) == 0;
-}
-
 struct nk_endpoint nk_endpoint_of(const void *address)
 {
     const struct sockaddr_in *ipv4 = address;

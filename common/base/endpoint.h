@@ -31,10 +31,6 @@ bool nk_endpoint_has_ip(const struct nk_endpoint *endpoint);
 /* Returns whether the address is in 127.0.0.0/8 or is ::1. */
 bool nk_endpoint_is_loopback(const struct nk_endpoint *endpoint);
 
-/* Returns whether the address is exactly 127.0.0.1 or ::1. Connections from these addresses may
- * come from a local proxy, so they can represent many different clients. */
-bool nk_endpoint_is_localhost(const struct nk_endpoint *endpoint);
-
 static inline bool nk_endpoint_same_host(const struct nk_endpoint *a, const struct nk_endpoint *b)
 {
     return memcmp(a->ip, b->ip, sizeof a->ip) == 0;

@@ -5,6 +5,10 @@
 
 #include "common/base/endpoint.h"
 #include "common/base/err.h"
+#include "common/base/units.h"
+
+/* The interval at which a caller polls for the result of a lookup, which triggers no tick. */
+#define NK_LOOKUP_POLL_US (5 * NK_US_PER_MS)
 
 struct nk_udp_ops {
     /* Sends a datagram on a best-effort basis. Errors are not reported. */

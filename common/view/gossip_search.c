@@ -4,8 +4,6 @@
 #include "common/bus/bus.h"
 #include "proto/locate.h"
 
-#define POLL_US       (5 * NK_US_PER_MS)
-
 /* The maximum number of addresses that are queried for one seed. */
 #define ADDRESSES_MAX ((size_t)64)
 
@@ -98,6 +96,6 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
         }
         search->retry_us = now_us + NK_GOSSIP_SEARCH_RETRY_US;
     }
-    *out_next_us = now_us + POLL_US;
+    *out_next_us = now_us + NK_LOOKUP_POLL_US;
     return false;
 }

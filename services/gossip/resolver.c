@@ -16,7 +16,6 @@
 
 #define NAMES_MAX               NK_MEMBERS_MAX
 #define ADDRESSES_MAX           ((size_t)8)
-#define POLL_US                 (5 * NK_US_PER_MS)
 
 /* If the first lookup of a host name takes longer than this, the process is contacted at its source
  * address instead, so that an unresponsive name server cannot partition the cluster. */
@@ -404,7 +403,7 @@ uint64_t gossip_resolver_tick(struct gossip_resolver *resolver, uint64_t now_us)
         return UINT64_MAX;
     }
     resolver->udp->ops->start_lookup(resolver->udp->ctx, address);
-    return now_us + POLL_US;
+    return now_us + NK_LOOKUP_POLL_US;
 }
 
 bool gossip_resolver_next_waiting(struct gossip_resolver *resolver, struct nk_endpoint *out_source)

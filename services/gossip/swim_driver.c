@@ -19,9 +19,6 @@
 #define INITIAL_PROBE_INTERVAL_US  (100 * NK_US_PER_MS)
 #define INITIAL_PROBE_ROUNDS       8
 
-/* The polling interval while a lookup is in progress. */
-#define LOOKUP_POLL_US             (5 * NK_US_PER_MS)
-
 /* The maximum delay before a resolved seed is passed to SWIM. Seeds are passed in batches, because
  * SWIM does not contact a seed that is added later until the next protocol period. */
 #define SEED_BATCH_US              (200 * NK_US_PER_MS)
@@ -421,7 +418,7 @@ static void resolve_seeds(struct gossip_swim_driver *driver, uint64_t now_us)
     if (driver->seeds_due_us != UINT64_MAX && (!is_waiting || now_us >= driver->seeds_due_us)) {
         set_seeds(driver);
     }
-    driver->lookup_due_us = is_waiting ? now_us + LOOKUP_POLL_US : next_us;
+    driver->lookup_due_us = is_waiting ? now_us + NK_LOOKUP_POLL_US : next_us;
 }
 
 struct gossip_seed gossip_swim_driver_seed(const struct gossip_swim_driver *driver, size_t i)

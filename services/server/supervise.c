@@ -126,7 +126,7 @@ enum supervise_verdict supervise_exited(struct supervise *supervise, enum superv
         return SUPERVISE_EXPECTED;
     }
     NK_ASSERT(process->state == SUPERVISE_RUNNING);
-    if (now_ms - process->started_ms >= SUPERVISE_STABLE_MS) {
+    if (now_ms - process->started_ms >= NK_CALM_PERIOD_MS) {
         process->exit_count = 0;
     }
     process->exit_count++;

@@ -37,7 +37,6 @@ enum supervise_child {
 
 #define SUPERVISE_BACKOFF_FIRST_MS ((uint64_t)100)
 #define SUPERVISE_BACKOFF_MAX_MS   ((uint64_t)5000)
-#define SUPERVISE_STABLE_MS        ((uint64_t)30000)
 
 /* The timeout for the whole shutdown. */
 #define SUPERVISE_STOP_MS          ((uint64_t)10000)
@@ -62,7 +61,7 @@ struct supervise_process {
     uint64_t due_ms;
     uint64_t started_ms;
 
-    /* The number of consecutive exits after less than SUPERVISE_STABLE_MS of uptime. */
+    /* The number of consecutive exits after less than NK_CALM_PERIOD_MS of uptime. */
     uint32_t exit_count;
 
     /* Whether the child has ever bound its addresses. */

@@ -15,8 +15,6 @@
 #include "common/base/alloc.h"
 #include "services/shardhost/replica/disk_pressure.h"
 
-#define SWEEP_INTERVAL_US   (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
-
 /* No job starts while this many records are proposed, counting JOB_RECORDS for each running job. */
 #define WINDOW_RECORDS      ((size_t)4096)
 
@@ -28,9 +26,6 @@
 
 /* An index is pruned when it has this many records more than twice the shard's keys. */
 #define PRUNE_SLACK_RECORDS ((uint64_t)1024)
-
-/* Later times are clamped to this delay, so that they do not overflow. */
-#define DELAY_MS_MAX        ((uint64_t)3600000)
 
 enum sweep_state {
     SWEEP_WAITING,
@@ -122,7 +117,7 @@ static uint64_t expiration_time_us(const struct shard_sweeps *shard, const struc
 {
     uint64_t log_ms = log_clock_now_ms(&replica->clock, now_us);
     uint64_t due_ms = kv_index_due_ms(replica->kv);
-    uint64_t delay_ms = nk_min_u64(due_ms - nk_min_u64(due_ms, log_ms), DELAY_MS_MAX);
+    uint64_t delay_ms = nk_min_u64(due_ms - nk_min_u64(due_ms, log_ms), EXPIRATION_DELAY_MS_MAX);
     return nk_max_u64(now_us + delay_ms * NK_US_PER_MS, shard->not_before_us);
 }
 
@@ -173,7 +168,7 @@ static void end_sweep(struct host *host, struct shard_sweeps *shard)
 static void retry_sweep_later(struct host *host, struct shard_sweeps *shard)
 {
     shard->state = SWEEP_WAITING;
-    set_timer(host->expiration, shard, host_now_us(host) + SWEEP_INTERVAL_US);
+    set_timer(host->expiration, shard, host_now_us(host) + EXPIRATION_INTERVAL_US);
 }
 
 /* Ends a sweep that has been applied or had nothing to remove. */
@@ -223,7 +218,7 @@ static void propose_sweep(struct replica *replica, struct shard_sweeps *shard,
         return;
     }
     if (sweep->goal == KV_SWEEP_EXPIRE && !shard->current.has_more) {
-        shard->not_before_us = host_now_us(host) + SWEEP_INTERVAL_US;
+        shard->not_before_us = host_now_us(host) + EXPIRATION_INTERVAL_US;
     }
     shard->state = SWEEP_PROPOSED;
     nk_list_append(&host->expiration->proposed, &shard->current.link);

@@ -9,7 +9,10 @@
 /* The minimum time between two sweeps of a shard without a backlog, so that one log entry covers
  * many keys. It is also the retry delay. It leaves half of a second for the commit, because an
  * event is due within one second. */
-#define EXPIRATION_INTERVAL_MS ((uint64_t)500)
+#define EXPIRATION_INTERVAL_US  (500 * NK_US_PER_MS)
+
+/* The delay of a timer is clamped to this value, so that its deadline does not overflow. */
+#define EXPIRATION_DELAY_MS_MAX ((uint64_t)3600000)
 
 void expiration_open(struct host *host);
 

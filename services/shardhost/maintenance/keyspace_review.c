@@ -12,11 +12,6 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/disk_pressure.h"
 
-#define INTERVAL_US  (EXPIRATION_INTERVAL_MS * NK_US_PER_MS)
-
-/* Later times are clamped to this delay, so that they do not overflow. */
-#define DELAY_MS_MAX ((uint64_t)3600000)
-
 struct keyspace_review {
     struct nk_job job;
 
@@ -51,7 +46,8 @@ static uint64_t review_time_us(const struct replica *replica, uint64_t now_us)
     }
     uint64_t log_ms = log_clock_now_ms(&replica->clock, now_us);
     uint64_t delay_ms = state->history_due_ms - nk_min_u64(state->history_due_ms, log_ms);
-    return nk_max_u64(now_us + nk_min_u64(delay_ms, DELAY_MS_MAX) * NK_US_PER_MS, state->retry_us);
+    return nk_max_u64(now_us + nk_min_u64(delay_ms, EXPIRATION_DELAY_MS_MAX) * NK_US_PER_MS,
+                      state->retry_us);
 }
 
 void keyspace_review_schedule(struct replica *replica)
@@ -122,7 +118,7 @@ static void end_review(struct keyspace_review *current)
     if (is_scheduled(replica) && replica->term == current->term &&
         (current->err != NK_OK || !follow_review(replica, review))) {
         replica->keyspaces.history_due_ms = 0;
-        replica->keyspaces.retry_us = host_now_us(replica->host) + INTERVAL_US;
+        replica->keyspaces.retry_us = host_now_us(replica->host) + EXPIRATION_INTERVAL_US;
     }
     for (size_t i = 0; i < review->command_count; i++) {
         nk_buf_deinit(&current->review.commands[i]);
@@ -189,7 +185,7 @@ static void hasten_collections(struct host *host)
             host->keyspace_review->due_us = 0;
         }
     }
-    host->keyspace_review->hasten_us = host->tick_us + INTERVAL_US;
+    host->keyspace_review->hasten_us = host->tick_us + EXPIRATION_INTERVAL_US;
 }
 
 static void start_review(struct replica *replica)

@@ -3,6 +3,7 @@
 
 #include <signal.h>
 
+#include "common/base/backoff.h"
 #include "common/base/units.h"
 #include "services/server/supervise.h"
 
@@ -111,7 +112,7 @@ Test(supervise, resets_backoff_after_30_seconds)
         now_ms = policy.children[SUPERVISE_ADMIN].due_ms;
         expect_action(&policy, now_ms, SUPERVISE_START, SUPERVISE_ADMIN);
     }
-    now_ms += SUPERVISE_STABLE_MS;
+    now_ms += NK_CALM_PERIOD_MS;
     cr_expect_eq(supervise_exited(&policy, SUPERVISE_ADMIN, 1, now_ms), SUPERVISE_RESTART);
     expect_action(&policy, now_ms, SUPERVISE_START, SUPERVISE_ADMIN);
 }

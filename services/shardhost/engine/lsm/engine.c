@@ -28,6 +28,8 @@
 
 /* The interval at which idle memtable chunks are freed, one at a time. */
 #define SHRINK_EVERY_US     1000
+
+/* The intervals of sweep_memtables. The shorter interval applies when disk space is low. */
 #define SWEEP_US            (60 * NK_US_PER_SEC)
 #define SWEEP_SHORT_US      (5 * NK_US_PER_SEC)
 #define FULL_SWEEP_PERIOD   5
