@@ -717,8 +717,7 @@ bool disaster_is_known_missing(const struct swarm *swarm, uint32_t shard, struct
     const struct witness *witness = &swarm->disaster.witness;
     return witness->machine != NULL && witness->shard == shard &&
            witness->machine->node->kind == SIM_NODE_MEMBER &&
-           (count_starts(witness->machine) == witness->starts ||
-            (witness->durable_store != 0 && witness->machine->store == witness->durable_store)) &&
+           witness->machine->store == witness->store &&
            swarm->shards[shard].restart.last <= witness->outdated.index &&
            position.index > witness->outdated.index &&
            !position_precedes(witness->acknowledged, position);
@@ -732,10 +731,9 @@ static struct witness witness_outage(struct swarm *swarm, uint32_t shard, struct
     struct scenario *scenario = &swarm->scenario;
     const struct observed_replica *replicas = swarm->shards[shard].replicas;
     (void)scenario_wait_random(scenario, 2000, 3000);
-    bool is_durable = !swarm_has(swarm, FEATURE_SMALL_DISKS);
+    bool is_running = count_starts(machine) != 0;
     struct witness witness = {
-        .starts = count_starts(machine),
-        .durable_store = is_durable ? machine->store : 0,
+        .store = machine->store,
         .shard = shard,
         .outdated = replicas[outdated->node->number].last,
         .acknowledged = writers_last_acknowledged(swarm, shard),
@@ -745,7 +743,7 @@ static struct witness witness_outage(struct swarm *swarm, uint32_t shard, struct
         uint64_t starts = leader != NULL ? count_starts(leader) : 0;
         raft_term term = leader != NULL ? replicas[leader->node->number].last.term : 0;
         (void)scenario_wait(scenario, GOSSIP_MS * NK_US_PER_MS);
-        if (witness.starts != 0 && starts != 0 && leader == replicas_leader(swarm, shard) &&
+        if (is_running && starts != 0 && leader == replicas_leader(swarm, shard) &&
             count_starts(leader) == starts && replicas[leader->node->number].last.term == term) {
             swarm_count(swarm, EVENT_WITNESSED_OUTAGE);
             witness.machine = machine;
@@ -773,7 +771,7 @@ void disaster_strike_after_outage(struct swarm *swarm)
     machine_set victims = hosts & swarm_members(swarm) & ~machine_bit(outdated);
     if (victims != 0 && !scenario->world->failed) {
         swarm->disaster.witness = witness;
-        if (witness.machine != NULL && witness.durable_store != 0 && swarm_chance(swarm, 50)) {
+        if (witness.machine != NULL && swarm_chance(swarm, 50)) {
             machine_power_off(witness.machine);
         }
         run_disaster(swarm, victims);

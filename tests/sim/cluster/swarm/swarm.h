@@ -358,11 +358,8 @@ struct witness {
     /* NULL if the disaster has no witness. */
     struct machine *machine;
 
-    /* The sum of the incarnations of the machine's processes. */
-    uint64_t starts;
-
-    /* The machine's store if it must keep its knowledge across a restart, or 0. */
-    uint64_t durable_store;
+    /* The machine's store, which must keep its knowledge across a restart. */
+    uint64_t store;
     uint32_t shard;
 
     /* The last entry of the outdated replica, and a later write that was acknowledged several
