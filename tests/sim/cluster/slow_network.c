@@ -188,13 +188,13 @@ static void put_small_value_in_every_shard(struct slow_network *run)
     }
 }
 
-static void send_small_request(struct slow_network *run, uint64_t deadline_us)
+static void send_small_request(struct slow_network *run)
 {
     static const char *const levels[] = {"lease", "linearizable"};
     const struct written_key *key =
         run->key_count > 0 ? &run->keys[nk_prng_below(run->prng, run->key_count)] : NULL;
     if (key == NULL || key->value_bytes > SMALL_VALUE_BYTES || nk_prng_chance(run->prng, 500000)) {
-        put_new_key(run, SMALL_VALUE_BYTES, deadline_us);
+        put_new_key(run, SMALL_VALUE_BYTES, UINT64_MAX);
         return;
     }
     struct request request = {
@@ -203,25 +203,20 @@ static void send_small_request(struct slow_network *run, uint64_t deadline_us)
         .value_bytes = key->value_bytes,
         .consistency = levels[nk_prng_below(run->prng, NK_COUNT_OF(levels))],
     };
-    submit_call(run, request, deadline_us);
+    submit_call(run, request, UINT64_MAX);
 }
 
-/* Sends the requests that are due. On a high-latency network, a large put gets an extended timeout,
- * because a sender needs several round trips to open its window. Small requests get the extended
- * timeout only if the bandwidth is also low, because the window then stays small and they are
- * queued behind the large values. */
+/* Sends the requests that are due. They have the default timeout of the gateway. */
 static void generate_load(struct slow_network *run)
 {
     uint64_t now_us = run->world->now_us;
-    uint64_t extended_us = now_us + run->world->config.limits.request_timeout_ms * NK_US_PER_MS +
-                           20 * run->shape.round_trip_us;
     if (now_us >= run->next_small_us) {
         run->next_small_us = now_us + SMALL_INTERVAL_US;
-        send_small_request(run, run->shape.bytes_per_s != 0 ? extended_us : UINT64_MAX);
+        send_small_request(run);
     }
     if (now_us >= run->next_large_us) {
         run->next_large_us = now_us + run->large_interval_us;
-        put_new_key(run, run->large_value_bytes, extended_us);
+        put_new_key(run, run->large_value_bytes, UINT64_MAX);
     }
 }
 
