@@ -44,15 +44,12 @@ static struct free_space measure_free_space(const struct replica *replica)
     uint64_t bytes = disk->full ? free_bytes
                                 : saturating_subtract(disk_data_max_bytes(disk),
                                                       disk->usage.data_bytes + excess_log_bytes);
-    uint64_t margin_bytes = disk_margin_bytes(disk);
-    if (others_bytes == 0) {
-        uint64_t unplaced_bytes =
-            is_learner(replica) ? copy_space_unplaced_bytes(replica->host) : 0;
-        margin_bytes = nk_min_u64(margin_bytes, unplaced_bytes);
-    }
+    uint64_t unplaced_bytes = is_learner(replica) ? copy_space_unplaced_bytes(replica->host) : 0;
+    uint64_t lone_margin_bytes = nk_min_u64(disk_margin_bytes(disk), unplaced_bytes);
+    uint64_t margin_bytes = others_bytes == 0 ? lone_margin_bytes : disk_margin_bytes(disk);
     uint64_t kept_bytes = others_bytes + (own_bytes == 0 ? margin_bytes : 0);
     return (struct free_space){saturating_subtract(nk_min_u64(bytes, free_bytes), kept_bytes),
-                               bytes};
+                               saturating_subtract(bytes, lone_margin_bytes)};
 }
 
 /* Returns the space that the release of the tables would free. The tables that the snapshot reuses

@@ -189,6 +189,9 @@ Test(shardhost_copy_space, a_learner_does_not_lose_its_space_to_other_copies_bet
     copy_space_release(learner);
     copy_space_set_missing(host, SHARD_BYTES, 10 * SHARD_BYTES);
     cr_expect_eq(snapshot_space_acquire(learner, &snapshot, SHARD_BYTES), SNAPSHOT_SPACE_WAIT);
+
+    /* It has no other copy to wait for, so it must not report progress. */
+    cr_expect_eq(learner->snapshot_space.state, SNAPSHOT_SPACE_INSUFFICIENT);
     test_cluster_close(&cluster);
 }
 
