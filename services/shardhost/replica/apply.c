@@ -134,8 +134,13 @@ static void apply_batch(struct replica *replica)
     size_t bytes = 0;
     struct batch batch = {.now_us = started_us};
     while (done < count && bytes + batch.rewritten_bytes < BATCH_BYTES_MAX &&
-           batch.now_us - started_us < host->config->limits.time_slice_us &&
-           (err = apply_entry(replica, &entries[done], &batch)) == NK_OK) {
+           batch.now_us - started_us < host->config->limits.time_slice_us) {
+        if (done % NK_WARM_GROUP_MAX == 0) {
+            warming_load_puts(replica, &entries[done], count - done);
+        }
+        if ((err = apply_entry(replica, &entries[done], &batch)) != NK_OK) {
+            break;
+        }
         bytes += entries[done++].payload.size;
         if (kv_divergence(replica->kv).state == KV_DIVERGENCE_REBUILD &&
             replica->state == REPLICA_RUNNING) {

@@ -176,3 +176,16 @@ size_t warming_load_apply_queue(const struct host *host)
     warm_entries(replicas, count);
     return count;
 }
+
+void warming_load_puts(const struct replica *replica, const struct raft_entry *entries,
+                       size_t count)
+{
+    if (count > 1 && kv_has_keyspaces(replica->kv)) {
+        struct nk_bytes commands[NK_WARM_GROUP_MAX];
+        count = nk_min_size(count, NK_WARM_GROUP_MAX);
+        for (size_t i = 0; i < count; i++) {
+            commands[i] = entries[i].payload;
+        }
+        kv_warm_puts(replica->kv, commands, count);
+    }
+}

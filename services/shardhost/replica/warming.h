@@ -42,3 +42,8 @@ struct replica *warming_pop(struct work_batch *batch);
 /* Warms the first replicas of WORK_APPLY, their next entries, and the memtables for those entries.
  * Returns the number of replicas. */
 size_t warming_load_apply_queue(const struct host *host);
+
+/* Warms the memtable for the puts to a keyspace in the first NK_WARM_GROUP_MAX of `count`
+ * entries. */
+void warming_load_puts(const struct replica *replica, const struct raft_entry *entries,
+                       size_t count);

@@ -225,15 +225,18 @@ static bool read_simple_put(struct nk_bytes request, struct simple_put *put)
     return true;
 }
 
+struct nk_bytes kv_command_peek_request(struct nk_bytes payload)
+{
+    return payload.size > COMMAND_HEADER_BYTES ? nk_bytes_of(payload.data + COMMAND_HEADER_BYTES,
+                                                             payload.size - COMMAND_HEADER_BYTES)
+                                               : (struct nk_bytes){0};
+}
+
 void kv_command_peek_keys(struct nk_bytes payload, struct nk_bytes *out_key,
                           struct nk_bytes *out_idempotency_key)
 {
     struct simple_put put = {0};
-    if (payload.size > COMMAND_HEADER_BYTES) {
-        (void)read_simple_put(
-            nk_bytes_of(payload.data + COMMAND_HEADER_BYTES, payload.size - COMMAND_HEADER_BYTES),
-            &put);
-    }
+    (void)read_simple_put(kv_command_peek_request(payload), &put);
     *out_key = put.key;
     *out_idempotency_key = put.idempotency_key;
 }

@@ -98,6 +98,9 @@ static inline bool kv_op_has_request(enum kv_op op)
     return op != KV_OP_CLOCK && op != KV_OP_RESTART_DIGEST;
 }
 
+/* Returns the packed request of a command without validating the command. It may be empty. */
+struct nk_bytes kv_command_peek_request(struct nk_bytes payload);
+
 /* Extracts the key of a command on a single key, and the idempotency key of a put, without
  * validating the command. The results are only hints, and may be empty. */
 void kv_command_peek_keys(struct nk_bytes payload, struct nk_bytes *out_key,

@@ -24,9 +24,6 @@
 #define SURVIVOR_BYTES          ((size_t)24)
 #define ARENA_CHUNK_BYTES       ((size_t)(64 * NK_KIB))
 
-/* A longer key is warmed by this prefix, which leads to nearly the same nodes. */
-#define WARM_KEY_BYTES_MAX      ((size_t)127)
-
 static_assert(STATE_BYTES + SURVIVOR_BYTES + KEYSPACES_BYTES + DELETIONS_BYTES <=
                   LSM_STATE_BYTES_MAX,
               "the state image must fit in a commit");

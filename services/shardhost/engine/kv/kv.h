@@ -795,3 +795,7 @@ void kv_warm_keys(const struct kv *const *kvs, const struct nk_bytes *keys, size
 /* Warms the memtable for the key and the session of commands[i] in kvs[i], for up to
  * NK_WARM_GROUP_MAX commands. Commands that are malformed or have no key are harmless. */
 void kv_warm_commands(const struct kv *const *kvs, const struct nk_bytes *commands, size_t count);
+
+/* Warms the memtable for up to NK_WARM_GROUP_MAX consecutive commands, on the assumption that they
+ * put keys into the keyspace of the previous command. Other commands are harmless. */
+void kv_warm_puts(const struct kv *kv, const struct nk_bytes *commands, size_t count);

@@ -45,6 +45,9 @@ struct kv {
     uint64_t keyspace_change_index;
     uint64_t changed_keyspaces;
 
+    /* The keyspace of the latest command, for which kv_warm_puts looks up the following keys. */
+    uint64_t recent_keyspace_id;
+
     /* The cache of keyspace/counts.h. */
     struct nk_map counts;
 
@@ -85,6 +88,9 @@ enum kv_space {
     KV_SPACE_SESSION = KV_SESSION_PREFIX,
     KV_SPACE_EXPIRATION = 'x',
 };
+
+/* A longer key is warmed by this prefix, which leads to nearly the same nodes. */
+#define WARM_KEY_BYTES_MAX ((size_t)127)
 
 struct kv_key {
     uint8_t bytes[NK_TREE_KEY_BYTES_MAX];

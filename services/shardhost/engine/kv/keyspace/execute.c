@@ -221,6 +221,7 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     NK_ASSERT(outcome->shard.highest_revision >= kv->keyspaces.highest_revision);
     keyspace_batch_apply(kv, version, batch);
     kv->keyspaces = outcome->shard;
+    kv->recent_keyspace_id = outcome->meta.id;
     if (outcome->raises_revision) {
         kv->keyspace_change_index = version.index;
         kv->changed_keyspaces |= kv_keyspace_bit(nk_bytes_of_binary(request->keyspace));

@@ -2,7 +2,9 @@
 
 #include "execute.h"
 
+#include "common/base/warm.h"
 #include "proto/wire.h"
+#include "services/shardhost/engine/kv/command.h"
 
 #include "view.h"
 
@@ -42,10 +44,56 @@ void keyspace_prefetch(struct kv *kv, const write_message *request, struct nk_bu
     }
 }
 
-/* ---- Quotas ---- */
+/* The field numbers of KeyspaceWrite, KeyspaceOp and PutRequest. */
+enum { NAME_FIELD = 1, QUOTA_FIELD = 2, TXN_FIELD = 4, PUT_FIELD = 4, KEY_FIELD = 1 };
 
-/* The field numbers of KeyspaceWrite. */
-enum { NAME_FIELD = 1, QUOTA_FIELD = 2, TXN_FIELD = 4 };
+/* Returns the contents of a message's first field with a number, or nothing. */
+static struct nk_bytes find_field(struct nk_bytes message, uint32_t number)
+{
+    struct wire_field field;
+    for (size_t position = 0; wire_next(message, &position, &field) == NK_OK;) {
+        if (field.number == number && field.type == WIRE_BYTES) {
+            return field.bytes;
+        }
+    }
+    return (struct nk_bytes){0};
+}
+
+/* Returns the key of the first put in a packed KeyspaceWrite, or nothing. */
+static struct nk_bytes peek_key(struct nk_bytes request)
+{
+    struct nk_bytes txn = find_field(request, TXN_FIELD);
+    struct nk_bytes put = {0};
+    struct wire_field op;
+    for (size_t position = 0; put.size == 0 && wire_next(txn, &position, &op) == NK_OK;) {
+        put = op.type == WIRE_BYTES ? find_field(op.bytes, PUT_FIELD) : put;
+    }
+    return find_field(put, KEY_FIELD);
+}
+
+void kv_warm_puts(const struct kv *kv, const struct nk_bytes *commands, size_t count)
+{
+    NK_ASSERT(count <= NK_WARM_GROUP_MAX);
+    uint8_t bytes[NK_WARM_GROUP_MAX][KEYSPACE_PREFIX_BYTES + WARM_KEY_BYTES_MAX];
+    struct nk_bytes heads[NK_WARM_GROUP_MAX] = {0};
+    const struct lsm_db *dbs[NK_WARM_GROUP_MAX] = {0};
+    size_t found = 0;
+    for (size_t i = 0; i < count; i++) {
+        struct nk_bytes key = peek_key(kv_command_peek_request(commands[i]));
+        if (key.size > 0) {
+            struct kv_key head;
+            key.size = nk_min_size(key.size, WARM_KEY_BYTES_MAX);
+            keyspace_head_key(&head, kv->recent_keyspace_id, key);
+            heads[found] = nk_bytes_of(memcpy(bytes[found], head.bytes, head.size), head.size);
+            dbs[found++] = kv->db;
+        }
+    }
+    if (found > 0) {
+        lsm_warm_keys(dbs, heads, found);
+    }
+}
+
+/* ---- Quotas ---- */
 
 bool kv_txn_exceeds_quota(struct kv *kv, struct nk_bytes request)
 {
