@@ -2,6 +2,7 @@
  * at which it ends against both guarantees. The clients of the keyspace can check only the lower
  * bound, because random faults may postpone an expiration for any length of time. */
 
+#include "common/service/version.h"
 #include "tests/sim/cluster/swarm/keyspace.h"
 
 /* The TTL exceeds the allowed delay, so that one needless restart of the TTL fails the check. */
@@ -179,6 +180,9 @@ void leases_check(struct swarm *swarm)
     } else if (disturbance != DISTURBANCE_TRANSFERS) {
         cause_outage(&lease, disturbance);
     }
-    await_end(&lease, disturbance == DISTURBANCE_TRANSFERS && !swarm->holds_version);
+
+    /* The hold of the previous version remains if the request to release it has failed. */
+    bool hands_over = oracle_registry(swarm->scenario.oracle)->cluster_version >= NK_VERSION_0_12;
+    await_end(&lease, disturbance == DISTURBANCE_TRANSFERS && hands_over);
     advice_reach_health(swarm);
 }
