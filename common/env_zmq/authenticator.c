@@ -26,6 +26,10 @@ struct handshake {
 
     /* The number of other pending connections from the same host. */
     size_t sibling_count;
+
+    /* Whether some connection has been authenticated since this one was accepted. Otherwise, this
+     * connection is known to be unauthenticated. */
+    bool may_be_admitted;
 };
 
 struct authenticator {
@@ -114,9 +118,9 @@ static size_t find_pending(const struct authenticator *authenticator, int fd)
     return at;
 }
 
-static void add_pending(struct authenticator *authenticator, int fd)
+static void add_pending(struct authenticator *authenticator, int fd, bool may_be_admitted)
 {
-    struct handshake added = {.fd = fd, .address = peer_of(fd)};
+    struct handshake added = {.fd = fd, .address = peer_of(fd), .may_be_admitted = may_be_admitted};
     for (size_t i = 0; i < authenticator->count; i++) {
         if (nk_endpoint_same_host(&authenticator->pending[i].address, &added.address)) {
             authenticator->pending[i].sibling_count++;
@@ -170,13 +174,19 @@ static void evict_pending(struct authenticator *authenticator)
     reject_pending(authenticator, chosen, "too many handshakes are in progress");
 }
 
-static void process_monitor_events(struct authenticator *authenticator)
+/* `has_admitted` is true if a connection has been authenticated since the last call. That can be a
+ * connection whose events have not been processed yet. */
+static void process_monitor_events(struct authenticator *authenticator, bool has_admitted)
 {
+    for (size_t i = 0; has_admitted && i < authenticator->count; i++) {
+        authenticator->pending[i].may_be_admitted = true;
+    }
     uint16_t event;
     uint32_t fd;
     while (channel_event(authenticator->router, &event, &fd)) {
         size_t at = find_pending(authenticator, (int)fd);
-        if (at < authenticator->count && authenticator->admitted > 0) {
+        if (at < authenticator->count && authenticator->pending[at].may_be_admitted &&
+            authenticator->admitted > 0) {
             authenticator->admitted--;
             remove_pending(authenticator, at);
         } else if (at < authenticator->count) {
@@ -185,7 +195,7 @@ static void process_monitor_events(struct authenticator *authenticator)
                            "cluster.secret_file, or it closed the connection");
         }
         if (event == ZMQ_EVENT_ACCEPTED && !is_ipc((int)fd)) {
-            add_pending(authenticator, (int)fd);
+            add_pending(authenticator, (int)fd, has_admitted);
         }
         size_t limit = PENDING_MIN + PENDING_PER_LINK * authenticator->link_count;
         if (authenticator->count > authenticator->admitted + limit) {
@@ -241,10 +251,11 @@ void authenticator_serve(struct authenticator *authenticator)
 {
     /* Serve the requests before enforcing the limit. Every node that has connected while this
      * process was starting is waiting for a ZAP reply, and must not count as unauthenticated. */
+    size_t admitted_before = authenticator->admitted;
     zmsg_t *request;
     while ((request = channel_receive_control(authenticator->zap)) != NULL) {
         send_zap_reply(authenticator, request);
         zmsg_destroy(&request);
     }
-    process_monitor_events(authenticator);
+    process_monitor_events(authenticator, authenticator->admitted > admitted_before);
 }

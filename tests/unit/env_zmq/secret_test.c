@@ -255,6 +255,19 @@ static void poll_zmq(struct env_zmq *zmq)
     (void)env_zmq_pump(zmq, &fast_clock, count_frame, &count);
 }
 
+/* Returns a socket that has received the start of the listener's greeting, and has sent nothing. */
+static int connect_unauthenticated(const struct listener *listener)
+{
+    const struct sockaddr_in address = {.sin_family = AF_INET,
+                                        .sin_port = htons(listener->port),
+                                        .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+    char greeting[64];
+    int fd = socket(AF_INET, SOCK_STREAM, 0);
+    cr_assert_eq(connect(fd, (const struct sockaddr *)&address, sizeof address), 0);
+    cr_assert_gt(recv(fd, greeting, sizeof greeting, 0), 0);
+    return fd;
+}
+
 Test(env_zmq_secret, closes_the_oldest_unauthenticated_connection_above_the_limit)
 {
     enum { LINKS = 3, LIMIT = 32 + 2 * LINKS };
@@ -265,15 +278,10 @@ Test(env_zmq_secret, closes_the_oldest_unauthenticated_connection_above_the_limi
         nk_peer peer;
         cr_assert_eq(net.ops->open(net.ctx, "ipc://@norikv-absent", NK_LINK_REQUEST, &peer), NK_OK);
     }
-    const struct sockaddr_in address = {.sin_family = AF_INET,
-                                        .sin_port = htons(listener.port),
-                                        .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
     int fds[LIMIT + 1];
     char greeting[64];
     for (size_t i = 0; i <= LIMIT; i++) {
-        fds[i] = socket(AF_INET, SOCK_STREAM, 0);
-        cr_assert_eq(connect(fds[i], (const struct sockaddr *)&address, sizeof address), 0);
-        cr_assert_gt(recv(fds[i], greeting, sizeof greeting, 0), 0);
+        fds[i] = connect_unauthenticated(&listener);
     }
     while (!has_rejected(listener.metrics, 1)) {
         poll_zmq(listener.zmq);
@@ -319,6 +327,12 @@ Test(env_zmq_secret, authenticated_connections_do_not_count_toward_the_limit)
             poll_zmq(listener.zmq);
             cr_assert_not(has_rejected(listener.metrics, 1), "with %ld links", count);
         }
+    }
+
+    /* A later connection that ends is not mistaken for one of the links. */
+    (void)close(connect_unauthenticated(&listener));
+    while (!has_rejected(listener.metrics, 1)) {
+        poll_zmq(listener.zmq);
     }
     env_zmq_close(&client);
     nk_registry_close(&metrics);
