@@ -648,6 +648,8 @@ bool etcd_elections_cancel(struct gateway_request *request)
 void etcd_elections_tick(struct etcd_elections *elections)
 {
     while (!nk_list_empty(&elections->ready)) {
+        /* clang-tidy does not see that end_step has unlinked the previous call. */
+        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc) */
         struct call *call = NK_LIST_FIRST(struct call, &elections->ready, ready_link);
         end_step(call);
         if (call->is_leaving) {
