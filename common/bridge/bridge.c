@@ -401,25 +401,11 @@ static void send_to_client(struct connection *connection, struct nk_bytes bytes)
     connection->has_progressed |= send_data(&connection->client, bytes) > 0;
 }
 
-static void send_protocol_output(struct connection *connection)
-{
-    const struct nk_bridge_protocol *protocol = connection->bridge->options.protocol;
-    if (protocol->produce != NULL && is_open(&connection->client) && is_open(&connection->server)) {
-        struct nk_buf output = {0};
-        protocol->produce(&connection->base, &output);
-        if (output.size > 0) {
-            send_to_client(connection, nk_buf_bytes(&output));
-        }
-        nk_buf_deinit(&output);
-    }
-}
-
 /* Completes any change of a connection. It applies the new state to the budget and the poller, or
  * schedules the connection to be freed. */
 static void update_connection(struct connection *connection)
 {
     const struct nk_bridge_protocol *protocol = connection->bridge->options.protocol;
-    send_protocol_output(connection);
     if (!is_open(&connection->server) && !is_blocked(&connection->client) &&
         (connection->is_attached || connection->has_ended)) {
         flush_client(connection);
@@ -438,11 +424,6 @@ static void update_connection(struct connection *connection)
     connection->base.is_blocked = is_blocked(&connection->client);
     update_charge(connection);
     request_events(connection);
-}
-
-void nk_connection_update(struct nk_connection *connection)
-{
-    update_connection(NK_CONTAINER_OF(connection, struct connection, base));
 }
 
 /* ---- From the server to the client ---- */
@@ -728,6 +709,11 @@ static void handle_client_events(struct nk_poller_socket *socket, uint32_t event
         enqueue_connection(connection);
     }
     update_connection(connection);
+}
+
+void nk_connection_send(struct nk_connection *connection, struct nk_bytes output)
+{
+    send_to_client(NK_CONTAINER_OF(connection, struct connection, base), output);
 }
 
 void nk_connection_reject(struct nk_connection *base, struct nk_bytes last_output,

@@ -89,10 +89,6 @@ struct nk_bridge_protocol {
     void (*sent)(struct nk_connection *connection, struct nk_bytes output);
     void (*drained)(struct nk_connection *connection);
 
-    /* Appends the protocol's own output, which follows everything that `sent` has observed. It is
-     * called after every change of an attached connection, and by nk_connection_update. */
-    void (*produce)(struct nk_connection *connection, struct nk_buf *out);
-
     /* Called when both the client and the server have closed the connection. */
     void (*closed)(struct nk_connection *connection);
 };
@@ -179,10 +175,10 @@ void nk_bridge_stop(struct nk_bridge *bridge);
 /* Closes all client sockets, and discards their unsent output. */
 void nk_bridge_disconnect_all(struct nk_bridge *bridge);
 
+/* Sends the protocol's own output to the client. It must be called from the `receive` callback. */
+void nk_connection_send(struct nk_connection *connection, struct nk_bytes output);
+
 /* Sends `last_output` if the socket accepts it, and disconnects the client. `reason` is written to
  * the audit log. It may be called from the `receive` callback. */
 void nk_connection_reject(struct nk_connection *connection, struct nk_bytes last_output,
                           const char *reason);
-
-/* Sends the output of the `produce` callback now. It must not be called from a callback. */
-void nk_connection_update(struct nk_connection *connection);

@@ -141,9 +141,6 @@ static enum nk_err admit_call(struct frontend_call *call)
     if (err == NK_OK) {
         nk_list_append(&worker->calls, &call->link);
     }
-    if (call->frames.is_lasting) {
-        nk_connection_update(connection->base);
-    }
     return err;
 }
 

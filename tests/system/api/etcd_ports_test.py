@@ -106,6 +106,16 @@ class Tls(UsersTest, clients.Assertions):
                 connection = self.handshake(address, self.certificate, *offered)
                 self.assertEqual(connection.selected_alpn_protocol(), selected)
 
+    def test_http_requests_over_http2_are_sent_back_to_http1(self):
+        def curl(route, *options):
+            certificate, key = self.certificate
+            return subprocess.run(
+                ["curl", "--silent", "--http2", "--cacert", self.keys.ca, "--cert", certificate,
+                 "--key", key, *options, f"https://{self.node.rpc_address}{route}"],
+                capture_output=True, check=True, text=True, timeout=harness.TIMEOUT_S).stdout
+        self.assertIn("etcdserver", curl("/version"))
+        self.assertIn("revision", curl("/v3/kv/put", "--data", '{"key":"aw=="}'))
+
     def test_grpc_on_the_http_port_requires_a_certificate_even_without_alpn(self):
         def reply_to_preface(certificate, *protocols):
             with contextlib.suppress(ConnectionError, ssl.SSLError):

@@ -157,6 +157,10 @@ class OneNode(harness.NodeTest, clients.Assertions):
                                                  etcd.rpc.WatchResponse.FromString)
         request = etcd.rpc.WatchRequest(create_request={"key": b"burst/end"})
 
+        # An earlier burst must not lead to a limit on streams, for which gRPC core would wait.
+        for call in [self.client.start("Put", key=b"burst") for _ in range(1000)]:
+            call.result()
+
         # The deadline of a watch includes the whole burst.
         watches = [watch(request, 2 * harness.TIMEOUT_S)
                    for _ in range(5000 if harness.LONG else 1500)]

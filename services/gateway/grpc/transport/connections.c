@@ -85,6 +85,18 @@ static void receive_frames(struct nk_connection *base, struct nk_bytes *input, s
         nk_connection_reject(base, nk_buf_bytes(out), frames->violation);
         return;
     }
+
+    /* The connection stays open, because curl does not retry with HTTP/1.1 if it is closed. */
+    if (frames->needs_http1) {
+        nk_buf_clear(out);
+        if (!before.needs_http1) {
+            frames_write_http1_reset(frames, out);
+            nk_connection_send(base, nk_buf_bytes(out));
+            nk_buf_clear(out);
+        }
+        update_base(connection);
+        return;
+    }
     all->progress.bytes += out->size;
     all->progress.stream_count += frames->stream_count - before.stream_count;
     all->progress.request_count += frames->complete_count - before.complete_count;
@@ -97,11 +109,6 @@ static void observe_output(struct nk_connection *base, struct nk_bytes output)
     struct http2_connection *connection = base->state;
     frames_sent(&connection->frames, output);
     update_base(connection);
-}
-
-static void announce_limit(struct nk_connection *base, struct nk_buf *out)
-{
-    frames_write_limit(&((struct http2_connection *)base->state)->frames, out);
 }
 
 static void release_retained_frames(struct nk_connection *base)
@@ -120,6 +127,5 @@ const struct nk_bridge_protocol http2_protocol = {
     .receive = receive_frames,
     .sent = observe_output,
     .drained = release_retained_frames,
-    .produce = announce_limit,
     .closed = free_connection,
 };

@@ -2,6 +2,10 @@
 
 #include "common/base/units.h"
 
+/* The length and the bytes of the string "te", without and with Huffman coding. */
+#define TE_LITERAL 0x027465u
+#define TE_HUFFMAN 0x82497Fu
+
 static void begin_field(struct field_counter *counter, uint8_t byte)
 {
     bool is_indexed = byte >= 0x80;
@@ -22,6 +26,7 @@ static void begin_string(struct field_counter *counter, uint8_t byte)
     counter->skip_bytes = byte & 0x7F;
     counter->is_in_integer = counter->skip_bytes == 0x7F;
     counter->weight = 1;
+    counter->short_name = counter->remaining_strings == 1 && counter->skip_bytes == 2 ? byte : 0;
 }
 
 void field_counter_add(struct field_counter *counter, struct nk_bytes bytes)
@@ -33,6 +38,11 @@ void field_counter_add(struct field_counter *counter, struct nk_bytes bytes)
             counter->skip_bytes += (byte & 0x7Fu) * counter->weight;
             counter->weight <<= 7;
             counter->is_in_integer = byte >= 0x80;
+        } else if (counter->skip_bytes > 0 && counter->short_name != 0) {
+            counter->skip_bytes--;
+            counter->short_name = counter->short_name << 8 | byte;
+            counter->has_te |=
+                counter->short_name == TE_LITERAL || counter->short_name == TE_HUFFMAN;
         } else if (counter->skip_bytes > 0) {
             size = (size_t)nk_min_u64(counter->skip_bytes, bytes.size - at);
             counter->skip_bytes -= size;

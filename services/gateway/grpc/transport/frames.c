@@ -1,48 +1,50 @@
 #include "services/gateway/grpc/transport/frames.h"
 
 #include "common/base/alloc.h"
-#include "common/base/codec.h"
 #include "common/base/table_hash.h"
 #include "common/bridge/bridge.h"
 #include "services/gateway/request/request.h"
 
-#define PREFACE                "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-#define PREFACE_BYTES          (sizeof PREFACE - 1)
-#define CONNECTION_ID_LETTERS  16
-#define STREAM_ID_LETTERS      8
-#define TAG_LETTERS            16
-#define ID_LETTERS             (CONNECTION_ID_LETTERS + STREAM_ID_LETTERS + TAG_LETTERS)
+#define PREFACE               "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+#define PREFACE_BYTES         (sizeof PREFACE - 1)
+#define CONNECTION_ID_LETTERS 16
+#define STREAM_ID_LETTERS     8
+#define TAG_LETTERS           16
+#define ID_LETTERS            (CONNECTION_ID_LETTERS + STREAM_ID_LETTERS + TAG_LETTERS)
 
 /* The size of the priority that can precede a header block. */
-#define PRIORITY_BYTES         5
+#define PRIORITY_BYTES        5
 
-#define END_STREAM             1
-#define ACK                    1
-#define END_HEADERS            4
-#define PADDED                 8
-#define PRIORITY               32
+#define END_STREAM            1
+#define ACK                   1
+#define END_HEADERS           4
+#define PADDED                8
+#define PRIORITY              32
 
-#define ENHANCE_YOUR_CALM      11
-#define MAX_CONCURRENT_STREAMS 3
+#define ENHANCE_YOUR_CALM     11
+#define HTTP_1_1_REQUIRED     13
+
+/* Every request has a method, a scheme and a path. */
+#define REQUEST_FIELDS_MIN    3
 
 /* The size of the flag and the length that precede each gRPC message. */
-#define MESSAGE_PREFIX_BYTES   5
+#define MESSAGE_PREFIX_BYTES  5
 
 /* The measured memory that gRPC needs for a call, for each of its header fields, and for each frame
  * or part of a frame that it holds. */
-#define STREAM_BYTES           ((size_t)(16 * NK_KIB))
-#define FIELD_BYTES            ((size_t)160)
-#define FRAME_BYTES            ((size_t)64)
+#define STREAM_BYTES          ((size_t)(16 * NK_KIB))
+#define FIELD_BYTES           ((size_t)160)
+#define FRAME_BYTES           ((size_t)64)
 
 /* The estimated memory that gRPC keeps for a PING that it considers excessive. */
-#define PING_BYTES             ((size_t)(2 * NK_KIB))
+#define PING_BYTES            ((size_t)(2 * NK_KIB))
 
 /* gRPC sizes its read buffer at up to twice the largest burst. Data that waits in a stream keeps
  * the whole buffer that contains it. */
-#define READ_BUFFER_BYTES      (2 * NK_BRIDGE_READ_BYTES)
+#define READ_BUFFER_BYTES     (2 * NK_BRIDGE_READ_BYTES)
 
 /* The most that a flow control window of small messages costs. */
-#define BURST_BYTES            (16 * READ_BUFFER_BYTES)
+#define BURST_BYTES           (16 * READ_BUFFER_BYTES)
 
 enum type {
     DATA = 0,
@@ -273,7 +275,6 @@ static void close_stream(struct frames *frames, uint32_t id)
     }
     if (stream->call != NULL) {
         frames->lasting_count -= stream->call->is_lasting;
-        frames->unary_count -= !stream->call->is_lasting;
         stream->call->stream = NULL;
     }
     frames->blocked_bytes -= stream->blocked_bytes;
@@ -297,8 +298,6 @@ enum nk_err frames_call_open(struct frames_call *call, struct frames *frames, ui
     }
     call->stream = stream;
     frames->lasting_count += call->is_lasting;
-    frames->unary_count += !call->is_lasting;
-    frames->has_had_burst |= frames->unary_count >= FRAMES_SLICE_STREAMS;
     update_stream(stream);
     return NK_OK;
 }
@@ -323,7 +322,6 @@ void frames_call_close(struct frames_call *call)
 {
     if (call->stream != NULL) {
         call->stream->frames->lasting_count -= call->is_lasting;
-        call->stream->frames->unary_count -= !call->is_lasting;
         call->stream->call = NULL;
         update_stream(call->stream);
         call->stream = NULL;
@@ -394,6 +392,8 @@ static void begin_header_frame(struct frames *frames, const struct frames_header
      * bypass the accounting. */
     if (header->stream % 2 == 0) {
         frames->violation = "the client used an even stream ID";
+    } else if (frames->needs_http1) {
+        frames->violation = "the client keeps using HTTP/2 for requests that require HTTP/1.1";
     } else if (header->type == HEADERS && (header->flags & PADDED) != 0) {
         frames->violation = "the client padded a header block, which gRPC does not support";
     } else if (frames->block_bytes > FRAMES_BLOCK_BYTES_MAX ||
@@ -418,6 +418,13 @@ static void end_header_block(struct frames *frames, struct nk_buf *out)
     if (frames->hiding) {
         return;
     }
+    if (!frames->has_request && frames->block_fields.count >= REQUEST_FIELDS_MIN &&
+        !frames->block_fields.has_te) {
+        frames->needs_http1 = true;
+        close_stream(frames, id);
+        return;
+    }
+    frames->has_request = true;
     write_id_frame(out, id, frames->id);
     if (stream != NULL) {
         size_t bytes = 2 * frames->block_bytes + frames->fields_max * FIELD_BYTES;
@@ -486,16 +493,6 @@ static void begin_received_frame(struct frames *frames, uint64_t now_us, struct 
 {
     struct frames_header header = frames->in.current;
     frames->has_frames = true;
-
-    /* gRPC must receive exactly the acknowledgments of its own settings, because each of them
-     * changes the frames that it accepts. */
-    if (header.type == SETTINGS && (header.flags & ACK) != 0 && header.size == 0 &&
-        frames->settings_count > 0) {
-        frames->settings_count--;
-        if (frames->announcement_position > 0 && --frames->announcement_position == 0) {
-            return;
-        }
-    }
     if (carries_headers(&header)) {
         begin_header_frame(frames, &header);
         header.flags &= (uint8_t)~END_HEADERS;
@@ -576,8 +573,6 @@ static void begin_sent_frame(struct frames *frames, const struct frames_header *
         close_stream(frames, header->stream);
     } else if (header->type == PING && (header->flags & ACK) != 0 && frames->ping_count > 0) {
         frames->ping_count--;
-    } else if (header->type == SETTINGS && (header->flags & ACK) == 0) {
-        frames->settings_count++;
     }
 }
 
@@ -597,43 +592,33 @@ void frames_sent(struct frames *frames, struct nk_bytes bytes)
     }
 }
 
-/* Returns whether another frame may follow the output. gRPC's settings must be the first frame, and
- * nothing may interrupt a header block. */
-static bool is_between_frames(const struct frames *frames)
+static void write_integer(struct nk_buf *out, uint32_t value)
 {
-    const struct frames_header *last = &frames->out.current;
-    return frames->out.payload_bytes == 0 && frames->out.header_size == 0 &&
-           (last->type != DATA || last->stream != 0) &&
-           (!carries_headers(last) || (last->flags & END_HEADERS) != 0);
+    const uint8_t bytes[] = {(uint8_t)(value >> 24), (uint8_t)(value >> 16), (uint8_t)(value >> 8),
+                             (uint8_t)value};
+    nk_buf_append(out, nk_bytes_of(bytes, sizeof bytes));
 }
 
-/* One announcement at a time bounds the output for a client that does not read. */
-void frames_write_limit(struct frames *frames, struct nk_buf *out)
+static bool is_between_sent_frames(const struct frames *frames)
 {
-    size_t limit = frames->lasting_count + FRAMES_CALLS_MAX;
-    bool is_current = limit < frames->announced_limit + FRAMES_CALLS_TOLERANCE &&
-                      frames->announced_limit < limit + FRAMES_CALLS_TOLERANCE;
-    if (!frames->has_had_burst || is_current || frames->announcement_position > 0 ||
-        !is_between_frames(frames)) {
-        return;
+    return frames->out.payload_bytes == 0 && frames->out.header_size == 0;
+}
+
+void frames_write_http1_reset(const struct frames *frames, struct nk_buf *out)
+{
+    if (is_between_sent_frames(frames)) {
+        /* A server's first frame must contain its settings, which gRPC may not have sent yet. */
+        write_header(out, (struct frames_header){.type = SETTINGS});
+        write_header(out, (struct frames_header){4, RST_STREAM, 0, frames->last_stream_id});
+        write_integer(out, HTTP_1_1_REQUIRED);
     }
-    frames->announced_limit = limit;
-    frames->announcement_position = ++frames->settings_count;
-    uint8_t payload[6] = {0, MAX_CONCURRENT_STREAMS};
-    nk_put_u32(payload + 2, __builtin_bswap32((uint32_t)limit));
-    write_header(out, (struct frames_header){.size = sizeof payload, .type = SETTINGS});
-    nk_buf_append(out, nk_bytes_of(payload, sizeof payload));
 }
 
 void frames_write_goaway(const struct frames *frames, struct nk_buf *out)
 {
-    if (frames->out.payload_bytes > 0 || frames->out.header_size > 0) {
-        return;
+    if (is_between_sent_frames(frames)) {
+        write_header(out, (struct frames_header){.size = 8, .type = GOAWAY});
+        write_integer(out, frames->last_stream_id);
+        write_integer(out, frames->needs_http1 ? HTTP_1_1_REQUIRED : ENHANCE_YOUR_CALM);
     }
-    uint32_t id = frames->last_stream_id;
-    const uint8_t payload[] = {
-        (uint8_t)(id >> 24), (uint8_t)(id >> 16), (uint8_t)(id >> 8), (uint8_t)id, 0, 0, 0,
-        ENHANCE_YOUR_CALM};
-    write_header(out, (struct frames_header){.size = sizeof payload, .type = GOAWAY});
-    nk_buf_append(out, nk_bytes_of(payload, sizeof payload));
 }

@@ -16,8 +16,9 @@
  * and can hide the appended header by leaving its last field incomplete, so the value is
  * authenticated.
  *
- * Finally, the module announces the limit on concurrent streams, because gRPC can only announce a
- * constant, which open watches would use up.
+ * A connection whose first request lacks the header "te", which gRPC requires, belongs to an
+ * ordinary HTTP client. That request is reset with HTTP_1_1_REQUIRED (RFC 9113, section 7), because
+ * gRPC would respond with status 200, which a health check takes for success.
  *
  * All other validation is left to gRPC. This module performs no I/O and is not thread-safe. */
 
@@ -46,11 +47,6 @@
 /* The number of streams that one call of frames_received opens by default. */
 #define FRAMES_SLICE_STREAMS     ((size_t)64)
 
-/* The number of calls that a client should run at once, in addition to its lasting calls. The
- * announced limit may deviate by the tolerance, so that it changes rarely. */
-#define FRAMES_CALLS_MAX         ((size_t)1024)
-#define FRAMES_CALLS_TOLERANCE   (FRAMES_CALLS_MAX / 4)
-
 /* The name of the header whose value frames_parse_id decodes. */
 #define FRAMES_ID_HEADER         "norikv-connection"
 
@@ -74,6 +70,10 @@ struct frames_reader {
 struct frames {
     /* A static description of the first violation, or NULL if there is no violation. */
     const char *violation;
+
+    /* Whether the first request was not for gRPC. The caller must then discard the output of
+     * frames_received. A further request is a violation. */
+    bool needs_http1;
 
     /* The memory of the streams that no call pays for, and of the frames that gRPC cannot forget
      * before its current write has completed. It matters only while the output is blocked, because
@@ -103,6 +103,9 @@ struct frames {
     /* Whether the client has sent its preface and the header of a frame. */
     bool has_frames;
 
+    /* Whether gRPC has received a request. */
+    bool has_request;
+
     /* Maps a stream ID to a struct frames_stream. */
     struct nk_map streams;
     uint32_t last_stream_id;
@@ -127,18 +130,8 @@ struct frames {
     /* The client's pings that gRPC has not acknowledged. */
     size_t ping_count;
 
-    /* The streams of lasting calls, and the limit on streams that was announced last, or 0. */
+    /* The streams of lasting calls. */
     size_t lasting_count;
-    size_t announced_limit;
-
-    /* The streams of the other calls. No limit is announced until they have filled a slice. */
-    size_t unary_count;
-    bool has_had_burst;
-
-    /* The SETTINGS frames that the client has not acknowledged, and the position of that
-     * announcement among them, counting from 1, or 0 if it has been acknowledged. */
-    size_t settings_count;
-    size_t announcement_position;
 
     size_t waste_count;
     uint64_t waste_second;
@@ -195,9 +188,8 @@ static inline bool frames_has_streams(const struct frames *frames)
 /* Counts a rejected call toward FRAMES_WASTE_MAX, which is checked when the next stream opens. */
 void frames_count_rejection(struct frames *frames, const struct frames_call *call);
 
-/* Appends a SETTINGS frame if a new limit on streams is due, and may follow the bytes that were
- * last passed to frames_sent. The caller must send that frame before any other output. */
-void frames_write_limit(struct frames *frames, struct nk_buf *out);
+/* Appends the frames that reset the first request, unless a frame has been sent only in part. */
+void frames_write_http1_reset(const struct frames *frames, struct nk_buf *out);
 
 /* Appends a GOAWAY frame for a violation, unless a frame has been sent only in part. */
 void frames_write_goaway(const struct frames *frames, struct nk_buf *out);

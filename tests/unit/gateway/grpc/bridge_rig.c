@@ -44,13 +44,7 @@ void rig_open(struct rig *rig, bool has_tls)
     NK_ASSERT(err == NK_OK);
     rig->budget = nk_budget_new(8 * NK_MIB, RIG_CONNECTIONS_MAX, NULL);
     http2_connections_init(&rig->connections, clock, record_attached_socket, rig);
-
-    /* The rig verifies that output is forwarded unchanged. frames_test.c tests the
-     * announcements. */
-    static struct nk_bridge_protocol protocol;
-    protocol = http2_protocol;
-    protocol.produce = NULL;
-    rig->bridge = nk_bridge_new(&(struct nk_bridge_options){.protocol = &protocol,
+    rig->bridge = nk_bridge_new(&(struct nk_bridge_options){.protocol = &http2_protocol,
                                                             .ctx = &rig->connections,
                                                             .poller = &rig->poller,
                                                             .budget = rig->budget,

@@ -3,7 +3,6 @@
 
 #include <criterion/criterion.h>
 
-#include "common/base/codec.h"
 #include "services/gateway/grpc/transport/frames.h"
 #include "services/gateway/request/request.h"
 #include "tests/unit/gateway/connection.h"
@@ -152,51 +151,32 @@ Test(frames, unary_calls_do_not_close_a_connection_that_has_a_lasting_call)
     cr_expect_not_null(frames.violation);
 }
 
-/* Returns the limit that is announced now, or 0. */
-static size_t announce_limit(void)
+/* Returns whether a connection is rejected whose first request has the encoded `field`. */
+static bool is_first_request_rejected(struct nk_bytes field)
 {
-    struct nk_buf out = {0};
-    frames_write_limit(&frames, &out);
-    size_t limit = out.size > 0 ? __builtin_bswap32(nk_get_u32(out.data + 11)) : 0;
-    nk_buf_deinit(&out);
-    return limit;
+    struct nk_buf input = {0};
+    nk_buf_append(&input, BYTES("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0"));
+    *nk_buf_extend(&input, 1) = (uint8_t)(3 + field.size);
+    nk_buf_append(&input, BYTES("\1\4\0\0\0\1\x83\x86\x84"));
+    nk_buf_append(&input, field);
+
+    /* The second request refers to the field by its index. */
+    nk_buf_append(&input, BYTES("\0\0\4\1\4\0\0\0\3\x83\x86\x84\xBE"));
+    frames_deinit(&frames);
+    frames_init(&frames, 1);
+    for (size_t i = 0; i < input.size; i++) {
+        receive(nk_bytes_of(input.data + i, 1));
+    }
+    nk_buf_deinit(&input);
+    cr_expect_eq(frames.violation != NULL, frames.needs_http1);
+    return frames.needs_http1;
 }
 
-/* Returns whether gRPC receives an acknowledgment of settings. */
-static bool acknowledge_settings(void)
+Test(frames, the_first_request_must_have_the_te_header)
 {
-    struct nk_buf out = {0};
-    frames_received(&frames, &(struct nk_bytes){(const uint8_t *)"\0\0\0\4\1\0\0\0\0", 9}, now_us,
-                    &out);
-    bool is_forwarded = out.size > 0;
-    nk_buf_deinit(&out);
-    return is_forwarded;
-}
-
-Test(frames, the_limit_on_streams_is_announced_between_frames_and_one_at_a_time)
-{
-    frames.has_had_burst = true;
-    cr_expect_eq(announce_limit(), 0);
-    frames.has_had_burst = false;
-    frames_sent(&frames, BYTES("\0\0\0\4\0\0\0\0\0"));
-    cr_expect_eq(announce_limit(), 0);
-    frames.has_had_burst = true;
-    cr_expect_eq(announce_limit(), FRAMES_CALLS_MAX);
-    frames.lasting_count = FRAMES_CALLS_TOLERANCE;
-    cr_expect_eq(announce_limit(), 0);
-    cr_expect(acknowledge_settings());
-    cr_expect_not(acknowledge_settings());
-
-    /* A header block and then a payload are incomplete. */
-    frames_sent(&frames, BYTES("\0\0\0\1\0\0\0\0\1"));
-    cr_expect_eq(announce_limit(), 0);
-    frames_sent(&frames, BYTES("\0\0\1\11\4\0\0\0\1"));
-    cr_expect_eq(announce_limit(), 0);
-    frames_sent(&frames, BYTES("x"));
-    cr_expect_eq(announce_limit(), FRAMES_CALLS_MAX + FRAMES_CALLS_TOLERANCE);
-    cr_expect_not(acknowledge_settings());
-    frames.lasting_count = 1;
-    cr_expect_eq(announce_limit(), 0);
-    frames.lasting_count = 0;
-    cr_expect_eq(announce_limit(), FRAMES_CALLS_MAX);
+    cr_expect_not(is_first_request_rejected(BYTES("\x40\2te\10trailers")));
+    cr_expect_not(is_first_request_rejected(BYTES("\x40\x82\x49\x7F\10trailers")));
+    cr_expect(is_first_request_rejected(BYTES("\x40\2to\2te")));
+    cr_expect(is_first_request_rejected(BYTES("\x40\4date\1x")));
+    cr_expect(is_first_request_rejected(BYTES("\x41\2te")));
 }
