@@ -1,8 +1,9 @@
 /* Implements "norikvctl status".
  *
  * Nodes and shards come from Meta.WatchCluster, the problems and their remedies from
- * Admin.GetProblems, and the totals from /health. The WatchCluster response includes the node's
- * HTTP port, so the user needs to specify only the gRPC address. */
+ * Admin.GetProblems, the quotas from Admin.ListKeyspaces, and the totals from /health. The
+ * WatchCluster response includes the node's HTTP port, so the user needs to specify only the gRPC
+ * address. */
 
 #include <stdio.h>
 #include <string.h>
@@ -27,9 +28,8 @@ static const char help[] =
     "Each problem is followed by its remedies, in order of preference. With --json, a problem\n"
     "has a code, a severity, its nodes and its shards, and a command is an array of arguments.\n"
     "\n"
-    "In a cluster of more than 12 nodes, only the nodes that have a problem are listed, and\n"
-    "many nodes with the same problem share one line. The nodes command and --json list all\n"
-    "nodes.\n"
+    "In a cluster of more than 12 nodes, only the nodes that have a problem are listed. The\n"
+    "nodes command and --json list all nodes.\n"
     "\n"
     "The line labeled \"risk\" shows the largest number of shards that would lose their quorum if\n"
     "a single node failed now. It is based on the same check as the ok-to-stop command. Counts\n"
@@ -37,6 +37,8 @@ static const char help[] =
     "\n"
     "If the cluster has more nodes than its replication factor, the line labeled \"space\" shows\n"
     "whether the other nodes have the disk space to re-create the replicas of a failed node.\n"
+    "\n"
+    "With an operator's credentials, a line labeled \"quota\" reports each exceeded quota.\n"
     "\n"
     "The most severe problem determines the health. Warnings do not affect the exit status.\n"
     "\n"
@@ -67,6 +69,9 @@ struct status {
     /* NULL if the active admin process did not respond. */
     const Norikv__V1__BackupStatus *backup;
     const Norikv__V1__Placement *placement;
+
+    /* NULL if the keyspaces are unknown, for example because the user may not list them. */
+    const Norikv__V1__ListKeyspacesResponse *keyspaces;
 };
 
 static enum ctl_exit print_status(const struct ctl_view_command *command,
@@ -103,6 +108,24 @@ static void apply_severities(struct status *status)
     }
 }
 
+/* Returns the keyspaces, or NULL on any error. An anonymous client does not request them, because
+ * each health check of a secured cluster would add a rejection to the audit log. */
+static const Norikv__V1__ListKeyspacesResponse *fetch_keyspaces(const struct ctl_common *common,
+                                                                struct nk_arena *arena)
+{
+    if (common->files.token == NULL && common->files.secret == NULL && common->files.cert == NULL) {
+        return NULL;
+    }
+    Norikv__V1__ListKeyspacesRequest request = NORIKV__V1__LIST_KEYSPACES_REQUEST__INIT;
+    return ctl_view_query_admin(common, "/norikv.v1.Admin/ListKeyspaces", &request.base,
+                                &norikv__v1__list_keyspaces_response__descriptor, arena);
+}
+
+static bool exceeds_quota(const Norikv__V1__Keyspace *keyspace)
+{
+    return keyspace->quota_bytes != 0 && keyspace->bytes > keyspace->quota_bytes;
+}
+
 /* Initializes `out_arena`, which holds part of the result. */
 static struct status collect_status(const struct ctl_common *common, const struct ctl_view *view,
                                     struct nk_arena *out_arena)
@@ -132,6 +155,7 @@ static struct status collect_status(const struct ctl_common *common, const struc
         status.problems = (const Norikv__V1__GetProblemsResponse *)response;
         status.backup = status.problems->backup;
         status.placement = status.problems->placement;
+        status.keyspaces = fetch_keyspaces(common, out_arena);
         apply_severities(&status);
     }
     return status;
@@ -216,6 +240,18 @@ static void print_problems(const struct status *status)
     }
     for (size_t i = 0; i < status->problems->n_problems; i++) {
         print_problem(status->problems->problems[i]);
+    }
+}
+
+static void print_quotas(const Norikv__V1__ListKeyspacesResponse *list)
+{
+    for (size_t i = 0; list != NULL && i < list->n_keyspaces; i++) {
+        const Norikv__V1__Keyspace *keyspace = list->keyspaces[i];
+        char cell[CTL_CELL_SIZE];
+        if (exceeds_quota(keyspace)) {
+            (void)printf("quota   keyspace %s exceeds its quota of %s, so its puts fail\n",
+                         keyspace->name, ctl_bytes(keyspace->quota_bytes, cell));
+        }
     }
 }
 
@@ -493,6 +529,7 @@ static void print_text(const struct status *status)
     }
     print_shards(status);
     print_problems(status);
+    print_quotas(status->keyspaces);
     print_repairs(status);
     print_risk(status->health);
     if (status->placement != NULL) {
@@ -535,6 +572,18 @@ static void write_problems(struct nk_json *json, const struct status *status)
     nk_json_close(json, ']');
 }
 
+static void write_quotas(struct nk_json *json, const Norikv__V1__ListKeyspacesResponse *list)
+{
+    nk_json_name(json, "keyspaces_over_quota");
+    nk_json_open(json, '[');
+    for (size_t i = 0; i < list->n_keyspaces; i++) {
+        if (exceeds_quota(list->keyspaces[i])) {
+            nk_json_string(json, nk_bytes_of_string(list->keyspaces[i]->name));
+        }
+    }
+    nk_json_close(json, ']');
+}
+
 static void write_json(const struct status *status, const struct ctl_view *view, struct nk_buf *out)
 {
     struct nk_json json;
@@ -549,6 +598,9 @@ static void write_json(const struct status *status, const struct ctl_view *view,
     nk_json_name(&json, "version_held");
     nk_json_bool(&json, is_version_held(status));
     write_problems(&json, status);
+    if (status->keyspaces != NULL) {
+        write_quotas(&json, status->keyspaces);
+    }
     nk_json_name(&json, "nodes");
     nk_json_open(&json, '[');
     for (size_t i = 0; i < status->view->n_nodes; i++) {

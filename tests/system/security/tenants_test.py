@@ -155,6 +155,19 @@ class Tenants(clients.Assertions):
         self.assertRegex(self.cluster.ctl("keyspace", "list").stdout,
                          r"small +0 +13 +10 +0 +1.0 MiB +1.0 MiB +104%")
         self.assertRegex(self.cluster.ctl("user", "list").stdout, r"small .* small +1.0 MiB")
+        self.assertEqual(self.cluster.wait_for_success("status")["keyspaces_over_quota"], ["small"])
+        self.assertIn("quota   keyspace small exceeds its quota of 1.0 MiB",
+                      self.cluster.ctl("status").stdout)
+
+        # A user who may not list the keyspaces still receives the status.
+        token_file = self.keys.directory / "reader.token"
+        token_file.touch(0o600)
+        token_file.write_text(self.cluster.json("user", "add", "reader", "--read", "")["token"])
+        harness.wait_for(lambda: self.keys.ctl(self.node, "count", "--token-file", token_file,
+                                               use_secret=False).returncode == 0, "the user")
+        status = self.keys.ctl(self.node, "status", "--token-file", token_file, use_secret=False)
+        self.assertEqual((status.returncode, status.stderr), (0, ""))
+        self.assertNotIn("quota", status.stdout)
 
         # Changing the permissions neither drops the keyspace nor the quota by accident.
         self.assertIn("repeat --keyspace", self.cluster.ctl("user", "set", "small").stderr)
@@ -163,6 +176,7 @@ class Tenants(clients.Assertions):
             self.assertEqual(user["keyspace"]["quota_bytes"], mib << 20)
         harness.wait_for(lambda: not isinstance(outcome(client, "Put", {"key": b"k"}), tuple),
                          "puts to resume")
+        self.assertEqual(self.cluster.json("status")["keyspaces_over_quota"], [])
 
         # The quota would otherwise limit the users of the other keyspace.
         user = self.cluster.json("user", "set", "small", "--keyspace", "large")
