@@ -569,6 +569,40 @@ static enum nk_err list_backups(struct request *request)
     return err;
 }
 
+static bool contains_shard_of(const Norikv__V1__Backup *backup, const char *keyspace)
+{
+    uint32_t shard = nk_shard_of_key(nk_bytes_of_string(keyspace), backup->total_shards);
+    size_t at = 0;
+    while (at < backup->n_shards && backup->shards[at]->id != shard) {
+        at++;
+    }
+    return at < backup->n_shards;
+}
+
+/* Sets Backup.user_keyspaces. The names are borrowed from the manifest. */
+static void list_user_keyspaces(const Norikv__Internal__V1__Manifest *manifest,
+                                struct nk_arena *arena, Norikv__V1__Backup *backup)
+{
+    char **names = nk_arena_alloc(arena, (manifest->n_users + 1) * sizeof *names);
+    size_t count = 0;
+    for (size_t i = 0; i < manifest->n_users; i++) {
+        const Norikv__V1__KeyspaceAccess *access = manifest->users[i]->keyspace;
+        if (access == NULL || !contains_shard_of(backup, access->name)) {
+            continue;
+        }
+        size_t at = 0;
+        while (at < count && strcmp(names[at], access->name) < 0) {
+            at++;
+        }
+        if (at == count || strcmp(names[at], access->name) != 0) {
+            memmove(names + at + 1, names + at, (count++ - at) * sizeof *names);
+            names[at] = access->name;
+        }
+    }
+    backup->user_keyspaces = names;
+    backup->n_user_keyspaces = count;
+}
+
 static enum nk_err describe_backup(struct request *request)
 {
     const char *id = ((const Norikv__V1__BackupRequest *)request->message)->backup_id;
@@ -599,6 +633,7 @@ static enum nk_err describe_backup(struct request *request)
             empty.id = manifest->empty_shards[0];
             backup.shards[backup.n_shards++] = &empty;
         }
+        list_user_keyspaces(manifest, &catalog.arena, &backup);
         err = respond(request, &backup.base);
     }
     archive_catalog_deinit(&catalog);

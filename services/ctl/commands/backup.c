@@ -247,6 +247,10 @@ static void print_backup(const Norikv__V1__Backup *backup)
     } else {
         (void)puts("shards    one empty shard");
     }
+    for (size_t i = 0; i < backup->n_user_keyspaces; i++) {
+        (void)printf("%s%s%s", i == 0 ? "keyspaces " : ", ", backup->user_keyspaces[i],
+                     i + 1 == backup->n_user_keyspaces ? " (those that had users)\n" : "");
+    }
     if (!backup->hash_tags) {
         (void)puts("routing   hash tags disabled");
     }

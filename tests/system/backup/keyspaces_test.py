@@ -56,6 +56,22 @@ class KeyspaceTest(backups.Test, clients.Assertions):
 
 
 class Administration(KeyspaceTest):
+    def test_a_backup_shows_the_keyspaces_of_its_users(self):
+        self.start_tenants()
+        for name in ("shop", "blog"):
+            self.tenant(name).call("Put", key=b"k")
+        self.cluster.json("user", "add", "viewer", "--keyspace", "shop")
+        backup = self.cluster.json("backup", "create")["backup_id"]
+        self.cluster.json("user", "remove", "blog")
+        self.assertEqual(self.cluster.json("backup", "show", backup)["user_keyspaces"],
+                         ["blog", "shop"])
+        self.assertIn("keyspaces blog, shop (", self.cluster.ctl("backup", "show", backup).stdout)
+
+        # The snapshot of another shard has the same users, but not their keyspaces.
+        used = {each["shard"] for each in self.cluster.json("keyspace", "list")["keyspaces"]}
+        snapshot = self.cluster.json("snapshot", str(min({0, 1, 2} - used)))["backup_id"]
+        self.assertNotIn("keyspaces", self.cluster.ctl("backup", "show", snapshot).stdout)
+
     def test_list_top_and_delete(self):
         self.start_tenants(shards=64)
         self.assertEqual(self.listed(), {})
