@@ -282,6 +282,13 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
     } else {
         (void)printf("%s no longer has any access\n", user->name);
     }
+
+    /* A node with a client CA would have rejected this call, because it had no certificate. */
+    if (request.certificate && command->common.files.cert == NULL) {
+        (void)fprintf(stderr, "warning: %s cannot log in until the nodes set tls.client_ca_file\n",
+                      user->name);
+    }
+
     /* The next command in a script may depend on this change, so wait until the gateways have
      * reloaded the user list. On a slow network, a reload takes about as long as this call did. */
     (void)fflush(stdout);

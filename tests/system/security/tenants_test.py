@@ -182,6 +182,11 @@ class Tenants(clients.Assertions):
         user = self.cluster.json("user", "set", "small", "--keyspace", "large")
         self.assertEqual(user["keyspace"]["quota_bytes"], 0)
 
+    def test_adding_a_certificate_user_without_a_client_ca_prints_a_warning(self):
+        result = self.cluster.ctl("user", "add", "certified", "--keyspace", "c", "--certificate")
+        self.assertEqual(result.returncode, 0)
+        self.assertIn("cannot log in until the nodes set tls.client_ca_file", result.stderr)
+
     def test_a_tenant_has_no_other_role(self):
         for words in (("add", "x", "--keyspace", "x", "--admin"), ("add", "x", "--keyspace", "a/b"),
                       ("add", "x", "--keyspace", "x", "--operator"), ("add", "x", "--quota", "1"),

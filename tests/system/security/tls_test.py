@@ -48,8 +48,9 @@ class Certificates(unittest.TestCase):
         self.node = start(self, keys, "clients", *settings(tls__client_ca_file=keys.ca))
         self.valid = keys.issue("client", "shop")
         self.as_shop = ("--cert-file", self.valid[0], "--key-file", self.valid[1])
-        keys.user(self.node, "add", "shop", "--certificate", "--read", "shop/", "--write", "shop/",
-                  *self.as_shop)
+        added = keys.ctl(self.node, "user", "add", "shop", "--certificate", "--read", "shop/",
+                         "--write", "shop/", *self.as_shop)
+        self.assertEqual((added.returncode, added.stderr), (0, ""))
         harness.wait_for(lambda: put(keys, self.node, pair=self.valid) == "OK", "the user")
         expired = keys.reissue("shop", "expired", int(time.time()) - 60)
         self.invalid = {"is required": (), "has expired": expired,
