@@ -1,6 +1,6 @@
 /* A snapshot transfer (struct snapshot_fetch) goes through these stages:
  *
- *   copy     Request the next chunk over the shared link (snapshot_links.h).
+ *   copy     Request the next chunks over the shared link (snapshot_links.h).
  *   replace  A worker deletes the replica's tables if they are corrupt or their space is needed.
  *   append   A worker appends the chunk to the local copy (lsm.h), which verifies each file.
  *   log      Record the snapshot in the Raft log before the tables change (raftlog/README.md).
@@ -38,6 +38,7 @@
 #include "services/shardhost/repair/set_aside.h"
 
 #define DIRECTORY                  "fetched"
+#define FILE_NAME_SIZE             ((size_t)64)
 #define RETAIN_US                  (60 * NK_US_PER_SEC)
 
 /* The delay before a failed step is retried. It doubles with each consecutive failure. */
@@ -96,6 +97,16 @@ enum stage {
     STAGE_REMOVE,
 };
 
+/* A chunk that has been requested, but not appended yet. */
+struct pending_chunk {
+    struct chunk_request request;
+    char file[FILE_NAME_SIZE];
+
+    /* The response, which is empty until it arrives, and the size of the file that it reports. */
+    struct nk_buf data;
+    uint64_t file_size;
+};
+
 struct snapshot_fetch {
     struct nk_job job;
     struct replica *replica;
@@ -134,14 +145,18 @@ struct snapshot_fetch {
 
     /* The size of the snapshot if the replica is stopped until it has been installed, or 0. */
     uint64_t unfinished_bytes;
-    struct chunk_request request;
+
+    /* A ring of consecutive chunks of one file. */
+    struct pending_chunk pending[SNAPSHOT_LINK_DEPTH_MAX];
+    size_t first_pending;
+    size_t pending_count;
     uint64_t requested_us;
 
     /* The number of consecutive failures, and the time at which the failed step is retried. */
     uint32_t failure_count;
     uint64_t retry_us;
 
-    /* The received chunk. If it is empty, the worker only links files from the previous copy. */
+    /* The chunk to append. If it is empty, the worker only links files from the previous copy. */
     struct nk_buf data;
 
     /* The size of the file that the chunk belongs to. */
@@ -164,6 +179,20 @@ static void submit_stage_job(struct snapshot_fetch *fetch, enum stage stage,
 static void directory_of(uint32_t shard, uint64_t number, char out[64])
 {
     (void)snprintf(out, 64, DIRECTORY "/%u-%" PRIu64, shard, number);
+}
+
+static struct pending_chunk *pending_at(struct snapshot_fetch *fetch, size_t position)
+{
+    return &fetch->pending[(fetch->first_pending + position) % SNAPSHOT_LINK_DEPTH_MAX];
+}
+
+static void cancel_pending_chunks(struct snapshot_fetch *fetch)
+{
+    while (fetch->pending_count > 0) {
+        struct pending_chunk *chunk = pending_at(fetch, --fetch->pending_count);
+        snapshot_link_cancel(fetch->link, &chunk->request);
+        nk_buf_deinit(&chunk->data);
+    }
 }
 
 /* ---- The copy budget ---- */
@@ -230,7 +259,7 @@ static bool is_stalled(const struct snapshot_fetch *fetch)
         return host_now_us(replica->host) < fetch->retry_us;
     }
     return fetch->failure_count > 0 ||
-           (fetch->request.state != CHUNK_REQUEST_IDLE &&
+           (fetch->pending_count > 0 &&
             host_now_us(replica->host) >=
                 nk_max_u64(fetch->requested_us, snapshot_link_active_us(fetch->link)) +
                     SNAPSHOT_PROGRESS_INTERVAL_US);
@@ -260,9 +289,9 @@ static bool is_making_progress(const struct replica *replica)
         replica->snapshot_space.state >= SNAPSHOT_SPACE_UNCONFIRMED) {
         return false;
     }
-    bool needs_budget = fetch == NULL || fetch->stage == STAGE_RETAIN ||
-                        (fetch->stage == STAGE_COPY && fetch->charge == 0 &&
-                         fetch->request.state == CHUNK_REQUEST_IDLE);
+    bool needs_budget =
+        fetch == NULL || fetch->stage == STAGE_RETAIN ||
+        (fetch->stage == STAGE_COPY && fetch->charge == 0 && fetch->pending_count == 0);
     return (needs_budget && !budget_admits(replica, replica->last_step.offered_snapshot)) ||
            (fetch != NULL && !is_stalled(fetch));
 }
@@ -417,7 +446,8 @@ static void start_snapshot_fetch(struct snapshot_fetch *fetch)
 static void retain_copy(struct snapshot_fetch *fetch)
 {
     struct host *host = fetch->replica->host;
-    snapshot_link_release(&fetch->link, &fetch->request);
+    cancel_pending_chunks(fetch);
+    snapshot_link_release(&fetch->link, &pending_at(fetch, 0)->request);
     copy_budget_release(budget_of(fetch), &fetch->charge);
     snapshot_space_end(fetch->replica);
     fetch->replica->installer.fetched_bytes = 0;
@@ -472,6 +502,15 @@ static void append_chunk_run(struct nk_job *job)
     }
 }
 
+/* Returns whether the first pending chunk starts where the copy ends. It does not if the previous
+ * chunk could not be appended, or had another size than was first requested. */
+static bool pending_chunks_continue_copy(struct snapshot_fetch *fetch)
+{
+    uint64_t offset;
+    return lsm_copy_file(fetch->copy, &offset) != NULL &&
+           offset == pending_at(fetch, 0)->request.offset;
+}
+
 static void append_chunk_done(struct nk_job *job)
 {
     struct snapshot_fetch *fetch = NK_CONTAINER_OF(job, struct snapshot_fetch, job);
@@ -483,6 +522,9 @@ static void append_chunk_done(struct nk_job *job)
     }
     nk_buf_clear(&fetch->data);
     fetch->stage = STAGE_COPY;
+    if (fetch->pending_count > 0 && !pending_chunks_continue_copy(fetch)) {
+        cancel_pending_chunks(fetch);
+    }
     if (fetch->err == NK_OK) {
         fetch->retry_us = 0;
         fetch->failure_count = 0;
@@ -576,6 +618,58 @@ static bool acquire_space(struct snapshot_fetch *fetch)
     return false;
 }
 
+/* Starts appending the first pending chunk if it has arrived. */
+static void append_pending_chunk(struct snapshot_fetch *fetch)
+{
+    struct pending_chunk *chunk = pending_at(fetch, 0);
+    if (fetch->stage != STAGE_COPY || chunk->data.size == 0) {
+        return;
+    }
+    nk_buf_deinit(&fetch->data);
+    fetch->data = chunk->data;
+    fetch->size = chunk->file_size;
+    chunk->data = (struct nk_buf){0};
+    fetch->first_pending++;
+    fetch->pending_count--;
+    submit_stage_job(fetch, STAGE_APPEND, append_chunk_run, append_chunk_done);
+    if (fetch->stage != STAGE_APPEND) {
+        cancel_pending_chunks(fetch);
+        retry_later(fetch);
+    }
+}
+
+/* Returns the offset that follows the pending chunks. The last one must have been sent. */
+static uint64_t pending_end_offset(struct snapshot_fetch *fetch)
+{
+    const struct chunk_request *last = &pending_at(fetch, fetch->pending_count - 1)->request;
+    return last->offset + last->chunk_bytes;
+}
+
+static bool needs_request(struct snapshot_fetch *fetch)
+{
+    return fetch->pending_count == 0 ||
+           (snapshot_link_admits_read_ahead(fetch->link, fetch->pending_count) &&
+            pending_end_offset(fetch) < lsm_copy_file_size(fetch->copy));
+}
+
+static void submit_chunk_request(struct snapshot_fetch *fetch, const char *file, uint64_t offset)
+{
+    if (fetch->pending_count == 0) {
+        fetch->requested_us = host_now_us(fetch->replica->host);
+    }
+    struct pending_chunk *chunk = pending_at(fetch, fetch->pending_count++);
+    (void)snprintf(chunk->file, sizeof chunk->file, "%s", file);
+    chunk->request = (struct chunk_request){
+        .shard = fetch->replica->shard_id,
+        .checkpoint = fetch->snapshot.id,
+        .file = chunk->file,
+        .offset = offset,
+        .max_bytes = next_chunk_bytes_max(fetch, offset),
+        .failed_verification = fetch->err == NK_CORRUPT && fetch->pending_count == 1,
+    };
+    snapshot_link_submit(fetch->link, &chunk->request);
+}
+
 static void request_next_chunk(struct snapshot_fetch *fetch)
 {
     uint64_t offset;
@@ -585,7 +679,8 @@ static void request_next_chunk(struct snapshot_fetch *fetch)
     if (is_stalled(fetch)) {
         copy_budget_release(budget, &fetch->charge);
     }
-    if (fetch->request.state != CHUNK_REQUEST_IDLE ||
+    append_pending_chunk(fetch);
+    if (fetch->stage != STAGE_COPY || !needs_request(fetch) ||
         host_now_us(host) < nk_max_u64(fetch->retry_us, fetch->replica->installer.retry_us) ||
         (fetch->charge == 0 && !budget_admits(fetch->replica, &fetch->snapshot))) {
         return;
@@ -600,16 +695,8 @@ static void request_next_chunk(struct snapshot_fetch *fetch)
     if (lsm_copy_links(fetch->copy)) {
         submit_stage_job(fetch, STAGE_APPEND, append_chunk_run, append_chunk_done);
     } else if ((file = lsm_copy_file(fetch->copy, &offset)) != NULL) {
-        fetch->request = (struct chunk_request){
-            .shard = fetch->replica->shard_id,
-            .checkpoint = fetch->snapshot.id,
-            .file = file,
-            .offset = offset,
-            .max_bytes = next_chunk_bytes_max(fetch, offset),
-            .failed_verification = fetch->err == NK_CORRUPT,
-        };
-        fetch->requested_us = host_now_us(host);
-        snapshot_link_submit(fetch->link, &fetch->request);
+        submit_chunk_request(fetch, file,
+                             fetch->pending_count > 0 ? pending_end_offset(fetch) : offset);
     } else {
         fetch->stage = STAGE_LOG;
     }
@@ -620,18 +707,22 @@ static void receive_chunk(struct snapshot_fetch *fetch,
 {
     struct host *host = fetch->replica->host;
     nk_counter_add(&host->metrics.snapshot_received_bytes, chunk->data.len);
-    if (fetch->link == NULL || !snapshot_link_receive(fetch->link, &fetch->request, chunk)) {
+    size_t position = 0;
+    while (position + 1 < fetch->pending_count &&
+           pending_at(fetch, position)->request.offset != chunk->offset) {
+        position++;
+    }
+    struct pending_chunk *pending = pending_at(fetch, position);
+    if (fetch->link == NULL || !snapshot_link_receive(fetch->link, &pending->request, chunk)) {
         return;
     }
-
-    /* Unless a worker is appending the chunk, request the chunk again after a delay. The
-     * retries continue until Raft requests a different snapshot. */
     if (chunk->err == NK_OK && chunk->data.len > 0) {
-        fetch->size = chunk->size;
-        nk_buf_append(&fetch->data, nk_bytes_of(chunk->data.data, chunk->data.len));
-        submit_stage_job(fetch, STAGE_APPEND, append_chunk_run, append_chunk_done);
-    }
-    if (fetch->stage != STAGE_APPEND) {
+        pending->file_size = chunk->size;
+        nk_buf_append(&pending->data, nk_bytes_of(chunk->data.data, chunk->data.len));
+        append_pending_chunk(fetch);
+    } else {
+        /* The retries continue until Raft requests a different snapshot. */
+        cancel_pending_chunks(fetch);
         retry_later(fetch);
     }
 }

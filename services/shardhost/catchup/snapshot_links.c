@@ -126,7 +126,7 @@ static struct chunk_request *oldest_request(const struct nk_list *list)
     return NK_LIST_FIRST(struct chunk_request, list, node);
 }
 
-static void make_idle(struct snapshot_link *link, struct chunk_request *request)
+void snapshot_link_cancel(struct snapshot_link *link, struct chunk_request *request)
 {
     if (request->state == CHUNK_REQUEST_IDLE) {
         return;
@@ -151,7 +151,7 @@ void snapshot_link_submit(struct snapshot_link *link, struct chunk_request *requ
 
 static void repeat_request(struct snapshot_link *link, struct chunk_request *request)
 {
-    make_idle(link, request);
+    snapshot_link_cancel(link, request);
     snapshot_link_submit(link, request);
     request->repeated = true;
 }
@@ -180,7 +180,7 @@ void snapshot_link_release(struct snapshot_link **link_p, struct chunk_request *
     if (link == NULL) {
         return;
     }
-    make_idle(link, request);
+    snapshot_link_cancel(link, request);
     link->references--;
     link->released_us = host_now_us(link->links->host);
     *link_p = NULL;
@@ -255,6 +255,22 @@ static void expire_requests(struct snapshot_link *link, uint64_t now_us)
     }
 }
 
+/* Returns the number of chunks into which the window is divided. The window counts the transmission
+ * of a chunk as queueing delay, so a single chunk in flight would use the path for only
+ * NK_SEND_WINDOW_DELAY_US in each round trip. */
+static size_t pipeline_depth(const struct snapshot_link *link)
+{
+    const struct nk_round_trip *idle = &link->window.idle;
+    uint64_t round_trip_us = idle->measured ? nk_round_trip_get(idle) : 0;
+    return (size_t)nk_min_u64(1 + round_trip_us / NK_SEND_WINDOW_DELAY_US, SNAPSHOT_LINK_DEPTH_MAX);
+}
+
+bool snapshot_link_admits_read_ahead(const struct snapshot_link *link, size_t count)
+{
+    return count < pipeline_depth(link) && link->queued_count == 0 &&
+           link->reserved_bytes + CHUNK_BYTES_MIN <= link->window.bytes;
+}
+
 /* Returns the size of the chunk to request, or 0 if the window is too full. The queued requests
  * share the free part of the window equally. */
 static size_t choose_chunk_bytes(const struct snapshot_link *link,
@@ -263,8 +279,9 @@ static size_t choose_chunk_bytes(const struct snapshot_link *link,
     size_t max_chunk_bytes = (size_t)nk_min_u64(
         request->max_bytes, link->links->host->config->raft.snapshot_chunk_bytes);
     size_t free_bytes = link->window.bytes - nk_min_size(link->reserved_bytes, link->window.bytes);
-    size_t bytes =
-        nk_min_size(max_chunk_bytes, nk_max_size(free_bytes / link->queued_count, CHUNK_BYTES_MIN));
+    size_t share_bytes =
+        nk_min_size(free_bytes / link->queued_count, link->window.bytes / pipeline_depth(link));
+    size_t bytes = nk_min_size(max_chunk_bytes, nk_max_size(share_bytes, CHUNK_BYTES_MIN));
     return bytes <= free_bytes ? bytes : 0;
 }
 
@@ -302,9 +319,10 @@ static void send_queued_requests(struct snapshot_link *link, uint64_t now_us)
             link->send_retry_us = now_us + SEND_RETRY_US;
             return;
         }
-        make_idle(link, request);
+        snapshot_link_cancel(link, request);
         request->state = CHUNK_REQUEST_SENT;
         request->sent_us = now_us;
+        request->chunk_bytes = chunk_bytes;
         request->reserved_bytes = chunk_bytes + CHUNK_OVERHEAD_BYTES;
         request->link_bytes_at_send = link->received_bytes;
         link->reserved_bytes += request->reserved_bytes;
@@ -386,7 +404,7 @@ bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *req
     if (request->state == CHUNK_REQUEST_SENT && !request->repeated) {
         measure_response(link, request, chunk, now_us);
     }
-    make_idle(link, request);
+    snapshot_link_cancel(link, request);
     return true;
 }
 

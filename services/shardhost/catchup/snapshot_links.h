@@ -10,6 +10,9 @@
 #include "common/base/list.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 
+/* The maximum number of requests that one snapshot has in flight. */
+#define SNAPSHOT_LINK_DEPTH_MAX ((size_t)4)
+
 struct host;
 struct snapshot_links;
 struct snapshot_link;
@@ -36,6 +39,9 @@ struct chunk_request {
     struct nk_list node;
     bool repeated;
     uint64_t sent_us;
+
+    /* The size of the chunk that was requested, and the part of the window that it occupies. */
+    size_t chunk_bytes;
     size_t reserved_bytes;
     uint64_t link_bytes_at_send;
 };
@@ -61,6 +67,13 @@ void snapshot_link_release(struct snapshot_link **link, struct chunk_request *re
 /* Queues an idle request, which must stay at its address until it is idle again. The request is
  * repeated until a response arrives or the caller cancels it. */
 void snapshot_link_submit(struct snapshot_link *link, struct chunk_request *request);
+
+/* Makes a request idle. Does nothing if it is idle already. */
+void snapshot_link_cancel(struct snapshot_link *link, struct chunk_request *request);
+
+/* Returns whether a snapshot that has `count` outstanding chunks should request another one,
+ * because the link would otherwise be idle for a part of the round trip. */
+bool snapshot_link_admits_read_ahead(const struct snapshot_link *link, size_t count);
 
 /* Accounts for a received chunk. If the chunk is the response to `request`, including an error
  * response, marks the request as idle and returns true. Returns false for a duplicate or obsolete
