@@ -447,8 +447,8 @@ void swarm_run_seed(uint64_t seed, const struct sim_options *options, struct sim
     mutators_open(&swarm);
     lister_open(&swarm);
     watchers_open(&swarm);
-    keyspace_clients_open(&swarm);
     draw_features(&swarm);
+    keyspace_clients_open(&swarm);
     start_cluster(&swarm);
     run_rounds(&swarm);
 
