@@ -326,12 +326,13 @@ static void check_txn(struct keyspace *keyspace, struct keyspace_client *client,
     client->served_us = client->sent.time_us;
 }
 
-/* Only a collection or a replacement reduces the size, and only a floor lets a collection start
- * without a delay. */
+/* Only a collection or a replacement reduces the size, and only a floor or a shortage of disk space
+ * lets a collection start early. */
 static void check_size(struct keyspace *keyspace, const struct keyspace_client *client,
                        const Etcdserverpb__StatusResponse *status)
 {
-    if (keyspace->is_replaced || status->header->revision >= FLOOR_MIN ||
+    if (keyspace->is_replaced || keyspace->swarm->has_small_disks ||
+        status->header->revision >= FLOOR_MIN ||
         world_of(keyspace)->now_us >= keyspace->started_us + COLLECTION_DELAY_US) {
         return;
     }

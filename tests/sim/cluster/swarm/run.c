@@ -252,8 +252,8 @@ static void draw_features(struct swarm *swarm)
                              (uint32_t)1 << FEATURE_SCHEDULES);
     }
     if (swarm_has(swarm, FEATURE_SMALL_DISKS)) {
-        /* The disks have space only for the other clients. */
-        swarm->features &= ~((uint32_t)1 << FEATURE_KEYSPACE | (uint32_t)1 << FEATURE_SLOW_APPLY);
+        /* The disks have no space for the large values. */
+        swarm->features &= ~((uint32_t)1 << FEATURE_SLOW_APPLY);
     }
     sim_trace(scenario->world, "features", "", swarm->features);
     scenario->changes_placement = swarm_has(swarm, FEATURE_ZONES);
