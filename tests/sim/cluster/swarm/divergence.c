@@ -101,10 +101,11 @@ static machine_set find_corrupt_hosts(struct swarm *swarm, uint32_t shard)
     return corrupt;
 }
 
-void divergence_shard_restarted(struct swarm *swarm, uint32_t shard)
+void divergence_shard_restarted(struct swarm *swarm, uint32_t shard, const struct machine *source)
 {
+    /* A source with salvaged data has a new store, so it is not among the hosts yet. */
     if (swarm->shards[shard].divergence.state != DIVERGENCE_NONE &&
-        find_corrupt_hosts(swarm, shard) != 0) {
+        (divergence_affects(source, shard) || find_corrupt_hosts(swarm, shard) != 0)) {
         divergence_exempt(swarm, shard);
     }
 }

@@ -42,7 +42,8 @@ static bool has_surviving_quorum(const struct swarm *swarm, const struct swarm_s
 
 /* ---- Observations ---- */
 
-static void record_restart(struct swarm *swarm, uint32_t id, raft_term term)
+static void record_restart(struct swarm *swarm, uint32_t id, raft_term term,
+                           const struct machine *source)
 {
     struct swarm_shard *shard = &swarm->shards[id];
     shard->restart = (struct shard_restart){.term = term};
@@ -66,7 +67,7 @@ static void record_restart(struct swarm *swarm, uint32_t id, raft_term term)
     if (id < swarm->total_shards) {
         writers_shard_restarted(swarm, id);
         models_shard_restarted(swarm, id);
-        divergence_shard_restarted(swarm, id);
+        divergence_shard_restarted(swarm, id, source);
     }
 }
 
@@ -93,7 +94,7 @@ void replicas_observe(struct swarm *swarm, const struct machine *machine)
         /* The forced configuration belongs to the term before the recovery term. */
         if (recovering && shard->restart.term < term && replica.last_term + 1 >= term &&
             observed->last.term + 1 < term && replica.voter_count == 1) {
-            record_restart(swarm, id, term);
+            record_restart(swarm, id, term, machine);
         }
         if (id < swarm->total_shards && replica.condition != observed->condition &&
             replica.condition != NK_SHARD_SERVING && replica.last_term + 1 >= shard->restart.term) {

@@ -652,7 +652,7 @@ bool divergence_is_corrupt(struct nk_bytes counter);
 /* Allows the corrupt value of the shard's counter to prevail, if the shard has one. */
 void divergence_exempt(struct swarm *swarm, uint32_t shard);
 void divergence_step(struct swarm *swarm);
-void divergence_shard_restarted(struct swarm *swarm, uint32_t shard);
+void divergence_shard_restarted(struct swarm *swarm, uint32_t shard, const struct machine *source);
 
 /* Returns whether the machine's tables of the shard contain a corrupt value. */
 bool divergence_affects(const struct machine *machine, uint32_t shard);
