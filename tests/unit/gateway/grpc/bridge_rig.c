@@ -29,6 +29,14 @@ static void record_attached_socket(void *ctx, int fd)
     rig->attached_fd = fd;
 }
 
+/* The rig verifies that all frames are forwarded, so its connections skip the check of their first
+ * request. frames_test.c tests that check. */
+static void attach_grpc_connection(void *ctx, struct nk_connection *base, int fd)
+{
+    http2_protocol.attach(ctx, base, fd);
+    ((struct http2_connection *)base->state)->frames.has_request = true;
+}
+
 void rig_open(struct rig *rig, bool has_tls)
 {
     static const struct nk_clock_ops clock_ops = {read_clock, read_clock};
@@ -44,7 +52,10 @@ void rig_open(struct rig *rig, bool has_tls)
     NK_ASSERT(err == NK_OK);
     rig->budget = nk_budget_new(8 * NK_MIB, RIG_CONNECTIONS_MAX, NULL);
     http2_connections_init(&rig->connections, clock, record_attached_socket, rig);
-    rig->bridge = nk_bridge_new(&(struct nk_bridge_options){.protocol = &http2_protocol,
+    static struct nk_bridge_protocol protocol;
+    protocol = http2_protocol;
+    protocol.attach = attach_grpc_connection;
+    rig->bridge = nk_bridge_new(&(struct nk_bridge_options){.protocol = &protocol,
                                                             .ctx = &rig->connections,
                                                             .poller = &rig->poller,
                                                             .budget = rig->budget,

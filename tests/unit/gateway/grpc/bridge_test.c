@@ -334,11 +334,10 @@ static void send_fields(uint8_t stream, size_t count)
 Test(bridge, a_header_block_with_too_many_fields_closes_the_connection)
 {
     connect_client(false);
-    (void)rig_send(&connection.client, FRAME(HEADERS));
+    send_fields(1, FRAMES_BLOCK_FIELDS_MAX);
     send_fields(3, FRAMES_BLOCK_FIELDS_MAX);
-    send_fields(5, FRAMES_BLOCK_FIELDS_MAX);
     cr_expect_not(connection.server.has_eof);
-    send_fields(7, FRAMES_BLOCK_FIELDS_MAX + 1);
+    send_fields(5, FRAMES_BLOCK_FIELDS_MAX + 1);
     cr_expect(connection.server.has_eof);
 }
 
