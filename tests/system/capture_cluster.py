@@ -173,7 +173,8 @@ class Capture(unittest.TestCase):
             self.entries[key]["ttl_ms"] = ttl_ms
 
     def write_keyspace(self, phase):
-        """Leaves compacted and retained history, a deleted key and a lease with one key."""
+        """Leaves compacted and retained history, a deleted key, a lease with one key, and a key of
+        the maximum size."""
         client = etcd.Client(self, self.nodes[0].rpc_address, [("token", self.tenant_token)])
         clients.retry(lambda: client.call("Status"), (grpc.StatusCode.UNAUTHENTICATED,))
         overwritten, deleted, leased = (f"{phase}/{name}".encode()
@@ -184,6 +185,7 @@ class Capture(unittest.TestCase):
         client.call("Put", key=deleted, value=b"deleted")
         client.call("DeleteRange", key=deleted)
         client.call("Put", key=leased, lease=client.call("LeaseGrant", TTL=DAY_MS // 1000).ID)
+        client.call("Put", key=f"{phase}/long/".encode().ljust(4096, b"k"), value=b"long")
         revision = client.call("Put", key=overwritten, value=b"current").header.revision
         return {"compacted": compacted, "revision": revision, "keys": [
             [json_format.MessageToDict(each)
