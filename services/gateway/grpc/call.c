@@ -132,6 +132,7 @@ static enum nk_err admit_call(struct frontend_call *call)
     }
     if (!handler->is_public && call->caller.user != NK_USER_ID_UNKNOWN) {
         connection->caller = call->caller;
+        call->frames.has_user = true;
         call->frames.is_lasting =
             handler->stream_ops != NULL || gateway_op_is_lasting(call->method->op);
     }

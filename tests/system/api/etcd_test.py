@@ -173,8 +173,7 @@ class OneNode(harness.NodeTest, clients.Assertions):
             self.assertEqual(renewals.receive().TTL, 10)
         renew()
         with harness.repeating(renew):
-            for call in [self.client.start("Put", key=b"burst")
-                         for _ in range(100_000 if harness.LONG else 5000)]:
+            for call in [self.client.start("Put", key=b"burst") for _ in range(5000)]:
                 call.result()
         self.client.call("Put", key=b"burst/end", lease=lease)
         self.assertTrue(all(next(each).events for each in watches))
@@ -189,6 +188,28 @@ class OneNode(harness.NodeTest, clients.Assertions):
             stream.send(ID=each)
         stream.half_close()
         self.assertEqual([(each.ID, each.TTL) for each in iter(stream.receive, None)], expected)
+
+
+class SmallBudget(harness.NodeTest):
+    flags = ("--total-shards", "2", *settings(memory__limit_bytes="512MiB"))
+
+    def test_a_rejected_burst_does_not_end_watches_or_leases(self):
+        client = etcd.Client(self, self.node.rpc_address)
+        lease = client.call("LeaseGrant", TTL=600).ID
+        watch, renewals = client.open("Watch"), client.open("LeaseKeepAlive")
+        watch.send(create_request={"key": b"end"})
+        renewals.send(ID=lease)
+        self.assertEqual((watch.receive().created, renewals.receive().TTL), (True, 600))
+
+        # The calls accumulate in the client, which then sends them faster than they complete.
+        with self.node.paused("gateway"):
+            calls = [client.start("Put", key=b"burst")
+                     for _ in range(100_000 if harness.LONG else 20_000)]
+        self.assertEqual({call.details() for call in calls}, {"", "etcdserver: too many requests"})
+        renewals.send(ID=lease)
+        self.assertEqual(renewals.receive().TTL, 600)
+        client.call("Put", key=b"end", lease=lease)
+        self.assertTrue(watch.receive().events)
 
 
 class Credentials(UsersTest, clients.Assertions):

@@ -361,7 +361,8 @@ bool frames_need_input(const struct frames *frames)
 
 void frames_count_rejection(struct frames *frames, const struct frames_call *call)
 {
-    frames->waste_count += frames->lasting_count == 0 || call->carries_requests;
+    frames->waste_count +=
+        call->carries_requests || (!call->has_user && frames->lasting_count == 0);
 }
 
 static void check_waste(struct frames *frames, uint64_t now_us)

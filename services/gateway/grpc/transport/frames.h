@@ -38,7 +38,8 @@
 #define FRAMES_CONTROL_BYTES_MAX ((size_t)(4 * NK_KIB))
 
 /* The limit on the rejected calls and the frames without request data in one second. Rejected and
- * reset streams do not count while the connection has a lasting call. */
+ * reset streams do not count while the connection has a lasting call, and the rejected unary calls
+ * of a known user never count. */
 #define FRAMES_WASTE_MAX         ((size_t)16384)
 
 /* The limit on the pings that have not been acknowledged. A client normally has one or two. */
@@ -149,7 +150,9 @@ struct frames_call {
      * would fail many requests. nk_charge_add then decides what to reclaim. */
     bool carries_requests;
 
-    /* The caller sets this flag before frames_call_open if the call may stay open indefinitely. */
+    /* The caller sets these flags before frames_call_open if the call's user is known, and if the
+     * call may also stay open indefinitely. */
+    bool has_user;
     bool is_lasting;
 
     /* Increases whenever a DATA frame of the stream makes progress in either direction. */

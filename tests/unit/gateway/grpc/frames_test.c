@@ -136,6 +136,15 @@ Test(frames, resets_and_rejections_are_limited_per_second)
     cr_expect_not_null(frames.violation);
 }
 
+Test(frames, the_rejected_burst_of_a_user_does_not_close_its_connection)
+{
+    for (size_t i = 0; i < 100000; i++) {
+        frames_count_rejection(&frames, &(struct frames_call){.has_user = true});
+    }
+    receive_frame(HEADERS, END_HEADERS, 3, 0);
+    cr_expect_null(frames.violation);
+}
+
 Test(frames, unary_calls_do_not_close_a_connection_that_has_a_lasting_call)
 {
     frames.lasting_count = 1;
