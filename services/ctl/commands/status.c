@@ -108,8 +108,8 @@ static void apply_severities(struct status *status)
     }
 }
 
-/* Returns the keyspaces, or NULL on any error. An anonymous client does not request them, because
- * each health check of a secured cluster would add a rejection to the audit log. */
+/* Returns the keyspaces, or NULL if any of them is unknown. An anonymous client does not request
+ * them, because each health check of a secured cluster would add a rejection to the audit log. */
 static const Norikv__V1__ListKeyspacesResponse *fetch_keyspaces(const struct ctl_common *common,
                                                                 struct nk_arena *arena)
 {
@@ -117,8 +117,10 @@ static const Norikv__V1__ListKeyspacesResponse *fetch_keyspaces(const struct ctl
         return NULL;
     }
     Norikv__V1__ListKeyspacesRequest request = NORIKV__V1__LIST_KEYSPACES_REQUEST__INIT;
-    return ctl_view_query_admin(common, "/norikv.v1.Admin/ListKeyspaces", &request.base,
-                                &norikv__v1__list_keyspaces_response__descriptor, arena);
+    const Norikv__V1__ListKeyspacesResponse *list =
+        ctl_view_query_admin(common, "/norikv.v1.Admin/ListKeyspaces", &request.base,
+                             &norikv__v1__list_keyspaces_response__descriptor, arena);
+    return list != NULL && list->n_unavailable_shards == 0 ? list : NULL;
 }
 
 static bool exceeds_quota(const Norikv__V1__Keyspace *keyspace)
@@ -155,8 +157,12 @@ static struct status collect_status(const struct ctl_common *common, const struc
         status.problems = (const Norikv__V1__GetProblemsResponse *)response;
         status.backup = status.problems->backup;
         status.placement = status.problems->placement;
-        status.keyspaces = fetch_keyspaces(common, out_arena);
         apply_severities(&status);
+
+        /* The listing reads every shard, so it would delay the report of an outage. */
+        if (strcmp(status.verdict, nk_health_status_name(NK_UNHEALTHY)) != 0) {
+            status.keyspaces = fetch_keyspaces(common, out_arena);
+        }
     }
     return status;
 }
