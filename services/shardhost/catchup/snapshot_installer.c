@@ -150,6 +150,10 @@ struct snapshot_fetch {
     struct pending_chunk pending[SNAPSHOT_LINK_DEPTH_MAX];
     size_t first_pending;
     size_t pending_count;
+
+    /* Whether the last chunk was shorter than requested, as it is if the sender has a lower
+     * raft.snapshot_chunk_bytes. The offsets of further chunks are then unpredictable. */
+    bool was_chunk_short;
     uint64_t requested_us;
 
     /* The number of consecutive failures, and the time at which the failed step is retried. */
@@ -648,7 +652,8 @@ static uint64_t pending_end_offset(struct snapshot_fetch *fetch)
 static bool needs_request(struct snapshot_fetch *fetch)
 {
     return fetch->pending_count == 0 ||
-           (snapshot_link_admits_read_ahead(fetch->link, fetch->pending_count) &&
+           (!fetch->was_chunk_short &&
+            snapshot_link_admits_read_ahead(fetch->link, fetch->pending_count) &&
             pending_end_offset(fetch) < lsm_copy_file_size(fetch->copy));
 }
 
@@ -717,6 +722,7 @@ static void receive_chunk(struct snapshot_fetch *fetch,
         return;
     }
     if (chunk->err == NK_OK && chunk->data.len > 0) {
+        fetch->was_chunk_short = chunk->data.len < pending->request.chunk_bytes;
         pending->file_size = chunk->size;
         nk_buf_append(&pending->data, nk_bytes_of(chunk->data.data, chunk->data.len));
         append_pending_chunk(fetch);
