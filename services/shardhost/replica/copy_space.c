@@ -198,9 +198,13 @@ void copy_space_add_usage(const struct host *host, struct disk_usage *usage)
     WORK_QUEUE_FOR_EACH (replica, host, WORK_RESERVATION) {
         uint64_t bytes = nk_min_u64(replica->installer.fetched_bytes, replica->reservation.bytes);
         usage->fetched_bytes += bytes;
-        usage->reserved_bytes = add_size(usage->reserved_bytes, replica->reservation.bytes - bytes);
+
+        /* A snapshot that is being installed is already on the disk. */
+        uint64_t missing_bytes =
+            replica->installer.installing ? 0 : replica->reservation.bytes - bytes;
+        usage->reserved_bytes = add_size(usage->reserved_bytes, missing_bytes);
         if (replica->state == REPLICA_REPAIRING) {
-            usage->repair_bytes = add_size(usage->repair_bytes, replica->reservation.bytes - bytes);
+            usage->repair_bytes = add_size(usage->repair_bytes, missing_bytes);
         }
     }
     usage->reserved_bytes = add_size(usage->reserved_bytes, deletion_bytes_of(host));

@@ -438,6 +438,26 @@ Test(shardhost_copy_space, an_unfinished_snapshot_counts_once)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_copy_space, a_snapshot_that_is_being_installed_needs_no_more_space)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, 4 * SHARD_BYTES);
+    struct host *host = host_at(&cluster, 2);
+    cluster.hosts[2].fake.config.raft.snapshot_rate_limit_bytes_per_s = SHARD_BYTES / 8;
+    add_learner_on_host_2(&cluster, 0);
+    test_cluster_run(&cluster, 5000);
+    struct replica *learner = host->by_shard[FIRST_SHARD];
+    cr_assert(copy_space_is_reserved(learner));
+
+    /* An installation can begin and end within one step of the test cluster. */
+    struct disk_usage usage = {0};
+    learner->installer.installing = true;
+    copy_space_add_usage(host, &usage);
+    learner->installer.installing = false;
+    cr_expect_eq(usage.reserved_bytes, 0);
+    test_cluster_close(&cluster);
+}
+
 /* ---- The copy limit of the receiver ---- */
 
 /* Starts a slow move from host 0 that uses the whole copy budget of host 2. */
