@@ -29,9 +29,9 @@ struct peer {
     uint64_t request_due_us;
     uint64_t link_opened_us;
 
-    /* Set if a live process that this peer reported was ignored, because a process with the same
-     * node ID and role was still registered with another gossip process. The peer sends only
-     * changes and will not repeat the record, so a new snapshot must be requested. */
+    /* Set if a live process that this peer reported was ignored or overwritten, because a process
+     * with the same node ID and role was still registered with another gossip process. The peer
+     * sends only changes and will not repeat the record, so a new snapshot must be requested. */
     bool has_conflict;
 };
 
@@ -279,6 +279,22 @@ static void import_member(struct gossip_peers *peers, struct peer *peer,
     }
 }
 
+/* Requests a snapshot from each peer that lists a process as alive, after its supposed owner has
+ * dropped it. A late update from that owner may have overwritten the record of the new owner. */
+static void refetch_from_other_owners(void *ctx, const struct nk_cluster_member *member)
+{
+    struct gossip_peers *peers = ctx;
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&peers->peers, &position)) != NULL) {
+        struct peer *peer = entry->value;
+        const struct nk_cluster_member *listed =
+            peer->cluster != NULL ? nk_cluster_member(peer->cluster, member->node_id, member->role)
+                                  : NULL;
+        peer->has_conflict |= listed != NULL && listed->state != NK_MEMBER_FAILED;
+    }
+}
+
 static void apply_update(struct gossip_peers *peers, struct peer *peer,
                          const Norikv__Internal__V1__StateUpdate *update, uint64_t now_us)
 {
@@ -291,7 +307,8 @@ static void apply_update(struct gossip_peers *peers, struct peer *peer,
         import_member(peers, peer, update->members[i], now_us);
     }
     if (update->snapshot || update->n_removed > 0) {
-        gossip_processes_orphan_missing(peers->processes, peer->node_id, peer->cluster, now_us);
+        gossip_processes_orphan_missing(peers->processes, peer->node_id, peer->cluster, now_us,
+                                        refetch_from_other_owners, peers);
     }
     /* Ignore the peer's shards until this process has joined a cluster, because it may end up
      * joining a different cluster than the peer. The view keeps the report with the highest term

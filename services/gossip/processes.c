@@ -295,8 +295,9 @@ void gossip_processes_learn_shard(struct gossip_processes *processes, const char
     gossip_view_report(processes->all, reporter, shard);
 }
 
-void gossip_processes_orphan_missing(struct gossip_processes *processes, const char *owner,
-                                     const struct nk_cluster *cluster, uint64_t now_us)
+void gossip_processes_orphan_missing(
+    struct gossip_processes *processes, const char *owner, const struct nk_cluster *cluster,
+    uint64_t now_us, void (*orphaned)(void *ctx, const struct nk_cluster_member *member), void *ctx)
 {
     size_t position = 0;
     struct gossip_registration *registration;
@@ -305,6 +306,7 @@ void gossip_processes_orphan_missing(struct gossip_processes *processes, const c
         if (strcmp(registration->owner, owner) == 0 &&
             nk_cluster_member(cluster, member->node_id, member->role) == NULL) {
             gossip_process_table_orphan(registration, now_us);
+            orphaned(ctx, member);
         }
     }
 }

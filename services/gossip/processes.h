@@ -68,9 +68,12 @@ void gossip_processes_learn_shard(struct gossip_processes *processes, const char
 
 /* Handles the processes that are no longer registered with the gossip process on node `owner`.
  * `cluster` contains the current registrations of that node. Each missing process is given one more
- * lease period to register elsewhere. */
+ * lease period to register elsewhere, and is passed to `orphaned`. */
 void gossip_processes_orphan_missing(struct gossip_processes *processes, const char *owner,
-                                     const struct nk_cluster *cluster, uint64_t now_us);
+                                     const struct nk_cluster *cluster, uint64_t now_us,
+                                     void (*orphaned)(void *ctx,
+                                                      const struct nk_cluster_member *member),
+                                     void *ctx);
 
 /* Applies the SWIM state of the gossip process on node `owner` to all processes that are registered
  * with that gossip process. */

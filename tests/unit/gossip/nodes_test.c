@@ -525,6 +525,33 @@ Test(gossip_nodes, process_can_register_with_another_node)
     close_cluster(cluster);
 }
 
+Test(gossip_nodes, late_update_from_the_previous_owner_does_not_fail_a_process)
+{
+    struct cluster *cluster = open_cluster();
+    struct node *previous = &cluster->nodes[0];
+    advance(cluster, 3000);
+
+    /* The shardhost restarts, and node 2 receives that update only after the shardhost has
+     * registered with node 1. */
+    previous->shardhost++;
+    register_shardhost(previous, previous);
+    (void)ops->tick(previous->role);
+    for (int is_late = 0; is_late < 2; is_late++) {
+        for (size_t i = 0; i < previous->fake.frame_count; i++) {
+            if ((previous->fake.frames[i].to == previous->incoming_links[2]) == is_late) {
+                route_frame(previous, &previous->fake.frames[i]);
+            }
+        }
+        register_shardhost(previous, &cluster->nodes[1]);
+        tick(&cluster->nodes[1]);
+    }
+    fake_env_clear_sent(&previous->fake);
+    previous->registers_with_next_node = true;
+    advance(cluster, 10000);
+    cr_expect_eq(state_in(&cluster->nodes[2], "n1"), NK_MEMBER_ALIVE);
+    close_cluster(cluster);
+}
+
 Test(gossip_nodes, restarted_gossip_resumes_replication)
 {
     /* Restart the seed first, and then a node that can reach the seed immediately. */
