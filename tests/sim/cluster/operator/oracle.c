@@ -625,14 +625,30 @@ void oracle_check_healthy_report(struct oracle *oracle, const struct machine *re
     }
 }
 
+/* Returns whether a running member knows that a store is banned. A ban has no effect if the only
+ * store that has saved it is stopped or wiped. */
+static bool is_ban_known(const struct oracle *oracle, uint64_t banned_store)
+{
+    machine_set members = machines_of_kind(oracle->scenario, SIM_NODE_MEMBER);
+    for (struct machine *machine; (machine = machines_pop(oracle->scenario, &members)) != NULL;) {
+        struct shardhost_store store = {0};
+        if (machine_shardhost(machine) != NULL) {
+            shardhost_inspect_store(machine_shardhost(machine), &store);
+        }
+        if (store.registry != NULL && nk_cluster_registry_is_banned(store.registry, banned_store)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* The replicas on a lost machine are not checked, but they count if the machine has returned
  * and has not been banned. */
 static bool is_lost_machine_running(const struct oracle *oracle)
 {
     machine_set lost = machines_of_kind(oracle->scenario, SIM_NODE_LOST);
     for (struct machine *machine; (machine = machines_pop(oracle->scenario, &lost)) != NULL;) {
-        if (machine_shardhost(machine) != NULL &&
-            !nk_cluster_registry_is_banned(&oracle->registry, machine->store)) {
+        if (machine_shardhost(machine) != NULL && !is_ban_known(oracle, machine->store)) {
             return true;
         }
     }

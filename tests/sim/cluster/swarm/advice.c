@@ -254,6 +254,8 @@ static void accept_shard(struct swarm *swarm, uint32_t shard, char *from)
     swarm_count(swarm, from != NULL ? EVENT_ADVICE_CHOOSE_REPLICA : EVENT_ADVICE_ACCEPT);
     (void)send_command(swarm, GATEWAY_OP_ACCEPT_SHARD, &request.base,
                        &norikv__v1__accept_shard_response__descriptor);
+    swarm->shards[shard].divergence.needs_leader |=
+        strstr(swarm->last_error, "choose the leader") != NULL;
 }
 
 static bool run_compare(struct swarm *swarm, const struct advice *advice)
@@ -267,7 +269,8 @@ static bool run_compare(struct swarm *swarm, const struct advice *advice)
 }
 
 /* Returns whether the operator keeps the replica of a node. The operator recognizes a corrupt value
- * if a comparison has shown it, and otherwise may keep it. */
+ * if a comparison has shown it, and keeps such a value only if the shard cannot commit
+ * otherwise. */
 static bool chooses_replica(struct swarm *swarm, uint32_t shard, const char *node_id)
 {
     const struct divergence *divergence = &swarm->shards[shard].divergence;
@@ -275,7 +278,8 @@ static bool chooses_replica(struct swarm *swarm, uint32_t shard, const char *nod
     if (machine == NULL) {
         return true;
     }
-    if ((divergence->seen_corrupt & machine_bit(machine)) != 0 && divergence->seen_correct != 0) {
+    if ((divergence->seen_corrupt & machine_bit(machine)) != 0 && divergence->seen_correct != 0 &&
+        !divergence->needs_leader) {
         return false;
     }
     if (divergence_affects(machine, shard)) {

@@ -173,6 +173,10 @@ void *swarm_call(struct swarm *swarm, enum gateway_op op, const ProtobufCMessage
            scenario_wait(scenario, SCENARIO_STEP_US)) {
     }
     void *response = call_unpack(call, response_type, &swarm->responses);
+    struct nk_bytes error =
+        call_result(call) == CALL_FAILED ? call_response(call) : nk_bytes_of_string("");
+    (void)snprintf(swarm->last_error, sizeof swarm->last_error, "%.*s", (int)error.size,
+                   (const char *)error.data);
     call_close(&call);
     return response;
 }

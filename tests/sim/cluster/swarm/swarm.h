@@ -262,6 +262,9 @@ struct divergence {
     machine_set seen_correct;
     machine_set seen_corrupt;
 
+    /* Set once the cluster has responded that only the leader's replica can be kept. */
+    bool needs_leader;
+
     /* Whether the victim itself has logged the mismatch. */
     bool victim_reported;
 
@@ -492,6 +495,9 @@ struct swarm {
 
     /* Holds the responses that swarm_call returns. It is reset between actions. */
     struct nk_arena responses;
+
+    /* The error message of the last swarm_call, or an empty string. */
+    char last_error[256];
 };
 
 static inline bool swarm_has(const struct swarm *swarm, enum swarm_feature feature)
