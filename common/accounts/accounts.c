@@ -6,8 +6,11 @@
 #include "common/service/audit.h"
 #include "common/service/mutex.h"
 
-#define BYTES       NK_RESOURCE_BYTES
-#define CONNECTIONS NK_RESOURCE_CONNECTIONS
+/* An upper bound on the memory of a connection during an ordinary TLS handshake. */
+#define HANDSHAKE_BYTES_MAX ((size_t)(512 * NK_KIB))
+
+#define BYTES               NK_RESOURCE_BYTES
+#define CONNECTIONS         NK_RESOURCE_CONNECTIONS
 
 struct group_key {
     nk_user_id user;
@@ -456,14 +459,16 @@ static size_t probation_limit(const struct nk_budget *budget, enum nk_resource r
 
 /* Returns the connection that has waited longest for its client, at the host on probation that has
  * the most connections. Memory does not rank hosts, because a handshake in progress holds more than
- * an idle socket. The exception is a host that holds half of the memory that probation can rely on,
- * because the calls of one connection could otherwise displace all other connections. */
+ * an idle socket. The exception is a host that holds more than any handshake needs, or half of the
+ * memory that probation can rely on, because a few connections could otherwise displace all
+ * others. */
 static struct nk_charge *first_to_reclaim_on_probation(struct nk_budget *budget,
                                                        enum nk_resource resource)
 {
     struct account_group *host = largest_child(&budget->probation, resource);
     struct account_group *busiest = largest_child(&budget->probation, CONNECTIONS);
-    if (busiest != NULL && host->held[resource] <= margin_of(budget, resource) / 2) {
+    if (busiest != NULL &&
+        host->held[resource] <= nk_min_size(margin_of(budget, resource) / 2, HANDSHAKE_BYTES_MAX)) {
         host = busiest;
         resource = CONNECTIONS;
     }

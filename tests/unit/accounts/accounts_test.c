@@ -360,6 +360,21 @@ Test(accounts, a_handshake_outlasts_the_idle_connections_of_many_hosts)
     cr_expect_not(is_reclaimed(probe));
 }
 
+Test(accounts, a_handshake_outlasts_the_large_connections_of_other_hosts)
+{
+    nk_budget_free(&budget);
+    budget = nk_budget_new(64 * NK_MIB, CONNECTIONS_MAX, NULL);
+    metrics = nk_budget_metrics(budget);
+    nk_reclaim_queue_init(&queue, budget, (struct nk_waker){count_wakeup, &reclaim_wakeups});
+    struct work *handshake = connect_on_probation(1, 128 * NK_KIB);
+
+    /* Each host holds half of a margin, and together they fill the budget. */
+    for (uint8_t host = 2; host < 2 + 2 * NK_BUDGET_MARGIN_DIVISOR; host++) {
+        (void)connect_on_probation(host, 64 * NK_MIB / NK_BUDGET_MARGIN_DIVISOR / 2);
+    }
+    cr_expect_not(is_reclaimed(handshake));
+}
+
 Test(accounts, probation_reclaims_the_silent_connection_of_the_host_with_the_most_connections)
 {
     (void)fill(connect_as(ALICE, 1), 10);
