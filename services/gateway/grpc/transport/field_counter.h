@@ -20,8 +20,7 @@ struct field_counter {
     /* The remaining fields are private. */
     unsigned remaining_strings;
 
-    /* While a name of two bytes is read, its length byte followed by its bytes so far, or else
-     * 0. */
+    /* The length byte and the bytes read so far of a two-byte name, or 0 for any other string. */
     uint32_t short_name;
 
     /* Whether an integer continues in the next byte, and the weight of that byte in the length of a
