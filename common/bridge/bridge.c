@@ -40,10 +40,14 @@
 /* The start of the HTTP/2 preface. RFC 9113, section 3.4, reserves this method. */
 #define HTTP2_METHOD        "PRI "
 
-/* A socket, whose descriptor is -1 while it is not open, and the data that it has not accepted. */
+/* A socket, whose descriptor is -1 while it is not open. */
 struct peer_socket {
     struct nk_poller_socket base;
+
+    /* The socket has not accepted the data from `unsent_offset` on. The buffer is empty if there is
+     * no such data. */
     struct nk_buf unsent;
+    size_t unsent_offset;
 };
 
 struct connection {
@@ -136,6 +140,17 @@ static bool is_blocked(const struct peer_socket *socket)
     return socket->unsent.size > 0;
 }
 
+static size_t unsent_bytes(const struct peer_socket *socket)
+{
+    return socket->unsent.size - socket->unsent_offset;
+}
+
+static void discard_unsent(struct peer_socket *socket)
+{
+    nk_buf_deinit(&socket->unsent);
+    socket->unsent_offset = 0;
+}
+
 static void set_socket_option(int fd, int level, int name, int value)
 {
     (void)setsockopt(fd, level, name, &value, sizeof value);
@@ -160,13 +175,22 @@ static size_t send_data(struct peer_socket *socket, struct nk_bytes bytes)
     return sent;
 }
 
-/* Sends buffered data, and returns the number of bytes sent. */
+/* Sends buffered data, and returns the number of bytes sent. The remaining data is moved to a
+ * smaller buffer once half has been sent, which keeps the total cost linear. */
 static size_t send_unsent(struct peer_socket *socket)
 {
-    struct nk_buf unsent = socket->unsent;
-    nk_buf_init(&socket->unsent);
-    size_t sent = send_data(socket, nk_buf_bytes(&unsent));
-    nk_buf_deinit(&unsent);
+    if (!is_blocked(socket)) {
+        return 0;
+    }
+    const uint8_t *data = socket->unsent.data + socket->unsent_offset;
+    size_t sent = write_socket(socket, nk_bytes_of(data, unsent_bytes(socket)));
+    socket->unsent_offset += sent;
+    if (unsent_bytes(socket) <= socket->unsent_offset) {
+        struct nk_buf remaining = {0};
+        nk_buf_append(&remaining, nk_bytes_of(data + sent, unsent_bytes(socket)));
+        discard_unsent(socket);
+        socket->unsent = remaining;
+    }
     return sent;
 }
 
@@ -189,7 +213,7 @@ static void close_socket(const struct nk_bridge *bridge, struct peer_socket *soc
         nk_poller_remove(bridge->options.poller, &socket->base);
         (void)close(socket->base.fd);
         socket->base.fd = -1;
-        nk_buf_deinit(&socket->unsent);
+        discard_unsent(socket);
     }
 }
 
@@ -212,6 +236,14 @@ static size_t blocked_bytes(const struct peer_socket *socket)
     return is_blocked(socket) ? socket->unsent.capacity + 2 * SOCKET_BUFFER_BYTES : 0;
 }
 
+/* Returns whether to read from the server. While the client is blocked, output is buffered only as
+ * long as it takes less memory here than it would keep allocated in the server. */
+static bool wants_output(const struct connection *connection)
+{
+    return !is_blocked(&connection->client) ||
+           unsent_bytes(&connection->client) < connection->base.blocked_bytes;
+}
+
 static size_t memory_of(const struct connection *connection)
 {
     return CONNECTION_BYTES + connection->bridge->options.protocol->connection_bytes +
@@ -219,7 +251,7 @@ static size_t memory_of(const struct connection *connection)
            connection->input.capacity + connection->queued_bytes +
            blocked_bytes(&connection->client) + blocked_bytes(&connection->server) +
            connection->base.bytes +
-           (is_blocked(&connection->client) ? connection->base.blocked_bytes : 0);
+           nk_min_size(connection->base.blocked_bytes, unsent_bytes(&connection->client));
 }
 
 static void update_charge(struct connection *connection)
@@ -296,7 +328,7 @@ static void request_events(struct connection *connection)
     }
     if (is_open(server)) {
         nk_poller_modify(poller, &server->base,
-                         (is_blocked(client) ? 0u : EPOLLIN) |
+                         (wants_output(connection) ? EPOLLIN : 0u) |
                              (is_blocked(server) ? EPOLLOUT : 0u));
     }
 }
@@ -305,7 +337,7 @@ static void request_events(struct connection *connection)
 static void end_input(struct connection *connection)
 {
     if (is_open(&connection->server) && !connection->has_ended) {
-        nk_buf_deinit(&connection->server.unsent);
+        discard_unsent(&connection->server);
         (void)shutdown(connection->server.base.fd, SHUT_WR);
         set_unread(connection, true);
     }
@@ -428,14 +460,13 @@ static void update_connection(struct connection *connection)
 
 /* ---- From the server to the client ---- */
 
-/* Reads the server's output while the client accepts it. After a hangup, reads all remaining
+/* Reads the server's output while it is wanted. After a hangup, reads all remaining
  * output, which the size of the pair limits, because the poller would keep reporting the hangup. */
 static void read_server(struct connection *connection, bool has_hung_up)
 {
     struct nk_bridge *bridge = connection->bridge;
     bridge->progress.output_count++;
-    for (int i = 0; has_hung_up || (i < OUTPUT_READS_MAX && !is_blocked(&connection->client));
-         i++) {
+    for (int i = 0; has_hung_up || (i < OUTPUT_READS_MAX && wants_output(connection)); i++) {
         struct nk_bytes bytes;
         enum nk_err err = read_socket(bridge, &connection->server, OUTPUT_READ_BYTES, &bytes);
         if (err == NK_UNAVAILABLE) {
@@ -883,6 +914,7 @@ void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
     NK_LIST_FOR_EACH (struct connection, connection, &bridge->open, link) {
         measure_queued_output(connection);
         update_charge(connection);
+        request_events(connection);
         enum nk_connection_need need =
             connection->is_attached ? connection->base.need : NK_CONNECTION_NEEDS_INPUT;
         if (is_blocked(&connection->client) || connection->is_flushing) {
@@ -935,7 +967,7 @@ const struct nk_bridge_progress *nk_bridge_progress(const struct nk_bridge *brid
 static bool is_unread(const struct connection *connection)
 {
     int queued_bytes = 0;
-    return !is_blocked(&connection->client) &&
+    return wants_output(connection) &&
            (connection->has_ended ||
             (ioctl(connection->server.base.fd, SIOCOUTQ, &queued_bytes) == 0 && queued_bytes > 0));
 }

@@ -7,7 +7,8 @@
  *
  * The bridge opens an account for each connection (accounts.h), charges the connection's buffers to
  * it, reports its stalls, and closes it when it is reclaimed. A direction is not read while its
- * destination cannot accept more data, so each connection buffers at most one read per direction.
+ * destination cannot accept more data, so each connection buffers at most one read per direction,
+ * unless buffering more output saves memory (see nk_connection.blocked_bytes).
  *
  * Unless noted otherwise, the functions and callbacks run on the thread of the poller, and times
  * are microseconds on the monotonic clock. */
@@ -57,8 +58,8 @@ struct nk_connection {
 
     /* The protocol may set the remaining fields at any time. The two sizes are the memory that the
      * server holds for the connection beyond the fixed cost and the charges of its requests. They
-     * take effect after the next callback or check. `blocked_bytes` counts only while the client is
-     * not accepting output. */
+     * take effect after the next callback or check. The server frees `blocked_bytes` when its
+     * output is read, so the bridge buffers up to that much output for a blocked client. */
     void *state;
     enum nk_connection_need need;
     size_t bytes;

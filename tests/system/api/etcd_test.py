@@ -3,10 +3,11 @@ responses, flow control, credentials, failures and shutdown."""
 
 import concurrent.futures
 import json
+import socket
 
 import grpc
 
-from support import clients, etcd, harness
+from support import clients, etcd, harness, http2
 from support.cluster import Cluster
 from support.etcd import prefix
 from support.keys import settings
@@ -210,6 +211,20 @@ class SmallBudget(harness.NodeTest):
         self.assertEqual(renewals.receive().TTL, 600)
         client.call("Put", key=b"end", lease=lease)
         self.assertTrue(watch.receive().events)
+
+    def test_a_client_may_send_a_whole_burst_before_it_reads(self):
+        connection = http2.Connection(self.node.rpc_address)
+        self.addCleanup(connection.close, reset=True)
+        connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+        renewal, put = http2.message(b"\x08\x01"), http2.message(b"\x0a\x01k")
+        connection.send(http2.call(1, "/etcdserverpb.Lease/LeaseKeepAlive", renewal, end=False))
+        connection.read_messages(1, 1)
+        connection.socket.settimeout(harness.TIMEOUT_S)
+        connection.socket.sendall(http2.for_streams(
+            100_000, lambda stream: http2.call(stream + 2, "/etcdserverpb.KV/Put", put)))
+        connection.socket.setblocking(False)
+        connection.send(http2.frame(http2.DATA, 0, 1, renewal))
+        connection.read_messages(1, 2)
 
 
 class Credentials(UsersTest, clients.Assertions):

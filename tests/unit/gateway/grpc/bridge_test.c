@@ -96,6 +96,38 @@ Test(bridge, each_direction_stops_and_resumes_without_losing_data)
     cr_expect(rig_verify(&rig, &connection));
 }
 
+Test(bridge, a_blocked_client_pays_for_the_responses_to_rejected_calls_and_not_for_their_streams)
+{
+    connect_client(false);
+    (void)fill_socket(&connection.server);
+    size_t used_bytes = budget_used_bytes(rig.budget);
+    for (uint32_t stream = 1; stream < 4000; stream += 2) {
+        uint8_t request[] = HEADERS;
+        request[7] = (uint8_t)(stream >> 8);
+        request[8] = (uint8_t)stream;
+        const uint8_t rejection[] = {0, 0, 0, 1, 5, 0, 0, request[7], request[8]};
+        cr_assert_gt(rig_send(&connection.client, nk_bytes_of(request, sizeof request - 1)), 0);
+        receive_all(&connection.server);
+        (void)rig_send(&connection.server, nk_bytes_of(rejection, sizeof rejection));
+    }
+    cr_expect_not(connection.server.has_eof);
+    cr_expect_lt(budget_used_bytes(rig.budget), used_bytes + NK_MIB);
+    receive_all(&connection.client);
+    cr_expect(rig_verify(&rig, &connection));
+}
+
+Test(bridge, a_blocked_client_pays_for_the_responses_of_canceled_calls)
+{
+    connect_client(false);
+    (void)fill_socket(&connection.server);
+    size_t used_bytes = budget_used_bytes(rig.budget);
+    size_t position = 0;
+    http2_connection_add_canceled(nk_map_next(&rig.connections.by_id, &position)->value, NK_MIB);
+    rig_advance(&rig, NK_BRIDGE_CHECK_US);
+    (void)fill_socket(&connection.server);
+    cr_expect_gt(budget_used_bytes(rig.budget), used_bytes + NK_MIB);
+}
+
 Test(bridge, a_slow_client_receives_the_output_of_a_closed_server)
 {
     connect_client(true);
