@@ -131,6 +131,34 @@ static struct peer *peer_of(struct gossip_peers *peers, const struct swim_member
     return peer;
 }
 
+/* Requests a snapshot from each peer that lists a process as alive, after its supposed owner has
+ * dropped it or failed. A late update from that owner may have overwritten the record of the new
+ * owner. */
+static void refetch_from_other_owners(void *ctx, const struct nk_cluster_member *member)
+{
+    struct gossip_peers *peers = ctx;
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&peers->peers, &position)) != NULL) {
+        struct peer *peer = entry->value;
+        const struct nk_cluster_member *listed =
+            peer->cluster != NULL ? nk_cluster_member(peer->cluster, member->node_id, member->role)
+                                  : NULL;
+        peer->has_conflict |= listed != NULL && listed->state != NK_MEMBER_FAILED;
+    }
+}
+
+static void refetch_processes_of(struct gossip_peers *peers, const struct peer *owner)
+{
+    size_t position = 0;
+    const struct gossip_registration *each;
+    while ((each = gossip_process_table_next(&peers->processes->table, &position)) != NULL) {
+        if (strcmp(each->owner, owner->node_id) == 0) {
+            refetch_from_other_owners(peers, &each->member);
+        }
+    }
+}
+
 void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *member,
                           uint64_t now_us)
 {
@@ -150,6 +178,9 @@ void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *
         close_link(peers, peer);
     }
     gossip_processes_owner_changed(peers->processes, peer->node_id, peer->state, now_us);
+    if (peer->state == NK_MEMBER_FAILED) {
+        refetch_processes_of(peers, peer);
+    }
     if (member->state == SWIM_STATE_REMOVED) {
         (void)nk_map_remove(&peers->peers, nk_bytes_of_string(peer->node_id));
         nk_free(peer);
@@ -276,22 +307,6 @@ static void import_member(struct gossip_peers *peers, struct peer *peer,
     }
     if (!gossip_processes_learn(peers->processes, peer->node_id, &member, now_us)) {
         peer->has_conflict |= member.state != NK_MEMBER_FAILED;
-    }
-}
-
-/* Requests a snapshot from each peer that lists a process as alive, after its supposed owner has
- * dropped it. A late update from that owner may have overwritten the record of the new owner. */
-static void refetch_from_other_owners(void *ctx, const struct nk_cluster_member *member)
-{
-    struct gossip_peers *peers = ctx;
-    size_t position = 0;
-    struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&peers->peers, &position)) != NULL) {
-        struct peer *peer = entry->value;
-        const struct nk_cluster_member *listed =
-            peer->cluster != NULL ? nk_cluster_member(peer->cluster, member->node_id, member->role)
-                                  : NULL;
-        peer->has_conflict |= listed != NULL && listed->state != NK_MEMBER_FAILED;
     }
 }
 

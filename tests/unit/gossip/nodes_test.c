@@ -525,7 +525,7 @@ Test(gossip_nodes, process_can_register_with_another_node)
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, late_update_from_the_previous_owner_does_not_fail_a_process)
+static void check_late_update(bool previous_owner_fails)
 {
     struct cluster *cluster = open_cluster();
     struct node *previous = &cluster->nodes[0];
@@ -547,9 +547,20 @@ Test(gossip_nodes, late_update_from_the_previous_owner_does_not_fail_a_process)
     }
     fake_env_clear_sent(&previous->fake);
     previous->registers_with_next_node = true;
+    cluster->partitioned = previous_owner_fails;
     advance(cluster, 10000);
     cr_expect_eq(state_in(&cluster->nodes[2], "n1"), NK_MEMBER_ALIVE);
     close_cluster(cluster);
+}
+
+Test(gossip_nodes, late_update_from_the_previous_owner_does_not_fail_a_process)
+{
+    check_late_update(false);
+}
+
+Test(gossip_nodes, late_update_from_an_owner_that_then_fails_does_not_fail_a_process)
+{
+    check_late_update(true);
 }
 
 Test(gossip_nodes, restarted_gossip_resumes_replication)
