@@ -120,12 +120,9 @@ static bool lacks_space(const struct disk *disk, uint64_t bytes)
 
 bool disk_needs_pinned_space(const struct disk *disk)
 {
-    /* A compaction that drops records adds to the headroom as well as to the pinned files. */
+    /* Files that have become obsolete since the measurement are not part of the headroom yet. */
     const struct disk_usage *usage = &disk->usage;
-    uint64_t dropped_bytes =
-        saturating_subtract(disk->table_bytes, usage->data_bytes - usage->flush_bytes);
-    uint64_t bytes =
-        saturating_subtract(usage->pinned_bytes, dropped_bytes) + usage->reserved_bytes;
+    uint64_t bytes = nk_min_u64(usage->pinned_bytes, disk->pinned_bytes) + usage->reserved_bytes;
     return disk->full || (disk->total_bytes > 0 && lacks_space(disk, bytes));
 }
 
@@ -150,7 +147,6 @@ static bool track_reclaiming(struct disk *disk)
     bool is_repairing =
         disk->usage.repair_bytes > 0 && disk->usage.fetched_bytes > disk->fetched_bytes;
     bool has_progressed = (track_data_size(disk) || is_repairing) && !disk->below_reserve;
-    disk->table_bytes = disk->usage.data_bytes - disk->usage.flush_bytes;
     disk->fetched_bytes = disk->usage.fetched_bytes;
     if (!lacks_space(disk, disk->usage.pinned_bytes + disk->usage.repair_bytes)) {
         disk->reclaim_deadline_us = 0;
@@ -192,6 +188,7 @@ static void apply_space_measurement(struct disk *disk)
         disk->below_reserve ? usage->obsolete_bytes : disk->obsolete_peak_bytes;
     disk->headroom_bytes = (int64_t)(nk_min_u64(disk->free_bytes, INT64_MAX / 2) + obsolete_bytes) -
                            (int64_t)disk->reserve_bytes;
+    disk->pinned_bytes = usage->pinned_bytes;
 
     /* Pinned files do not concern the engine, because more compactions would only add to them. */
     uint64_t spare_bytes =

@@ -105,9 +105,9 @@ struct disk {
     uint64_t obsolete_peak_bytes;
 
     /* The space that would have been free above the reserve without the obsolete files, and the
-     * sizes of the tables and of the unfinished snapshots, at the last measurement. */
+     * sizes of the pinned files and of the unfinished snapshots, at the last measurement. */
     int64_t headroom_bytes;
-    uint64_t table_bytes;
+    uint64_t pinned_bytes;
     uint64_t fetched_bytes;
 
     /* The space that was used neither by replicas and unfinished snapshots nor by obsolete files
@@ -187,7 +187,8 @@ static inline bool disk_is_reclaiming(const struct disk *disk)
 enum disk_state disk_state(const struct disk *disk);
 
 /* Returns whether background work must release the files that it pins, because puts or copies
- * need their space. Changes of the usage take effect without a measurement. */
+ * need their space. Newly pinned files count from the next measurement on, but released files and
+ * reservations take effect immediately. */
 bool disk_needs_pinned_space(const struct disk *disk);
 
 /* Returns the size of the data at which the disk is full, or INT64_MAX if the disk has not been

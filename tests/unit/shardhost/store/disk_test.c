@@ -261,6 +261,31 @@ Test(shardhost_disk, a_disk_is_not_full_while_flushes_are_about_to_free_space)
     test_host_close(&node);
 }
 
+Test(shardhost_disk, pinned_files_yield_only_after_a_measurement_that_includes_them)
+{
+    struct test_host node;
+    open_small_disk(&node, 16 * NK_MIB);
+    struct disk *disk = &((struct host *)node.role)->disk;
+    sim_fs_limit_space(node.fake.fs, sim_fs_used_bytes(node.fake.fs) + 20 * NK_MIB);
+    sim_fs_set_foreign_bytes(node.fake.fs, 100 * NK_MIB);
+    disk_measure_space(disk);
+
+    /* A flush makes the log obsolete, and a backup pins it. The free space does not change. */
+    disk_set_usage(disk,
+                   &(struct disk_usage){.obsolete_bytes = 8 * NK_MIB, .pinned_bytes = 8 * NK_MIB});
+    cr_expect_not(disk_needs_pinned_space(disk));
+    disk_measure_space(disk);
+    cr_expect_not(disk_needs_pinned_space(disk));
+
+    sim_fs_limit_space(node.fake.fs, sim_fs_used_bytes(node.fake.fs) + 14 * NK_MIB);
+    disk_measure_space(disk);
+    cr_expect(disk_needs_pinned_space(disk));
+    disk_set_usage(disk,
+                   &(struct disk_usage){.obsolete_bytes = 8 * NK_MIB, .pinned_bytes = NK_MIB});
+    cr_expect_not(disk_needs_pinned_space(disk));
+    test_host_close(&node);
+}
+
 Test(shardhost_disk, files_that_are_deleted_during_a_measurement_do_not_make_the_disk_full)
 {
     struct test_host node;
