@@ -313,10 +313,14 @@ static void discard_handover(struct replica *replica)
 }
 
 /* Returns whether only the replica's current table can have acknowledged renewals since the times
- * of its handover were collected. */
+ * of its handover were collected. The terms in between do not matter if their leaders committed no
+ * entry, because such a leader has no table. The replica must lead, or must have just resigned. */
 static bool is_from_predecessor(const struct replica *replica)
 {
-    return replica->term == replica->leases.handover->term + 1 &&
+    struct raft_status status;
+    raft_get_status_without_lease(replica->raft, &status);
+    raft_term term = replica->leases.handover->term;
+    return status.previous_term <= term && term < replica->term &&
            replica->term != replica->leases.discarded_term;
 }
 

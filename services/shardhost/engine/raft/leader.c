@@ -36,6 +36,7 @@ void raft_become_leader(struct raft_node *node)
     node->collecting_pre_votes = false;
     node->campaign_ms = UINT64_MAX;
     node->following = (struct raft_follower_state){0};
+    node->previous_term = raft_log_last_term(&node->log);
     raft_set_snapshot(node, NULL);
     struct raft_leader_state *leading = &node->leading;
     leading->first = raft_log_last(&node->log) + 1;

@@ -108,6 +108,7 @@ void raft_get_status_without_lease(const struct raft_node *node, struct raft_sta
         .commit = node->log.commit,
         .applied = node->log.applied,
         .recovered = node->recovered,
+        .previous_term = node->previous_term,
         .established = raft_established(node),
         .transferring = leads && node->leading.successor != 0,
         .unapplied_bytes = node->log.unapplied_bytes,

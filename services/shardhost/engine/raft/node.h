@@ -118,6 +118,9 @@ struct raft_node {
     /* The last entry when the replica was opened. */
     raft_index recovered;
 
+    /* The term of the last entry when the replica was last elected. It outlasts a resignation. */
+    raft_term previous_term;
+
     /* Set if the state machine is corrupt. It must be replaced by a snapshot that ends at or
      * after `snapshot_min_index`. */
     bool corrupt;

@@ -466,6 +466,57 @@ Test(shardhost_leases, the_times_reach_a_follower_that_is_elected_instead_of_the
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_leases, the_times_outlast_a_term_without_a_leader)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    (void)send_write(&cluster.hosts[0], test_write_grant(1, 10));
+    test_cluster_run(&cluster, 8000);
+    raft_term term = replica_of(&cluster.hosts[0])->term;
+
+    /* The successor requests votes, but cannot persist its own. */
+    cluster.disk_stalled[1] = true;
+    transfer(&cluster, 0, 1);
+    test_cluster_run(&cluster, 10);
+    replica_campaign(replica_of(&cluster.hosts[2]));
+    test_cluster_run(&cluster, 100);
+    cr_assert_eq(test_cluster_leader(&cluster, 0), 2);
+    cr_assert_eq(replica_of(&cluster.hosts[2])->term, term + 2);
+    cr_expect_lt(read_leader(&cluster, test_read_lease(1))->lease->remaining_ms, 2100);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leases, the_times_do_not_undo_a_renewal_by_a_later_leader)
+{
+    for (size_t resigns_at_once = 0; resigns_at_once < 2; resigns_at_once++) {
+        struct test_cluster cluster;
+        test_cluster_open(&cluster);
+        (void)send_write(&cluster.hosts[0], test_write_grant(1, 10));
+        test_cluster_run(&cluster, 8000);
+        transfer(&cluster, 0, 1);
+        test_cluster_run(&cluster, 50);
+        uint64_t renewal = send_write(&cluster.hosts[1], RENEW(1));
+        test_cluster_run(&cluster, 50);
+        cr_assert_eq(test_host_err(&cluster.hosts[1], renewal), NK_OK);
+
+        /* A leader that resigns without a successor hands over nothing. */
+        const struct raft_event resign = {.type = RAFT_EVENT_RESIGN};
+        cr_assert_eq(replica_step(replica_of(&cluster.hosts[1]), &resign, NULL), NK_OK);
+        test_cluster_run(&cluster, 1);
+        replica_campaign(replica_of(&cluster.hosts[2]));
+        while (!replica_of(&cluster.hosts[2])->is_leader) {
+            test_cluster_run(&cluster, 1);
+        }
+        if (resigns_at_once) {
+            transfer(&cluster, 2, 0);
+        }
+        test_cluster_run(&cluster, 100);
+        cr_assert_eq(test_cluster_leader(&cluster, 0), resigns_at_once ? 0 : 2);
+        cr_expect_gt(read_leader(&cluster, test_read_lease(1))->lease->remaining_ms, 9000);
+        test_cluster_close(&cluster);
+    }
+}
+
 Test(shardhost_leases, a_leader_that_resigns_at_once_passes_the_times_on)
 {
     struct test_cluster cluster;
