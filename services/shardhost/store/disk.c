@@ -121,8 +121,7 @@ static bool lacks_space(const struct disk *disk, uint64_t bytes)
 bool disk_needs_pinned_space(const struct disk *disk)
 {
     /* Files that have become obsolete since the measurement are not part of the headroom yet. */
-    const struct disk_usage *usage = &disk->usage;
-    uint64_t bytes = nk_min_u64(usage->pinned_bytes, disk->pinned_bytes) + usage->reserved_bytes;
+    uint64_t bytes = disk->pinned_bytes + disk->usage.reserved_bytes;
     return disk->full || (disk->total_bytes > 0 && lacks_space(disk, bytes));
 }
 
@@ -327,6 +326,8 @@ void disk_count_full_tree(struct disk *disk, bool full)
 void disk_set_usage(struct disk *disk, const struct disk_usage *usage)
 {
     NK_ASSERT(usage->flush_bytes <= usage->data_bytes);
+    uint64_t released_bytes = saturating_subtract(disk->usage.pinned_bytes, usage->pinned_bytes);
+    disk->pinned_bytes = saturating_subtract(disk->pinned_bytes, released_bytes);
     disk->usage = *usage;
     disk->obsolete_peak_bytes =
         nk_max_u64(disk->space_job_running ? disk->obsolete_peak_bytes : 0, usage->obsolete_bytes);

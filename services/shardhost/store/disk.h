@@ -105,10 +105,12 @@ struct disk {
     uint64_t obsolete_peak_bytes;
 
     /* The space that would have been free above the reserve without the obsolete files, and the
-     * sizes of the pinned files and of the unfinished snapshots, at the last measurement. */
+     * size of the unfinished snapshots, at the last measurement. */
     int64_t headroom_bytes;
-    uint64_t pinned_bytes;
     uint64_t fetched_bytes;
+
+    /* The size of the files that were pinned at the last measurement and have not been released. */
+    uint64_t pinned_bytes;
 
     /* The space that was used neither by replicas and unfinished snapshots nor by obsolete files
      * at the last measurement. It includes the files of other programs. */

@@ -280,8 +280,12 @@ Test(shardhost_disk, pinned_files_yield_only_after_a_measurement_that_includes_t
     sim_fs_limit_space(node.fake.fs, sim_fs_used_bytes(node.fake.fs) + 14 * NK_MIB);
     disk_measure_space(disk);
     cr_expect(disk_needs_pinned_space(disk));
+
+    /* Another holder pins as much as the first one then releases. */
+    disk_set_usage(
+        disk, &(struct disk_usage){.obsolete_bytes = 16 * NK_MIB, .pinned_bytes = 16 * NK_MIB});
     disk_set_usage(disk,
-                   &(struct disk_usage){.obsolete_bytes = 8 * NK_MIB, .pinned_bytes = NK_MIB});
+                   &(struct disk_usage){.obsolete_bytes = 16 * NK_MIB, .pinned_bytes = 8 * NK_MIB});
     cr_expect_not(disk_needs_pinned_space(disk));
     test_host_close(&node);
 }
