@@ -313,8 +313,8 @@ static void discard_handover(struct replica *replica)
 }
 
 /* Returns whether only the replica's current table can have acknowledged renewals since the times
- * of its handover were collected. The terms in between do not matter if their leaders committed no
- * entry, because such a leader has no table. The replica must lead, or must have just resigned. */
+ * of its handover were collected. A leader of an intervening term that committed no entry had no
+ * table. The replica must lead, or must have just resigned. */
 static bool is_from_predecessor(const struct replica *replica)
 {
     struct raft_status status;
@@ -336,7 +336,8 @@ static void apply_handover(struct replica *replica)
         return;
     }
     bool is_valid = table != NULL && is_from_predecessor(replica) &&
-                    replica_time_ms(replica) <= handover->available_ms + OUTAGE_US / NK_US_PER_MS;
+                    log_clock_undelayed_ms(&replica->clock, now_us) <=
+                        handover->available_ms + OUTAGE_US / NK_US_PER_MS;
     const struct handed_lease *handed = (const struct handed_lease *)handover->leases.data;
     struct lease_keyspace *keyspace = NULL;
     for (size_t i = 0; is_valid && i < handover->leases.size / sizeof *handed; i++) {

@@ -14,6 +14,9 @@
  * a restart or failover. */
 #define STAMP_ERROR_MS_MAX ((uint64_t)1000)
 
+/* The rates of two monotonic clocks differ by less than this fraction. */
+#define DRIFT_DIVISOR      8
+
 struct log_time_report {
     raft_id from;
     struct running_log_time time;
@@ -131,6 +134,22 @@ struct log_time log_clock_report(const struct log_clock *clock, uint64_t now_us)
 uint64_t log_clock_now_ms(const struct log_clock *clock, uint64_t now_us)
 {
     return nk_max_u64(log_clock_synced(clock, now_us).log_ms, clock->applied.log_ms);
+}
+
+/* Continues the time that the last append has replaced. That time advances more slowly than any
+ * leader's clock, because drift would otherwise accumulate. */
+static uint64_t undelayed_time_us(const struct log_clock *clock, uint64_t now_us)
+{
+    uint64_t elapsed_us = now_us - clock->followed_us;
+    uint64_t replaced_us = clock->undelayed_us == 0
+                               ? 0
+                               : clock->undelayed_us + elapsed_us - elapsed_us / DRIFT_DIVISOR;
+    return nk_max_u64(replaced_us, log_clock_now_ms(clock, now_us) * NK_US_PER_MS);
+}
+
+uint64_t log_clock_undelayed_ms(const struct log_clock *clock, uint64_t now_us)
+{
+    return undelayed_time_us(clock, now_us) / NK_US_PER_MS;
 }
 
 /* ---- Estimates and reports ---- */
@@ -252,6 +271,8 @@ void log_clock_lead(struct log_clock *clock, const struct raft_configuration *me
 void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t now_us)
 {
     if (time.term == clock->terms[0]) {
+        clock->undelayed_us = undelayed_time_us(clock, now_us);
+        clock->followed_us = now_us;
         set_synced(clock, time.log_ms, now_us);
         discard_reports(clock);
     }

@@ -51,6 +51,11 @@ struct log_clock {
      * leader. */
     struct running_log_time synced;
 
+    /* The result of log_clock_undelayed_ms in microseconds when `synced` was last received, and the
+     * monotonic time of that moment. */
+    uint64_t undelayed_us;
+    uint64_t followed_us;
+
     /* The log time that was estimated from the wall clock when the process started. */
     struct running_log_time estimate;
 
@@ -117,6 +122,10 @@ static inline struct kv_time log_clock_last_stamp(const struct log_clock *clock)
 /* Returns the current log time. If the replica is not synchronized with a leader's clock, returns
  * the last applied timestamp. */
 uint64_t log_clock_now_ms(const struct log_clock *clock, uint64_t now_us);
+
+/* Returns the current log time as if no delayed append had set the clock back. Use it to detect
+ * outages, but not to expire anything, because it can be ahead of the leader's time. */
+uint64_t log_clock_undelayed_ms(const struct log_clock *clock, uint64_t now_us);
 
 /* Returns the log time at which a recovery restarts the group from this replica, without a majority
  * that could confirm it. If the replica has only an estimate, the result is `excess_ms` lower than

@@ -118,7 +118,8 @@ struct raft_node {
     /* The last entry when the replica was opened. */
     raft_index recovered;
 
-    /* The term of the last entry when the replica was last elected. It outlasts a resignation. */
+    /* The term of the last entry when the replica was last elected. Unlike `leading`, it is not
+     * reset when the leader resigns. */
     raft_term previous_term;
 
     /* Set if the state machine is corrupt. It must be replaced by a snapshot that ends at or

@@ -386,8 +386,8 @@ struct raft_status {
     /* The last entry when the replica was opened. A leader may have replaced it since. */
     raft_index recovered;
 
-    /* The term of the last entry when this replica was last elected. No leader of a term between
-     * that term and the election has committed an entry (Leader Completeness, dissertation section
+    /* The term of the last entry when this replica was last elected. No entry was committed in any
+     * term between this term and that of the election (Leader Completeness, dissertation section
      * 3.6). */
     raft_term previous_term;
 

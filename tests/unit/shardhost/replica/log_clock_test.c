@@ -233,3 +233,26 @@ Test(log_clock, reports_without_a_term_do_not_override_a_running_clock)
     cr_expect_eq(elect(&clock, 3, 11, 5), 5000);
     log_clock_deinit(&clock);
 }
+
+Test(log_clock, a_delayed_append_sets_back_the_time_but_not_the_undelayed_time)
+{
+    struct log_clock clock;
+    start_replica(&clock);
+    log_clock_follow(&clock, (struct log_time){HOUR_MS, 4}, 0);
+    log_clock_follow(&clock, (struct log_time){HOUR_MS, 4}, 5 * NK_US_PER_SEC);
+    cr_expect_eq(log_clock_now_ms(&clock, 5 * NK_US_PER_SEC), HOUR_MS);
+    cr_expect_eq(log_clock_undelayed_ms(&clock, 5 * NK_US_PER_SEC), HOUR_MS + 5000);
+    log_clock_deinit(&clock);
+}
+
+Test(log_clock, the_undelayed_time_does_not_drift_away_from_a_slow_leader)
+{
+    struct log_clock clock;
+    start_replica(&clock);
+    for (uint64_t second = 0; second < 1000; second++) {
+        uint64_t log_ms = HOUR_MS + second * 900;
+        log_clock_follow(&clock, (struct log_time){log_ms, 4}, second * NK_US_PER_SEC);
+        cr_assert_leq(log_clock_undelayed_ms(&clock, second * NK_US_PER_SEC), log_ms + 100);
+    }
+    log_clock_deinit(&clock);
+}
