@@ -251,6 +251,7 @@ static size_t memory_of(const struct connection *connection)
            connection->input.capacity + connection->queued_bytes +
            blocked_bytes(&connection->client) + blocked_bytes(&connection->server) +
            connection->base.bytes +
+           (is_blocked(&connection->client) ? connection->base.output_bytes : 0) +
            nk_min_size(connection->base.blocked_bytes, unsent_bytes(&connection->client));
 }
 

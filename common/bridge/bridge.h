@@ -56,14 +56,20 @@ struct nk_connection {
     /* Whether the client has connected to the port of the other protocol. */
     bool is_transferred;
 
-    /* The protocol may set the remaining fields at any time. The two sizes are the memory that the
+    /* The protocol may set the remaining fields at any time. The sizes are the memory that the
      * server holds for the connection beyond the fixed cost and the charges of its requests. They
-     * take effect after the next callback or check. The server frees `blocked_bytes` when its
-     * output is read, so the bridge buffers up to that much output for a blocked client. */
+     * take effect after the next callback or check. */
     void *state;
     enum nk_connection_need need;
     size_t bytes;
+
+    /* The server frees this memory as its output is read, so the bridge buffers up to that much
+     * output for a blocked client. */
     size_t blocked_bytes;
+
+    /* The output that the server has prepared. Buffering it in the bridge would only duplicate it.
+     * It is charged only while the client is not accepting output. */
+    size_t output_bytes;
 };
 
 struct nk_bridge_protocol {

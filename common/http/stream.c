@@ -85,7 +85,7 @@ static ssize_t read_body(void *ctx, uint64_t position, char *out, size_t capacit
     if (stream->chunk.size == 0 && !stream->is_complete) {
         (void)atomic_exchange(&stream->state, STREAM_READING);
         stream->is_complete = !stream->source.read(stream->source.ctx, &stream->chunk);
-        link->client->blocked_bytes = stream->chunk.capacity;
+        link->client->output_bytes = stream->chunk.capacity;
     }
     if (stream->chunk.size > 0) {
         size_t size = nk_min_size(stream->chunk.size - stream->offset, capacity);
