@@ -384,13 +384,17 @@ class ResourceLimits(SecuredClusterTest):
     def test_resetting_calls_without_reading_uses_bounded_memory(self):
         """While the responses are blocked, other connections must still be served."""
         sock = self.connect_http2(small_buffer=True)
+        sock.sendall(h2.set_window(h2.WINDOW_BYTES_MAX))
         client_port = sock.getsockname()[1]
         streams = itertools.count(1, 2)
+        # The put is rejected with a short response. The other call returns a file descriptor of
+        # several KiB.
+        calls = itertools.cycle(((h2.PUT, h2.message(h2.VALID_PUT)),
+                                 (h2.REFLECTION, h2.message(b"\x22\x0cnorikv.v1.Kv"))))
 
         def call_and_reset():
             batch = [*itertools.islice(streams, 400)]
-            sock.sendall(b"".join(h2.call(stream, h2.PUT, h2.message(h2.VALID_PUT))
-                                  for stream in batch))
+            sock.sendall(b"".join(h2.call(stream, *next(calls)) for stream in batch))
             # Send at most 8,000 resets per second, which is about half of FRAMES_WASTE_MAX.
             time.sleep(0.05)
             sock.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
@@ -405,7 +409,7 @@ class ResourceLimits(SecuredClusterTest):
                               + h2.frame(h2.PING, 0, 0, b"12345678"))
                 return any(b"12345678" in data for data in iter(lambda: other.recv(999), b""))
         # These calls take about half of the budget.
-        for _ in range(5):
+        for _ in range(25):
             call_and_reset()
         with concurrent.futures.ThreadPoolExecutor(40) as pool:
             self.assertTrue(all(pool.map(responds_to_ping, range(400))))
@@ -413,6 +417,8 @@ class ResourceLimits(SecuredClusterTest):
             for _ in range(150):
                 call_and_reset()
         self.expect_audit_event(PROBATION_FULL)
+        if not harness.SANITIZED:
+            self.assertLess(memory_mib(self.node)["gateway"], 256)
 
     def test_partial_handshake_uses_no_cpu(self):
         def seconds():
