@@ -1,4 +1,4 @@
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 3.25...4.4)
 project(norikv VERSION 0.12.0 LANGUAGES C)
 
 option(NK_INVARIANTS "check expensive invariants (NK_INVARIANT)" OFF)
@@ -8,7 +8,7 @@ option(NK_REQUIRE_TESTS "treat the dependencies of the tests as required" OFF)
 option(NK_COVERAGE "record line coverage; requires Clang" OFF)
 set(NK_SANITIZE "" CACHE STRING "value of -fsanitize=, empty for none")
 
-set(CMAKE_C_STANDARD 11)
+set(CMAKE_C_STANDARD 23)
 set(CMAKE_C_STANDARD_REQUIRED ON)
 set(CMAKE_C_EXTENSIONS ON)
 set(CMAKE_C_FLAGS_RELEASE "-O2 -g")

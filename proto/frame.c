@@ -203,10 +203,8 @@ static void *arena_allocate(void *arena, size_t size)
     return nk_arena_try(arena, size);
 }
 
-static void arena_free(void *arena, void *memory)
+static void arena_free(void *, void *)
 {
-    (void)arena;
-    (void)memory;
 }
 
 ProtobufCMessage *nk_unpack(const ProtobufCMessageDescriptor *type, struct nk_bytes bytes,

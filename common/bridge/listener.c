@@ -14,9 +14,8 @@
 #define ACCEPTS_PER_EVENT 64
 #define ACCEPTS_DIVISOR   8
 
-static void accept_connections(struct nk_poller_socket *socket, uint32_t events)
+static void accept_connections(struct nk_poller_socket *socket, uint32_t)
 {
-    (void)events;
     struct nk_listener *listener =
         NK_CONTAINER_OF(socket, struct nk_listener_socket, base)->listener;
     for (size_t i = 0; i < listener->accepts_per_event; i++) {

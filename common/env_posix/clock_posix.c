@@ -10,18 +10,16 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-static uint64_t mono_us(void *ctx)
+static uint64_t mono_us(void *)
 {
-    (void)ctx;
     struct timespec now;
     int failed = clock_gettime(CLOCK_BOOTTIME, &now);
     NK_ASSERT(failed == 0);
     return (uint64_t)now.tv_sec * NK_US_PER_SEC + (uint64_t)now.tv_nsec / 1000;
 }
 
-static uint64_t wall_ms(void *ctx)
+static uint64_t wall_ms(void *)
 {
-    (void)ctx;
     struct timespec now;
     int failed = clock_gettime(CLOCK_REALTIME, &now);
     NK_ASSERT(failed == 0);

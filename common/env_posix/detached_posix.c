@@ -36,9 +36,8 @@ static void *run_detached_call(void *argument)
     return NULL;
 }
 
-static enum nk_err start_detached_call(void *ctx, struct nk_detached_call *call)
+static enum nk_err start_detached_call(void *, struct nk_detached_call *call)
 {
-    (void)ctx;
     pthread_t thread;
     atomic_fetch_add(&running_count, 1);
     if (pthread_create(&thread, NULL, run_detached_call, call) != 0) {
@@ -49,16 +48,14 @@ static enum nk_err start_detached_call(void *ctx, struct nk_detached_call *call)
     return NK_OK;
 }
 
-static void wait_for_detached_call(void *ctx, struct nk_detached_call *call, uint64_t timeout_us)
+static void wait_for_detached_call(void *, struct nk_detached_call *call, uint64_t timeout_us)
 {
-    (void)ctx;
     struct timespec timeout = to_timespec(timeout_us);
     (void)syscall(SYS_futex, &call->finished, FUTEX_WAIT_PRIVATE, 0, &timeout, NULL, 0);
 }
 
-static void pause_thread(void *ctx, uint64_t duration_us)
+static void pause_thread(void *, uint64_t duration_us)
 {
-    (void)ctx;
     struct timespec duration = to_timespec(duration_us);
     (void)nanosleep(&duration, NULL);
 }

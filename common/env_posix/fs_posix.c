@@ -227,9 +227,8 @@ static enum nk_err fs_pread(void *ctx, struct nk_file *file, uint64_t offset, vo
     return NK_OK;
 }
 
-static void fs_prefetch(void *ctx, struct nk_file *file, uint64_t offset, size_t size)
+static void fs_prefetch(void *, struct nk_file *file, uint64_t offset, size_t size)
 {
-    (void)ctx;
     (void)posix_fadvise(file->fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
 }
 
@@ -411,9 +410,8 @@ static enum nk_err fs_space(void *ctx, uint64_t *out_free, uint64_t *out_total)
     return NK_OK;
 }
 
-static enum nk_err fs_last_error(void *ctx, struct nk_text *out_text)
+static enum nk_err fs_last_error(void *, struct nk_text *out_text)
 {
-    (void)ctx;
     char memory[128];
     nk_text_add(out_text, last_errno == NOT_REGULAR
                               ? "not a regular file"

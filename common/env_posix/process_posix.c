@@ -235,9 +235,8 @@ static size_t read_largest_mtu(void)
 
 static _Atomic size_t largest_mtu;
 
-static void refresh_largest_mtu(struct nk_detached_call *call)
+static void refresh_largest_mtu(struct nk_detached_call *)
 {
-    (void)call;
     atomic_store(&largest_mtu, read_largest_mtu());
 }
 

@@ -28,10 +28,9 @@ struct header_search {
     struct nk_buf *joined;
 };
 
-static enum MHD_Result match_header(void *ctx, enum MHD_ValueKind kind, const char *name,
+static enum MHD_Result match_header(void *ctx, enum MHD_ValueKind, const char *name,
                                     const char *value)
 {
-    (void)kind;
     struct header_search *search = ctx;
     if (strcasecmp(name, search->name) == 0) {
         search->first = search->count == 0 ? value : search->first;

@@ -362,9 +362,8 @@ static void *run_http_thread(void *ctx)
 
 /* ---- Connections (HTTP thread) ---- */
 
-static void handle_end_of_input(struct nk_poller_socket *socket, uint32_t events)
+static void handle_end_of_input(struct nk_poller_socket *socket, uint32_t)
 {
-    (void)events;
     struct link *link = NK_CONTAINER_OF(socket, struct link, socket);
     link->has_ended = true;
     nk_list_append(&link->http->ended, &link->node);
@@ -449,9 +448,8 @@ static struct link *link_of(struct MHD_Connection *connection)
 }
 
 /* Saves the raw target before libmicrohttpd parses it. */
-static void *save_raw_target(void *ctx, const char *target, struct MHD_Connection *connection)
+static void *save_raw_target(void *, const char *target, struct MHD_Connection *connection)
 {
-    (void)ctx;
     struct link *link = link_of(connection);
     nk_free(link->target);
     link->target = nk_strdup(target);
@@ -470,10 +468,9 @@ static void *save_raw_target(void *ctx, const char *target, struct MHD_Connectio
 
 /* ---- Requests (HTTP thread) ---- */
 
-static enum MHD_Result add_head_field(void *head, enum MHD_ValueKind kind, const char *name,
+static enum MHD_Result add_head_field(void *head, enum MHD_ValueKind, const char *name,
                                       size_t name_size, const char *value, size_t value_size)
 {
-    (void)kind;
     head_add_field(head, nk_bytes_of(name, name_size), nk_bytes_of(value, value_size));
     return MHD_YES;
 }
@@ -521,12 +518,9 @@ static struct exchange *begin_exchange(struct http_server *http, struct MHD_Conn
 /* Frees an exchange. libmicrohttpd calls this for every request, even if the client has
  * disconnected. It is never called while the handler is processing the request, because the
  * connection is suspended during that time. */
-static void end_exchange(void *ctx, struct MHD_Connection *connection, void **exchange_p,
-                         enum MHD_RequestTerminationCode code)
+static void end_exchange(void *, struct MHD_Connection *, void **exchange_p,
+                         enum MHD_RequestTerminationCode)
 {
-    (void)connection;
-    (void)code;
-    (void)ctx;
     struct exchange *exchange = *exchange_p;
     if (exchange == NULL) {
         return;
@@ -562,11 +556,10 @@ static bool check_trailers(struct exchange *exchange)
     return true;
 }
 
-static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connection, const char *url,
+static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connection, const char *,
                                       const char *method, const char *version, const char *upload,
                                       size_t *upload_size, void **exchange_p)
 {
-    (void)url;
     struct http_server *http = ctx;
     struct exchange *exchange = *exchange_p;
     if (exchange == NULL && link_of(connection)->client == NULL) {
@@ -742,9 +735,7 @@ static enum MHD_Result queue_response(struct exchange *exchange)
 
 /* ---- libmicrohttpd callbacks ---- */
 
-static size_t skip_unescape(void *ctx, struct MHD_Connection *connection, char *text)
+static size_t skip_unescape(void *, struct MHD_Connection *, char *text)
 {
-    (void)ctx;
-    (void)connection;
     return strlen(text);
 }

@@ -26,9 +26,8 @@ static bool represents_escape(uint8_t byte)
     return byte < 0x20 && byte != '\t' && byte != '\n' && byte != '\r';
 }
 
-static ssize_t read_json_body(void *ctx, uint64_t position, char *out, size_t capacity)
+static ssize_t read_json_body(void *ctx, uint64_t, char *out, size_t capacity)
 {
-    (void)position;
     struct json_body *body = ctx;
     size_t size = 0;
     while (size < capacity && body->position < body->size) {

@@ -73,9 +73,8 @@ static void suspend_until_woken(struct stream *stream)
     }
 }
 
-static ssize_t read_body(void *ctx, uint64_t position, char *out, size_t capacity)
+static ssize_t read_body(void *ctx, uint64_t, char *out, size_t capacity)
 {
-    (void)position;
     struct stream *stream = ctx;
     struct link *link = stream->link;
     if ((link->has_ended && !stream->source.is_finite) || link->client == NULL) {

@@ -259,10 +259,9 @@ static void handle_call_reply(struct nk_calls *calls, struct nk_call *call,
 }
 
 /* Accepts the reply to any attempt of a call, because all attempts are equivalent. */
-static void handle_rpc_reply(void *ctx, uint32_t target, const struct nk_rpc_link *link,
+static void handle_rpc_reply(void *ctx, uint32_t, const struct nk_rpc_link *link,
                              const Norikv__Internal__V1__ShardReply *reply)
 {
-    (void)target;
     struct nk_calls *calls = ctx;
     uint64_t now_us = nk_mono_us(&calls->env->clock);
     NK_LIST_FOR_EACH (struct nk_call, call, &calls->calls, link) {

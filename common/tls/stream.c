@@ -142,9 +142,8 @@ static struct identity identity_of(const STACK_OF(X509) * chain)
 
 /* Verifies the certificates of a full handshake, and stores the identity of a valid chain in the
  * session. The client has proven that it has the key only when the handshake has finished. */
-static int verify_chain(X509_STORE_CTX *store, void *ctx)
+static int verify_chain(X509_STORE_CTX *store, void *)
 {
-    (void)ctx;
     SSL *session = X509_STORE_CTX_get_ex_data(store, SSL_get_ex_data_X509_STORE_CTX_idx());
     struct nk_tls_stream *stream = SSL_get_app_data(session);
     const STACK_OF(X509) *sent = X509_STORE_CTX_get0_untrusted(store);
@@ -233,9 +232,8 @@ static void request_certificate(struct nk_tls_stream *stream, enum nk_tls_protoc
 
 /* Selects the port's own protocol if the client offers it, and otherwise the other protocol. */
 static int select_protocol(SSL *session, const unsigned char **out_name, unsigned char *out_size,
-                           const unsigned char *offered, unsigned offered_size, void *ctx)
+                           const unsigned char *offered, unsigned offered_size, void *)
 {
-    (void)ctx;
     struct nk_tls_stream *stream = SSL_get_app_data(session);
     bool is_http2 = stream->protocol == NK_TLS_HTTP2;
     struct nk_bytes wanted =

@@ -349,9 +349,8 @@ static enum nk_err add_etcd_stream(struct gateway *gateway, struct gateway_watch
     return etcd_watches_add(gateway->etcd_watches, watch);
 }
 
-static void remove_etcd_stream(struct gateway *gateway, struct gateway_watch *watch)
+static void remove_etcd_stream(struct gateway *, struct gateway_watch *watch)
 {
-    (void)gateway;
     etcd_watches_remove(watch);
 }
 

@@ -229,9 +229,8 @@ static void restore_registration(void *visitor, struct nk_bytes key, struct nk_b
     nk_arena_reset(&gossip->arena);
 }
 
-static void collect_key(void *keys, struct nk_bytes key, struct nk_bytes value)
+static void collect_key(void *keys, struct nk_bytes key, struct nk_bytes)
 {
-    (void)value;
     nk_buf_append(keys, key);
     nk_buf_append_u8(keys, 0);
 }

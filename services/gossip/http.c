@@ -17,9 +17,8 @@ static void serve_page(struct gossip *gossip, struct nk_http_exchange *exchange,
     nk_buf_deinit(&body);
 }
 
-static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *)
 {
-    (void)out_body_max;
     bool cluster = strcmp(exchange->path, "/meta/cluster") == 0;
     if (!cluster && strcmp(exchange->path, "/meta/targets") != 0) {
         return false;
@@ -35,9 +34,8 @@ static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t 
 }
 
 /* This is not expected to run, because handle_headers responds to every request that it accepts. */
-static void handle_body(void *ctx, struct nk_http_exchange *exchange)
+static void handle_body(void *, struct nk_http_exchange *exchange)
 {
-    (void)ctx;
     exchange->ops->respond_error(exchange, 500, "INTERNAL", "unexpected body", NULL, 0);
 }
 

@@ -2,9 +2,8 @@
 #include "services/gossip/gossip.h"
 #include "services/program/program.h"
 
-static struct nk_http_handler http_handler(void *frontend, void *role)
+static struct nk_http_handler http_handler(void *, void *role)
 {
-    (void)frontend;
     return gossip_http_handler(role);
 }
 

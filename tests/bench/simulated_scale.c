@@ -55,29 +55,20 @@ struct client_request {
 };
 
 static void check_log_message(struct sim_process *process, enum nk_log_level level,
-                              const char *message, const struct nk_log_field *fields,
-                              size_t field_count)
+                              const char *message, const struct nk_log_field *, size_t)
 {
-    (void)fields;
-    (void)field_count;
     if (level >= (measuring ? NK_LOG_INFO : NK_LOG_ERROR)) {
         sim_fail(process->world, SIM_CHECK_LOG, "%s: %s", process->name, message);
     }
 }
 
-static bool reject_exit(struct sim_process *process, bool starting, enum nk_err err,
-                        uint64_t *out_restart_us)
+static bool reject_exit(struct sim_process *, bool, enum nk_err, uint64_t *)
 {
-    (void)process;
-    (void)starting;
-    (void)err;
-    (void)out_restart_us;
     return false;
 }
 
-static void close_nothing(struct sim_world *world)
+static void close_nothing(struct sim_world *)
 {
-    (void)world;
 }
 
 /* ---- Requests ---- */

@@ -17,9 +17,8 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-static void check_progress(void *ctx, const char *step, int percent)
+static void check_progress(void *, const char *step, int percent)
 {
-    (void)ctx;
     NK_ASSERT(step[0] != '\0' && percent >= -1 && percent <= 100);
 }
 

@@ -131,9 +131,8 @@ static uint64_t digest(const struct fixture *fixture)
     return result;
 }
 
-static void drop_text(void *ctx, struct nk_bytes text)
+static void drop_text(void *, struct nk_bytes text)
 {
-    (void)ctx;
     NK_ASSERT(text.data[text.size - 1] == '\n');
 }
 

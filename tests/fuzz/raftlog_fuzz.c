@@ -108,9 +108,8 @@ static uint64_t digest_of_files(const struct sim_fs *sim)
 
 static const struct raftlog_options options = {.segment_bytes = 4096, .recycled_max = 1};
 
-static void ignore_gap(void *visitor)
+static void ignore_gap(void *)
 {
-    (void)visitor;
 }
 
 static void fuzz_files(struct nk_reader *input, bool sealed)

@@ -7,22 +7,19 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
+static void udp_send(void *ctx, const struct nk_endpoint *, struct nk_bytes datagram)
 {
     size_t *sent_bytes = ctx;
-    (void)to;
     *sent_bytes += datagram.size;
 }
 
-static void udp_start_lookup(void *ctx, const char *address)
+static void udp_start_lookup(void *, const char *address)
 {
-    (void)ctx;
     NK_ASSERT(strcmp(address, "db:0") == 0);
 }
 
-static uint16_t udp_port(void *ctx)
+static uint16_t udp_port(void *)
 {
-    (void)ctx;
     return 7447;
 }
 

@@ -194,11 +194,10 @@ static void record_dispatched(struct fixture *fixture,
     }
 }
 
-static void sent(void *ctx, const char *role, nk_peer to, struct nk_bytes frame)
+static void sent(void *ctx, const char *role, nk_peer, struct nk_bytes frame)
 {
     struct fixture *fixture = ctx;
     struct nk_frame parsed;
-    (void)to;
     NK_ASSERT(strcmp(role, fixture->ops->name) == 0);
     enum nk_err err = nk_frame_decode(frame, &parsed);
     NK_ASSERT(err == NK_OK);

@@ -14,7 +14,7 @@ SOURCE = pathlib.Path(__file__).resolve().parents[2]
 
 # A test or a build fails if the environment variable FAILING contains its name.
 PROJECT = """
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 3.25...4.4)
 project(sample NONE)
 enable_testing()
 file(WRITE ${PROJECT_BINARY_DIR}/slots.txt "1 0\\n")

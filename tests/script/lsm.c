@@ -73,9 +73,8 @@ static void *lsm_open_script(struct nk_buf *out)
     return script;
 }
 
-static bool lsm_close_script(void *ctx, struct nk_text *problem)
+static bool lsm_close_script(void *ctx, struct nk_text *)
 {
-    (void)problem;
     nk_free(ctx);
     return true;
 }

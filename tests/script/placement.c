@@ -56,9 +56,8 @@ static void *placement_open_script(struct nk_buf *out)
     return script;
 }
 
-static bool placement_close_script(void *ctx, struct nk_text *problem)
+static bool placement_close_script(void *ctx, struct nk_text *)
 {
-    (void)problem;
     struct script *script = ctx;
     model_free(script->model);
     nk_free(script);

@@ -189,10 +189,9 @@ static void *open_script(struct nk_buf *out)
     return script;
 }
 
-static bool close_script(void *ctx, struct nk_text *problem)
+static bool close_script(void *ctx, struct nk_text *)
 {
     struct swim_script *script = ctx;
-    (void)problem;
     if (script->lan != NULL) {
         lan_close(&script->lan);
     }

@@ -138,9 +138,8 @@ static int cpu_limit_seconds(const struct run_command *command)
     return SEED_CPU_SECONDS_MAX * (int)((nodes + SEED_CPU_NODES - 1) / SEED_CPU_NODES);
 }
 
-static void handle_cpu_timeout(int signal)
+static void handle_cpu_timeout(int)
 {
-    (void)signal;
     (void)printf("seed %llu: [availability] did not finish within %d seconds of CPU time\n",
                  (unsigned long long)current_seed, cpu_limit_seconds(current_command));
     print_replay(current_seed);

@@ -33,9 +33,8 @@ struct stress {
 
 static struct stress stress;
 
-static uint64_t clock_mono_us(void *ctx)
+static uint64_t clock_mono_us(void *)
 {
-    (void)ctx;
     return atomic_load_explicit(&stress.now_us, memory_order_relaxed);
 }
 

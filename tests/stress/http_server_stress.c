@@ -47,9 +47,8 @@ static void send_echo(struct stress *stress, struct nk_http_exchange *exchange)
     exchange->ops->respond(exchange, &response);
 }
 
-static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool handle_headers(void *, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
-    (void)ctx;
     *out_body_max = 64;
     return strcmp(exchange->path, "/echo") == 0;
 }

@@ -76,9 +76,8 @@ static void send_echo(struct nk_http_exchange *exchange)
     exchange->ops->respond(exchange, &echo);
 }
 
-static bool handler_begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool handler_begin(void *, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
-    (void)ctx;
     if (strncmp(exchange->path, "/echo/", 6) != 0) {
         return false;
     }
@@ -103,18 +102,16 @@ static bool defer_response(struct nk_http_exchange *exchange)
     return open;
 }
 
-static void handler_request(void *ctx, struct nk_http_exchange *exchange)
+static void handler_request(void *, struct nk_http_exchange *exchange)
 {
-    (void)ctx;
     atomic_fetch_add(&stress.accepted, 1);
     if (exchange->body.size % 3 == 0 || !defer_response(exchange)) {
         send_echo(exchange);
     }
 }
 
-static void *run_responder(void *argument)
+static void *run_responder(void *)
 {
-    (void)argument;
     for (bool end = false; !end;) {
         while (sem_wait(&stress.deferred_ready) != 0) {
         }
@@ -135,9 +132,8 @@ static void *run_responder(void *argument)
 
 /* ---- Event loop ---- */
 
-static void *run_loop(void *argument)
+static void *run_loop(void *)
 {
-    (void)argument;
     for (uint64_t round = 0; !atomic_load(&stress.ended); round++) {
         nk_health_heartbeat(stress.health);
         nk_health_set(stress.health, round % 2 == 0 ? NK_HEALTHY : NK_DEGRADED, "");

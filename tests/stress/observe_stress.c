@@ -44,9 +44,8 @@ static void add_gauge(size_t number)
     stress.series[number] = nk_registry_add_gauge(stress.registry, &metric, &stress.gauges[number]);
 }
 
-static void *add_and_hide(void *argument)
+static void *add_and_hide(void *)
 {
-    (void)argument;
     for (size_t i = SERIES_MINIMUM; i < SERIES; i++) {
         add_gauge(i);
         nk_series_show(stress.series[i / 2], i % 3 == 0);
@@ -61,9 +60,8 @@ static void *add_and_hide(void *argument)
     return NULL;
 }
 
-static void *count(void *argument)
+static void *count(void *)
 {
-    (void)argument;
     uint64_t value = 0;
     while (!atomic_load_explicit(&stress.stop, memory_order_relaxed)) {
         nk_counter_add(&stress.counter, 1);
@@ -100,9 +98,8 @@ static void check_histogram(const char *text)
     NK_ASSERT(value_of(text, "\nh_count") == last);
 }
 
-static void *render(void *argument)
+static void *render(void *)
 {
-    (void)argument;
     struct nk_buf out = {0};
     uint64_t last = 0;
     for (size_t i = 0; i < RENDERINGS_EACH; i++) {

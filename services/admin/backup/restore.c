@@ -1361,9 +1361,8 @@ static size_t count_shards_to_reopen(struct job *job)
 
 /* A shard that rejects the command, for example because an operator has accepted it, must not
  * prevent the other shards from being reopened. */
-static void ignore_result(struct task *task)
+static void ignore_result(struct task *)
 {
-    (void)task;
 }
 
 static void wait_for_space_reports(struct task *task)

@@ -26,9 +26,8 @@ static struct checked_object *find_checked_object(const struct verifier *verifie
     return nk_map_get(&verifier->objects, nk_bytes_of(object, sizeof *object));
 }
 
-static void add_object(void *visitor, uint32_t shard, const struct archive_object *object)
+static void add_object(void *visitor, uint32_t, const struct archive_object *object)
 {
-    (void)shard;
     struct verifier *verifier = visitor;
     if (find_checked_object(verifier, object) == NULL) {
         struct checked_object *checked_object = nk_alloc_zero(1, sizeof *checked_object);

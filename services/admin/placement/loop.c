@@ -112,12 +112,8 @@ static void free_batch(struct step_batch *batch)
 }
 
 /* Errors are ignored, because the next plan repeats the steps that are still needed. */
-static void finish_batch(struct nk_call *call, enum nk_err err, const char *text,
-                         struct nk_bytes response)
+static void finish_batch(struct nk_call *call, enum nk_err, const char *, struct nk_bytes)
 {
-    (void)err;
-    (void)text;
-    (void)response;
     free_batch(NK_CONTAINER_OF(call, struct step_batch, call));
 }
 

@@ -95,10 +95,9 @@ static bool store_report(struct observer *observer, const char *node_id, struct 
     return stored;
 }
 
-static void receive_report(struct nk_call *call, enum nk_err err, const char *text,
+static void receive_report(struct nk_call *call, enum nk_err err, const char *,
                            struct nk_bytes response)
 {
-    (void)text;
     struct report_source *source = NK_CONTAINER_OF(call, struct report_source, call);
     source->pending = false;
     if (err == NK_OK && store_report(source->observer, call->node_id, response)) {

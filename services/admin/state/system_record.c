@@ -143,10 +143,9 @@ static bool apply_get_response(struct system_record *record, const Norikv__V1__G
     return true;
 }
 
-static void handle_record_response(struct nk_call *call, enum nk_err err, const char *text,
+static void handle_record_response(struct nk_call *call, enum nk_err err, const char *,
                                    struct nk_bytes response)
 {
-    (void)text;
     struct system_record *record = NK_CONTAINER_OF(call, struct system_record, call);
     bool progressed = false;
     record->call_in_progress = false;

@@ -6,10 +6,9 @@
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/admin/state/users.h"
 
-static void handle_keyspace_status(struct nk_call *call, enum nk_err err, const char *text,
+static void handle_keyspace_status(struct nk_call *call, enum nk_err err, const char *,
                                    struct nk_bytes packed)
 {
-    (void)text;
     struct users_upgrade *upgrade = NK_CONTAINER_OF(call, struct users_upgrade, call);
     struct admin *admin = upgrade->admin;
     upgrade->admin = NULL;

@@ -5,9 +5,8 @@
 
 static volatile sig_atomic_t interrupted;
 
-static void record_interrupt(int signal_number)
+static void record_interrupt(int)
 {
-    (void)signal_number;
     interrupted = 1;
 }
 

@@ -80,9 +80,8 @@ static bool parse_inspect_option(struct inspection *inspection, const char *word
     return true;
 }
 
-static void write_to_stdout(void *ctx, struct nk_bytes text)
+static void write_to_stdout(void *, struct nk_bytes text)
 {
-    (void)ctx;
     (void)fwrite(text.data, 1, text.size, stdout);
 }
 

@@ -148,10 +148,8 @@ static void print_plan(const struct ctl_admin *command, const Norikv__V1__Placem
     }
 }
 
-static struct ctl_placement_work measure_plan(const Norikv__V1__Placement *placement,
-                                              const void *ctx)
+static struct ctl_placement_work measure_plan(const Norikv__V1__Placement *placement, const void *)
 {
-    (void)ctx;
     return (struct ctl_placement_work){
         .finished = placement->step_count + placement->blocked_count == 0,
         .remaining = placement->step_count + placement->blocked_count,

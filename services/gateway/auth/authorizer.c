@@ -267,10 +267,9 @@ static void check_for_users(struct gateway_authorizer *authorizer, struct nk_byt
     authorizer->next_poll_us = authorizer->poll_is_stale ? 0 : UINT64_MAX;
 }
 
-static void handle_users_response(struct nk_call *call, enum nk_err err, const char *text,
+static void handle_users_response(struct nk_call *call, enum nk_err err, const char *,
                                   struct nk_bytes response)
 {
-    (void)text;
     struct gateway_authorizer *authorizer = NK_CONTAINER_OF(call, struct gateway_authorizer, call);
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);

@@ -396,9 +396,8 @@ static void start_compact(struct call *call)
 }
 
 /* Serves every method whose response has no field other than its header. */
-static void respond_with_header(struct call *call, const keyspace_response *unused)
+static void respond_with_header(struct call *call, const keyspace_response *)
 {
-    (void)unused;
     etcd_header header = header_of(call);
     Etcdserverpb__CompactionResponse response = ETCD_PB(COMPACTION_RESPONSE__INIT);
     response.header = &header;
@@ -443,9 +442,8 @@ static void start_grant(struct call *call)
     send_write(call, &write);
 }
 
-static void finish_grant(struct call *call, const keyspace_response *unused)
+static void finish_grant(struct call *call, const keyspace_response *)
 {
-    (void)unused;
     const Etcdserverpb__LeaseGrantRequest *request = call->message;
     etcd_header header = header_of(call);
     Etcdserverpb__LeaseGrantResponse response = ETCD_PB(LEASE_GRANT_RESPONSE__INIT);

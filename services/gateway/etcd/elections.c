@@ -441,9 +441,8 @@ static void handle_predecessor(struct call *call, const void *result)
     }
 }
 
-static void read_predecessor(struct call *call, const void *unused)
+static void read_predecessor(struct call *call, const void *)
 {
-    (void)unused;
     Etcdserverpb__Compare compare = compare_creation(call);
     etcd_range_request entry = range_of_entry(call);
     etcd_range_request predecessor = range_of_leader(call);
@@ -503,9 +502,8 @@ static void handle_leader(struct call *call, const void *result)
     }
 }
 
-static void read_leader(struct call *call, const void *unused)
+static void read_leader(struct call *call, const void *)
 {
-    (void)unused;
     etcd_range_request range = range_of_leader(call);
     start_txn(call, NULL, (etcd_request_op *[]){OPERATION(RANGE, range, &range)}, 1, handle_leader);
 }

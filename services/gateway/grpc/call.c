@@ -205,10 +205,9 @@ static void start_call(struct frontend_call *call)
     call->method->handler->start(call);
 }
 
-static void request_received(struct frontend_tag *tag, bool ok)
+static void request_received(struct frontend_tag *tag, bool)
 {
     /* A failed receive leaves the payload NULL. */
-    (void)ok;
     struct frontend_call *call = NK_CONTAINER_OF(tag, struct frontend_call, tag);
     grpc_byte_buffer *payload = call->payload;
     call->payload = NULL;
@@ -347,10 +346,9 @@ void frontend_call_translate(const struct frontend_call *call, enum nk_err *err,
     }
 }
 
-static void reply_sent(struct frontend_tag *tag, bool ok)
+static void reply_sent(struct frontend_tag *tag, bool)
 {
     /* A failure only means that the client has disconnected. */
-    (void)ok;
     struct frontend_call *call = NK_CONTAINER_OF(tag, struct frontend_call, tag);
     grpc_byte_buffer_destroy(call->payload);
     frontend_call_finish(call);

@@ -139,9 +139,8 @@ static void release_response(struct frontend_stream *stream, struct frontend_mes
     }
 }
 
-static void open_etcd_call(struct frontend_stream *stream, struct nk_bytes request)
+static void open_etcd_call(struct frontend_stream *stream, struct nk_bytes)
 {
-    (void)request;
     struct etcd_call *call = NK_CONTAINER_OF(stream, struct etcd_call, stream);
     stream->sends_metadata_first = true;
     if (is_watch(stream)) {

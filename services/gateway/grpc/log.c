@@ -59,9 +59,8 @@ void frontend_log_deinit(void)
 
 #else
 
-void frontend_log_init(const struct gateway_grpc_options *options)
+void frontend_log_init(const struct gateway_grpc_options *)
 {
-    (void)options;
 }
 
 void frontend_log_deinit(void)

@@ -109,9 +109,8 @@ static grpc_byte_buffer *pack_output(struct frontend_stream *stream,
     return buffer;
 }
 
-static void release_output(struct frontend_stream *stream, struct frontend_message *message)
+static void release_output(struct frontend_stream *, struct frontend_message *message)
 {
-    (void)stream;
     nk_buf_deinit(&NK_CONTAINER_OF(message, struct output, message)->packed);
 }
 
@@ -270,9 +269,8 @@ static void stop_pipeline(struct pipeline *pipeline)
     }
 }
 
-static void open_pipeline(struct frontend_stream *stream, struct nk_bytes request)
+static void open_pipeline(struct frontend_stream *stream, struct nk_bytes)
 {
-    (void)request;
     struct pipeline *pipeline = NK_CONTAINER_OF(stream, struct pipeline, stream);
     frontend_message_queue_init(&pipeline->small_results);
     frontend_message_queue_init(&pipeline->large_results);

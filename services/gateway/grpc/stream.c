@@ -328,10 +328,9 @@ static void update_stream(struct frontend_stream *stream)
     }
 }
 
-static void handle_received(struct frontend_tag *tag, bool ok)
+static void handle_received(struct frontend_tag *tag, bool)
 {
     /* There is no message if the client has half-closed the stream or the call has failed. */
-    (void)ok;
     struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, received_tag);
     stream->is_receiving = false;
     if (stream->received == NULL) {
@@ -371,10 +370,9 @@ static void handle_sent(struct frontend_tag *tag, bool ok)
     update_stream(stream);
 }
 
-static void handle_closed(struct frontend_tag *tag, bool ok)
+static void handle_closed(struct frontend_tag *tag, bool)
 {
     /* This operation always succeeds. */
-    (void)ok;
     struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, closed_tag);
     frontend_stream_fail(stream, NK_CANCELLED, CANCELED_TEXT);
     stream->state = FRONTEND_STREAM_CLOSED;

@@ -58,17 +58,15 @@ static void release_if_done(struct unary_call *call)
     frontend_call_free(&call->base);
 }
 
-static void call_response_sent(struct frontend_tag *tag, bool ok)
+static void call_response_sent(struct frontend_tag *tag, bool)
 {
     /* A failure only means that the client has disconnected. */
-    (void)ok;
     release_if_done(NK_CONTAINER_OF(tag, struct unary_call, sent_tag));
 }
 
-static void call_closed(struct frontend_tag *tag, bool ok)
+static void call_closed(struct frontend_tag *tag, bool)
 {
     /* This operation always succeeds. */
-    (void)ok;
     struct unary_call *call = NK_CONTAINER_OF(tag, struct unary_call, closed_tag);
     if (call->canceled != 0) {
         gateway_cancel(call->base.worker->frontend->gateway, &call->request);

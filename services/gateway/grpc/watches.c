@@ -70,10 +70,8 @@ static void unref_slice_buffer(void *buffer)
 
 /* Does not copy the body. Each slice holds a reference, because gRPC may use it after the send has
  * completed. */
-static grpc_byte_buffer *pack_response(struct frontend_stream *stream,
-                                       struct frontend_message *message)
+static grpc_byte_buffer *pack_response(struct frontend_stream *, struct frontend_message *message)
 {
-    (void)stream;
     const struct response *response = NK_CONTAINER_OF(message, struct response, message);
     grpc_slice *slices = nk_alloc((1 + response->body.part_count) * sizeof *slices);
     size_t count = 0;
@@ -306,9 +304,8 @@ static void execute_request(struct frontend_stream *stream, struct nk_bytes pack
     nk_arena_deinit(&arena);
 }
 
-static void open_multi_watch(struct frontend_stream *stream, struct nk_bytes request)
+static void open_multi_watch(struct frontend_stream *stream, struct nk_bytes)
 {
-    (void)request;
     struct multi_watch *multi = NK_CONTAINER_OF(stream, struct multi_watch, stream);
     multi->id_salt = nk_mono_us(&stream->call.worker->frontend->options.clock) ^ (uintptr_t)multi;
     nk_map_init(&multi->by_id);

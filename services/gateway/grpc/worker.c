@@ -72,9 +72,8 @@ static void attach_connection(void *ctx, int fd)
     grpc_server_credentials_release(credentials);
 }
 
-static void server_stopped(struct frontend_tag *tag, bool ok)
+static void server_stopped(struct frontend_tag *tag, bool)
 {
-    (void)ok;
     frontend_queue_unref(NK_CONTAINER_OF(tag, struct frontend_worker, stopped_tag));
 }
 

@@ -151,9 +151,8 @@ static void queue_watch_response(struct gateway_watch *watch, const struct watch
 }
 
 /* The heartbeat of a key watch is an empty response. */
-static void queue_heartbeat(struct gateway_watch *watch, struct nk_bytes message)
+static void queue_heartbeat(struct gateway_watch *watch, struct nk_bytes)
 {
-    (void)message;
     struct event_stream *events = NK_CONTAINER_OF(watch, struct event_stream, watch);
     nk_mutex_lock(&events->lock);
     bool is_idle = nk_list_empty(&events->responses);

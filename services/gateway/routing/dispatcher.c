@@ -136,10 +136,9 @@ static struct gateway_request *client_request_of(const struct gateway_entry *ent
                                                                       : entry->request;
 }
 
-static void handle_rpc_reply(void *ctx, uint32_t node, const struct nk_rpc_link *link,
+static void handle_rpc_reply(void *ctx, uint32_t, const struct nk_rpc_link *link,
                              const shard_reply *reply)
 {
-    (void)node;
     struct gateway_dispatcher *dispatcher = ctx;
 
     /* Ignore a late reply to a request that has completed or was sent to another shardhost. Such

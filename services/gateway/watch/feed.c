@@ -531,9 +531,8 @@ static void send_poll(struct feed *feed, struct poll *poll)
 
 /* The result is irrelevant, because the poll completes anyway when its wait ends or its link
  * fails. */
-static void wake_done(struct gateway_request *request)
+static void wake_done(struct gateway_request *)
 {
-    (void)request;
 }
 
 /* Asks the shardhost to respond now if it may be holding the poll. Canceling the poll would discard

@@ -69,9 +69,8 @@ static bool is_partner(const struct swim *swim, const struct swim_entry *entry)
     return entry != swim->self && entry->member.state == SWIM_STATE_ALIVE;
 }
 
-static bool is_failed(const struct swim *swim, const struct swim_entry *entry)
+static bool is_failed(const struct swim *, const struct swim_entry *entry)
 {
-    (void)swim;
     return entry->member.state == SWIM_STATE_FAILED;
 }
 

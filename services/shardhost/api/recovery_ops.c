@@ -193,9 +193,8 @@ static void describe_set_aside_data(const struct host *host, struct nk_arena *ar
 }
 
 void recovery_ops_report(struct host *host, struct caller caller,
-                         const Norikv__Internal__V1__ShardRequest *request)
+                         const Norikv__Internal__V1__ShardRequest *)
 {
-    (void)request;
     if (fencing_is_fenced(host)) {
         replies_add(host->replies, caller, NK_CONFLICT, "its store is fenced", NULL);
         return;

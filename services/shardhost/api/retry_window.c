@@ -20,9 +20,8 @@
 #define MESSAGE_SIZE  ((size_t)160)
 
 void retry_window_serve_time(struct host *host, struct caller caller,
-                             const Norikv__Internal__V1__ShardRequest *request)
+                             const Norikv__Internal__V1__ShardRequest *)
 {
-    (void)request;
     Norikv__V1__GetTimeResponse response = NORIKV__V1__GET_TIME_RESPONSE__INIT;
     uint64_t now_us;
     response.time_ms = clock_offsets_cluster_time(host, &now_us).high_ms;

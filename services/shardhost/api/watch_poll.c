@@ -479,9 +479,8 @@ void watch_poll_serve(struct host *host, struct caller caller,
 }
 
 void watch_poll_wake(struct host *host, struct caller caller,
-                     const Norikv__Internal__V1__ShardRequest *request)
+                     const Norikv__Internal__V1__ShardRequest *)
 {
-    (void)request;
     NK_LIST_FOR_EACH (struct poll, poll, &host->watch_poll->held, link) {
         if (poll->caller.peer == caller.peer) {
             poll->due_us = 0;

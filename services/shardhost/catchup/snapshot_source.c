@@ -335,10 +335,8 @@ static void mark_active(struct checkpoint *checkpoint)
     }
 }
 
-static void add_file_size(void *visitor, const char *file, uint64_t size, uint32_t digest)
+static void add_file_size(void *visitor, const char *, uint64_t size, uint32_t)
 {
-    (void)file;
-    (void)digest;
     *(uint64_t *)visitor += size;
 }
 

@@ -204,9 +204,8 @@ static void survey_record(void *visitor, const struct raftlog_record *record)
     }
 }
 
-static void ignore_gap(void *visitor)
+static void ignore_gap(void *)
 {
-    (void)visitor;
 }
 
 /* ---- The second pass ---- */

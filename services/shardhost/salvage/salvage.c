@@ -382,10 +382,8 @@ static enum nk_err remove_log(const struct nk_fs *fs, const char *directory)
     return err == NK_OK ? nk_fs_sync_dir(fs, "") : err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-static void ignore_record(void *visitor, const struct raftlog_record *record)
+static void ignore_record(void *, const struct raftlog_record *)
 {
-    (void)visitor;
-    (void)record;
 }
 
 static enum nk_err sync_staged_records(struct raftlog *log)

@@ -4,9 +4,8 @@
 
 static void write_newest(struct meta_value *value);
 
-static void on_write_done(void *ctx, enum nk_err err)
+static void on_write_done(void *ctx, enum nk_err)
 {
-    (void)err;
     struct meta_value *value = ctx;
     job_counter_end(value->jobs);
     write_newest(value);

@@ -150,12 +150,8 @@ static void measure_opens(struct checkpoint *checkpoint)
 
 /* ---- Checkpoints ---- */
 
-static void ignore_file(void *visitor, const char *file, uint64_t size, uint32_t digest)
+static void ignore_file(void *, const char *, uint64_t, uint32_t)
 {
-    (void)visitor;
-    (void)file;
-    (void)size;
-    (void)digest;
 }
 
 static void list_run(struct nk_job *job)

@@ -176,10 +176,8 @@ static void pause_engine(struct engine *engine, uint64_t us)
 
 /* ---- Write-ahead log ---- */
 
-static enum nk_err no_sync(void *ctx, struct nk_file *file)
+static enum nk_err no_sync(void *, struct nk_file *)
 {
-    (void)ctx;
-    (void)file;
     return NK_OK;
 }
 

@@ -125,9 +125,8 @@ uint64_t process_peak_bytes(void)
     return read_number("/proc/self/status", "VmHWM:") * 1024;
 }
 
-static int count_file(const char *path, const struct stat *status, int kind, struct FTW *where)
+static int count_file(const char *path, const struct stat *status, int kind, struct FTW *)
 {
-    (void)where;
     if (kind == FTW_F) {
         uint64_t bytes = (uint64_t)status->st_blocks * STAT_BLOCK_BYTES;
         walk.bytes += bytes;
@@ -167,11 +166,8 @@ void process_drop_page_cache(const char *directory)
     (void)closedir(list);
 }
 
-static int remove_one(const char *path, const struct stat *status, int kind, struct FTW *where)
+static int remove_one(const char *path, const struct stat *, int, struct FTW *)
 {
-    (void)status;
-    (void)kind;
-    (void)where;
     return remove(path);
 }
 

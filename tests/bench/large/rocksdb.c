@@ -31,9 +31,8 @@ static void check_error(const char *error)
     }
 }
 
-uint32_t store_open(const char *target, const struct dataset *dataset, uint32_t callers)
+uint32_t store_open(const char *target, const struct dataset *dataset, uint32_t)
 {
-    (void)callers;
     rocksdb_cache_t *cache = rocksdb_cache_create_lru(256 * NK_MIB);
     rocksdb_block_based_table_options_t *tables = rocksdb_block_based_options_create();
     rocksdb_block_based_options_set_block_cache(tables, cache);

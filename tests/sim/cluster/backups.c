@@ -375,9 +375,8 @@ static char *next_idempotency_key(struct backup_scenario *scenario, char out[24]
     return out;
 }
 
-static void write_during_backup(struct backup_scenario *scenario, void *ctx)
+static void write_during_backup(struct backup_scenario *scenario, void *)
 {
-    (void)ctx;
     write_random_key(scenario);
 }
 
@@ -430,9 +429,8 @@ static void delete_backup(struct backup_scenario *scenario)
 
 /* ---- The first cluster ---- */
 
-static void count_name(void *visitor, const char *name)
+static void count_name(void *visitor, const char *)
 {
-    (void)name;
     ++*(size_t *)visitor;
 }
 

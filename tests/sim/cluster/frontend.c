@@ -35,9 +35,8 @@ struct call {
     bool is_reclaimed;
 };
 
-static void ignore_wakeup(void *ctx)
+static void ignore_wakeup(void *)
 {
-    (void)ctx;
 }
 
 static struct nk_account *open_connection(struct frontend_connection *connection,

@@ -88,11 +88,10 @@ static bool accept_mismatch(struct sim_process *process, uint64_t shard)
     return process->world->scenario != NULL && scenario_accept_mismatch(process, shard);
 }
 
-static bool accept_exit(struct sim_process *process, bool starting, enum nk_err err,
+static bool accept_exit(struct sim_process *process, bool, enum nk_err err,
                         uint64_t *out_restart_us)
 {
     struct sim_world *world = process->world;
-    (void)starting;
     if (world->scenario != NULL && scenario_accept_exit(process)) {
         *out_restart_us = SIM_NEVER_US;
         return true;

@@ -198,10 +198,9 @@ static void fs_close(void *ctx, struct nk_file **file)
     *file = NULL;
 }
 
-static enum nk_err fs_pread(void *ctx, struct nk_file *file, uint64_t offset, void *out_data,
+static enum nk_err fs_pread(void *, struct nk_file *file, uint64_t offset, void *out_data,
                             size_t size, size_t *out_read)
 {
-    (void)ctx;
     enum nk_err fault = begin_file_operation(file, NEEDS_NOTHING);
     if (fault != NK_OK) {
         return fault;
@@ -234,9 +233,8 @@ static enum nk_err fs_pwrite(void *ctx, struct nk_file *file, uint64_t offset,
     return fault;
 }
 
-static enum nk_err fs_size(void *ctx, struct nk_file *file, uint64_t *out_size)
+static enum nk_err fs_size(void *, struct nk_file *file, uint64_t *out_size)
 {
-    (void)ctx;
     enum nk_err fault = begin_file_operation(file, NEEDS_NOTHING);
     if (fault == NK_OK) {
         *out_size = file->node->data.size;

@@ -86,9 +86,8 @@ static void notify_sent(struct member *member, nk_peer to, struct nk_bytes frame
     }
 }
 
-static enum nk_err net_open(void *ctx, const char *address)
+static enum nk_err net_open(void *, const char *address)
 {
-    (void)ctx;
     return strncmp(address, SCHEME, strlen(SCHEME)) == 0 || strncmp(address, IPC, strlen(IPC)) == 0
                ? NK_OK
                : NK_INVALID;
@@ -140,12 +139,11 @@ static const struct sim_net_ops net_ops = {net_open, net_send, net_publish};
 
 /* ---- Synchronous worker ---- */
 
-static enum nk_err submit_job(void *ctx, enum nk_lane lane, struct nk_job *job)
+static enum nk_err submit_job(void *ctx, enum nk_lane, struct nk_job *job)
 {
     struct sim_cluster *cluster = ctx;
 
     /* Running jobs in submission order satisfies the ordering rules of every lane. */
-    (void)lane;
     (void)nk_mpsc_push(&cluster->jobs, &job->node);
     return NK_OK;
 }
@@ -173,11 +171,9 @@ static bool run_jobs(struct sim_cluster *cluster)
 
 /* ---- Log ---- */
 
-static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
+static void log_event(void *, enum nk_log_level, const char *target, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
 {
-    (void)ctx;
-    (void)level;
     NK_ASSERT(target[0] != '\0');
     NK_ASSERT(message[0] != '\0');
     for (size_t i = 0; i < field_count; i++) {

@@ -4,11 +4,10 @@
 #include "tests/sim/env/world.h"
 
 /* Decides the result of a metadata call. Each scheduled fault fails at most one call. */
-static enum nk_err inject_fault(void *ctx, enum sim_meta_call call, bool *out_applied)
+static enum nk_err inject_fault(void *ctx, enum sim_meta_call, bool *out_applied)
 {
     struct sim_process *process = ctx;
     struct sim_meta_fault *fault = &process->meta_fault;
-    (void)call;
     process->meta_calls++;
     if (process->kill_pending || process->terminating) {
         *out_applied = false;

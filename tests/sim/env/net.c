@@ -355,9 +355,8 @@ static bool is_killed_before_send(struct sim_process *process)
     return false;
 }
 
-static enum nk_err net_open(void *ctx, const char *address)
+static enum nk_err net_open(void *, const char *address)
 {
-    (void)ctx;
     return strstr(address, "://") != NULL ? NK_OK : NK_INVALID;
 }
 

@@ -49,11 +49,10 @@ static void check_mismatch(struct sim_process *process, const struct nk_log_fiel
     }
 }
 
-static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
+static void log_event(void *ctx, enum nk_log_level level, const char *, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
 {
     struct sim_process *process = ctx;
-    (void)target;
     if (level >= NK_LOG_INFO) {
         sim_trace(process->world, process->name, message, level);
         for (size_t i = 0; i < field_count; i++) {

@@ -836,10 +836,9 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
     delete_removed(cluster, store, &message);
 }
 
-static uint64_t on_iteration_end(void *ctx, uint64_t store, uint64_t clock)
+static uint64_t on_iteration_end(void *ctx, uint64_t store, uint64_t)
 {
     struct cluster *cluster = ctx;
-    (void)clock;
     uint64_t next = UINT64_MAX;
     struct replica *replica;
     for (size_t at = 0; (replica = next_open_replica(cluster, store, &at)) != NULL;) {

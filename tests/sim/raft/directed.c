@@ -50,10 +50,8 @@ static const char *isolate_leader_with_follower(struct cluster *cluster, struct 
 
 /* Isolates a leader as soon as it is elected. The leader cannot commit any entry, so it must step
  * down. */
-static const char *isolate_new_leader(struct cluster *cluster, struct nk_prng *prng,
-                                      uint64_t leader)
+static const char *isolate_new_leader(struct cluster *cluster, struct nk_prng *, uint64_t leader)
 {
-    (void)prng;
     cluster_crash(cluster, leader);
     raft_id successor = 0;
     for (uint64_t waited_ms = 0; successor == 0 && waited_ms < CONVERGENCE_MS; waited_ms++) {
@@ -108,9 +106,8 @@ static const char *delay_leader(struct cluster *cluster, struct nk_prng *prng, u
     return NULL;
 }
 
-static void print_trace_line(void *ctx, uint64_t now_ms, const char *line)
+static void print_trace_line(void *, uint64_t now_ms, const char *line)
 {
-    (void)ctx;
     (void)printf("%6" PRIu64 " %s\n", now_ms, line);
 }
 

@@ -67,9 +67,8 @@ struct run {
     uint64_t reads;
 };
 
-static void print_trace_line(void *ctx, uint64_t now_ms, const char *line)
+static void print_trace_line(void *, uint64_t now_ms, const char *line)
 {
-    (void)ctx;
     (void)printf("%6llu %s\n", (unsigned long long)now_ms, line);
 }
 

@@ -394,12 +394,11 @@ static void receive_replies(void *role, nk_peer from, struct nk_bytes frame)
 /* ---- Lifecycle ---- */
 
 static enum nk_err init_role(const struct nk_service_context *context, void **out_role,
-                             struct nk_text *reason)
+                             struct nk_text *)
 {
     const struct sim_process *process = NK_CONTAINER_OF(context, struct sim_process, context);
     struct tier2 *tier2 = process->world->tier2;
     const struct nk_net *net = &process->env.net;
-    (void)reason;
     for (size_t i = 1; i <= tier2->count; i++) {
         enum nk_err err = net->ops->open(net->ctx, tier2_process(tier2, i)->net.bus_address,
                                          NK_LINK_REQUEST, &tier2->clients->links[i]);
@@ -410,16 +409,13 @@ static enum nk_err init_role(const struct nk_service_context *context, void **ou
 }
 
 /* The clients need no ticks, because they schedule their own events. */
-static uint64_t tick_role(void *role)
+static uint64_t tick_role(void *)
 {
-    (void)role;
     return UINT64_MAX;
 }
 
-static enum nk_err get_role_fault(void *role, struct nk_text *reason)
+static enum nk_err get_role_fault(void *, struct nk_text *)
 {
-    (void)role;
-    (void)reason;
     return NK_OK;
 }
 

@@ -42,13 +42,11 @@ static void check_logged_error(struct sim_process *process, const char *message)
 }
 
 static void on_logged(struct sim_process *process, enum nk_log_level level, const char *message,
-                      const struct nk_log_field *fields, size_t field_count)
+                      const struct nk_log_field *, size_t)
 {
     struct sim_world *world = process->world;
     struct tier2 *tier2 = world->tier2;
     size_t number = process->node->number;
-    (void)fields;
-    (void)field_count;
     if (level >= NK_LOG_INFO && number > 0 &&
         nk_prng_chance(&world->prng_faults, tier2->kill_chance)) {
         sim_schedule(world, world->now_us + nk_prng_below(&world->prng_faults, KILL_DELAY_US_MAX),

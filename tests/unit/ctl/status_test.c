@@ -130,10 +130,9 @@ static void find_problems(Norikv__V1__GetProblemsResponse *response)
 }
 
 enum client_result client_call(const struct client *client, const struct client_method *method,
-                               const ProtobufCMessage *request, ProtobufCMessage **out_response,
+                               const ProtobufCMessage *, ProtobufCMessage **out_response,
                                struct nk_text *reason)
 {
-    (void)request;
     static Norikv__V1__GetProblemsResponse response = NORIKV__V1__GET_PROBLEMS_RESPONSE__INIT;
     static Norikv__V1__BackupStatus backup = NORIKV__V1__BACKUP_STATUS__INIT;
     static Norikv__V1__Placement placement = NORIKV__V1__PLACEMENT__INIT;
@@ -159,21 +158,14 @@ enum client_result client_call(const struct client *client, const struct client_
     return CLIENT_OK;
 }
 
-uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms)
+uint64_t client_attempt_timeout_ms(const struct client *, uint64_t remaining_ms)
 {
-    (void)client;
     return remaining_ms;
 }
 
-unsigned http_get(const struct nk_config_address *address, const char *path,
-                  const struct credential_files *files, uint64_t timeout_ms, struct nk_buf *out,
-                  struct nk_text *reason)
+unsigned http_get(const struct nk_config_address *, const char *, const struct credential_files *,
+                  uint64_t, struct nk_buf *out, struct nk_text *)
 {
-    (void)address;
-    (void)path;
-    (void)files;
-    (void)timeout_ms;
-    (void)reason;
     nk_buf_printf(out, "{%s\"status\":\"%s\",\"total_shards\":1024,\"nodes\":[", health_members,
                   health_status);
     for (size_t i = 0; i < NODE_COUNT; i++) {

@@ -34,11 +34,9 @@ static struct {
 
 /* Returns a view whose epoch is the index of the node that served it. Rejects all other calls. */
 enum client_result client_call(const struct client *client, const struct client_method *method,
-                               const ProtobufCMessage *request, ProtobufCMessage **out_response,
-                               struct nk_text *reason)
+                               const ProtobufCMessage *, ProtobufCMessage **out_response,
+                               struct nk_text *)
 {
-    (void)request;
-    (void)reason;
     if (method->response != &norikv__v1__cluster_view__descriptor) {
         return CLIENT_CONDITION;
     }
@@ -62,19 +60,14 @@ enum client_result client_call(const struct client *client, const struct client_
     return CLIENT_OK;
 }
 
-uint64_t client_attempt_timeout_ms(const struct client *client, uint64_t remaining_ms)
+uint64_t client_attempt_timeout_ms(const struct client *, uint64_t remaining_ms)
 {
-    (void)client;
     return remaining_ms;
 }
 
 unsigned http_get(const struct nk_config_address *address, const char *path,
-                  const struct credential_files *files, uint64_t timeout_ms, struct nk_buf *out,
-                  struct nk_text *reason)
+                  const struct credential_files *, uint64_t, struct nk_buf *out, struct nk_text *)
 {
-    (void)files;
-    (void)timeout_ms;
-    (void)reason;
     cr_assert_str_eq(path, "/health");
     const char *page = cluster.health[address->port - HTTP_PORT_FIRST];
     if (page == NULL) {

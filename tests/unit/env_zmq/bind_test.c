@@ -78,18 +78,16 @@ static bool keep_bound(struct fixture *fixture)
     return again;
 }
 
-static uint64_t no_time(void *ctx)
+static uint64_t no_time(void *)
 {
-    (void)ctx;
     return 0;
 }
 
 static const struct nk_clock_ops clock_ops = {no_time, no_time};
 static const struct nk_clock frozen_clock = {&clock_ops, NULL};
 
-static void remember_sender(void *ctx, nk_peer from, struct nk_bytes frame)
+static void remember_sender(void *ctx, nk_peer from, struct nk_bytes)
 {
-    (void)frame;
     *(nk_peer *)ctx = from;
 }
 

@@ -94,11 +94,8 @@ static const struct nk_clock_ops clock_ops = {time_us, time_us};
 static uint64_t now_us;
 static const struct nk_clock test_clock = {&clock_ops, &now_us};
 
-static void drop(void *ctx, nk_peer from, struct nk_bytes frame)
+static void drop(void *, nk_peer, struct nk_bytes)
 {
-    (void)ctx;
-    (void)from;
-    (void)frame;
 }
 
 static void run_iteration(struct fixture *fixture)

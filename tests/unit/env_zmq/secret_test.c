@@ -16,10 +16,9 @@
 TestSuite(env_zmq_secret, .timeout = 60);
 
 /* Advances by one second on every read, so that links never wait to reconnect. */
-static uint64_t fast_time(void *ctx)
+static uint64_t fast_time(void *)
 {
     static uint64_t now_us;
-    (void)ctx;
     return now_us += NK_US_PER_SEC;
 }
 

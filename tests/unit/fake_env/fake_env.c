@@ -52,13 +52,10 @@ static uint64_t clock_wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
 
-static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
-                      const struct nk_log_field *fields, size_t field_count)
+static void log_event(void *ctx, enum nk_log_level level, const char *, const char *message,
+                      const struct nk_log_field *, size_t)
 {
     struct fake_env *fake = ctx;
-    (void)target;
-    (void)fields;
-    (void)field_count;
     fake->log_counts[level]++;
     (void)snprintf(fake->log_message, sizeof fake->log_message, "%s", message);
     if (level == NK_LOG_ERROR) {
@@ -70,9 +67,8 @@ static const struct nk_log_ops log_ops = {log_event};
 
 /* ---- Net ---- */
 
-static enum nk_err net_open(void *ctx, const char *address)
+static enum nk_err net_open(void *ctx, const char *)
 {
-    (void)address;
     return count_call(ctx, FAKE_ENV_NET_OPEN);
 }
 
@@ -124,10 +120,9 @@ static enum nk_err meta_fault(void *ctx, enum sim_meta_call which, bool *out_hap
 
 /* ---- Worker ---- */
 
-static enum nk_err worker_submit(void *ctx, enum nk_lane lane, struct nk_job *job)
+static enum nk_err worker_submit(void *ctx, enum nk_lane, struct nk_job *job)
 {
     struct fake_env *fake = ctx;
-    (void)lane;
     enum nk_err err = count_call(fake, FAKE_ENV_WORKER_SUBMIT);
     if (err == NK_OK) {
         struct fake_env_job *submitted = nk_alloc(sizeof *submitted);

@@ -1,8 +1,7 @@
 #include "tests/unit/gateway/connection.h"
 
-static void ignore_wakeup(void *ctx)
+static void ignore_wakeup(void *)
 {
-    (void)ctx;
 }
 
 void test_connection_open(struct test_connection *connection, struct nk_budget *budget,

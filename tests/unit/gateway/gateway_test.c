@@ -45,9 +45,8 @@ static void done(struct gateway_request *request)
     NK_CONTAINER_OF(request, struct test_request, request)->done++;
 }
 
-static void changed(struct gateway_watch *watch, struct nk_bytes view)
+static void changed(struct gateway_watch *watch, struct nk_bytes)
 {
-    (void)view;
     NK_CONTAINER_OF(watch, struct subscriber, watch)->changed++;
 }
 

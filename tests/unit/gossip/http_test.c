@@ -18,11 +18,8 @@ struct recorder {
     char body[512];
 };
 
-static struct nk_bytes header(struct nk_http_exchange *exchange, const char *name,
-                              size_t *out_count)
+static struct nk_bytes header(struct nk_http_exchange *, const char *, size_t *out_count)
 {
-    (void)exchange;
-    (void)name;
     *out_count = 0;
     return nk_bytes_of(NULL, 0);
 }
@@ -40,11 +37,9 @@ static void record_response(struct nk_http_exchange *exchange,
 }
 
 static void record_error(struct nk_http_exchange *exchange, unsigned status, const char *code,
-                         const char *message, const struct nk_http_field *fields,
-                         size_t field_count)
+                         const char *, const struct nk_http_field *fields, size_t field_count)
 {
     struct recorder *recorder = NK_CONTAINER_OF(exchange, struct recorder, exchange);
-    (void)message;
     recorder->response_count++;
     recorder->status = status;
     (void)snprintf(recorder->body, sizeof recorder->body, "%s", code);

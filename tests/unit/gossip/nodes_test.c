@@ -157,9 +157,8 @@ static bool udp_collect_lookup(void *ctx, const char *address, struct nk_endpoin
     return true;
 }
 
-static uint16_t udp_port(void *ctx)
+static uint16_t udp_port(void *)
 {
-    (void)ctx;
     return 7447;
 }
 

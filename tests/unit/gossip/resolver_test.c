@@ -34,17 +34,15 @@ static struct nk_endpoint endpoint_of(const char *ip, uint16_t port)
     return endpoint;
 }
 
-static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
+static void udp_send(void *ctx, const struct nk_endpoint *, struct nk_bytes datagram)
 {
     struct process *process = ctx;
-    (void)to;
     nk_buf_clear(&process->sent);
     nk_buf_append(&process->sent, datagram);
 }
 
-static void udp_start_lookup(void *ctx, const char *address)
+static void udp_start_lookup(void *, const char *address)
 {
-    (void)ctx;
     cr_expect_str_eq(address, "db.example:0");
 }
 
@@ -61,9 +59,8 @@ static bool udp_collect_lookup(void *ctx, const char *address, struct nk_endpoin
     return process->dns != NULL;
 }
 
-static uint16_t udp_port(void *ctx)
+static uint16_t udp_port(void *)
 {
-    (void)ctx;
     return PORT;
 }
 

@@ -45,9 +45,8 @@ static void echo(struct nk_http_exchange *exchange)
     nk_buf_deinit(&body);
 }
 
-static bool identify_client(void *ctx, struct nk_http_exchange *exchange)
+static bool identify_client(void *, struct nk_http_exchange *exchange)
 {
-    (void)ctx;
     size_t count;
     size_t size = exchange->ops->header(exchange, "Authorization", &count).size;
     bool fits = nk_account_assign(exchange->account, NK_USER_ID_ANONYMOUS + size);
@@ -68,9 +67,8 @@ static void count_cancellation(struct nk_http_exchange *exchange)
     (*(struct fixture **)exchange->state)->cancel_count++;
 }
 
-static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool handle_headers(void *, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
-    (void)ctx;
     *out_body_max = FIXTURE_BODY_MAX;
     exchange->body_copies = FIXTURE_BODY_COPIES;
     if (strcmp(exchange->path, "/rejected") == 0) {
@@ -146,9 +144,8 @@ static uint64_t mono_us(void *ctx)
     return nk_mono_us(&real) + atomic_load(&fixture->added_us);
 }
 
-static uint64_t wall_ms(void *ctx)
+static uint64_t wall_ms(void *)
 {
-    (void)ctx;
     const struct nk_clock real = env_posix_clock();
     return nk_wall_ms(&real);
 }

@@ -23,11 +23,8 @@ struct fixture {
     enum nk_err err;
 };
 
-static void record_completion(struct nk_call *call, enum nk_err err, const char *text,
-                              struct nk_bytes response)
+static void record_completion(struct nk_call *call, enum nk_err err, const char *, struct nk_bytes)
 {
-    (void)text;
-    (void)response;
     struct fixture *fixture = NK_CONTAINER_OF(call, struct fixture, call);
     fixture->completions++;
     fixture->err = err;

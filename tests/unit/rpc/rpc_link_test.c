@@ -69,9 +69,8 @@ static void open_link(struct fixture *fixture)
     cr_expect_eq(receive_frame(fixture, 7, 1), NK_RPC_FRAME_FIRST);
 }
 
-static void detach_request(void *ctx, struct nk_rpc_request *request)
+static void detach_request(void *, struct nk_rpc_request *request)
 {
-    (void)ctx;
     nk_rpc_detach(request);
 }
 

@@ -37,10 +37,9 @@ static void wire_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes d
     memcpy(wire[wire_count++].bytes, datagram.data, datagram.size);
 }
 
-static bool wire_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data,
-                         size_t capacity, size_t *out_size)
+static bool wire_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data, size_t,
+                         size_t *out_size)
 {
-    (void)capacity;
     for (struct sent *sent = wire; sent < wire + wire_count; sent++) {
         if (!sent->taken && sent->to == port_of(ctx)) {
             sent->taken = true;

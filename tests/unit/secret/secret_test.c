@@ -100,11 +100,9 @@ Test(secret, invalid_header_yields_unmatchable_token)
 }
 
 /* A fake file reader that returns the path as the file's contents. */
-static enum nk_err read_path_as_contents(const char *path, size_t bytes_max, struct nk_buf *out,
-                                         struct nk_text *reason)
+static enum nk_err read_path_as_contents(const char *path, size_t, struct nk_buf *out,
+                                         struct nk_text *)
 {
-    (void)bytes_max;
-    (void)reason;
     nk_buf_append_string(out, path);
     return NK_OK;
 }

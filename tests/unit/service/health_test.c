@@ -13,9 +13,8 @@ static uint64_t mono_us(void *ctx)
     return *(const uint64_t *)ctx;
 }
 
-static uint64_t wall_ms(void *ctx)
+static uint64_t wall_ms(void *)
 {
-    (void)ctx;
     return 0;
 }
 

@@ -7,9 +7,8 @@ static struct fake_env fake;
 static struct nk_meta_writer writer;
 static enum nk_err batch_result;
 
-static void record_result(void *ctx, enum nk_err err)
+static void record_result(void *, enum nk_err err)
 {
-    (void)ctx;
     batch_result = err;
 }
 

@@ -24,9 +24,8 @@ static int64_t heap_bytes(void)
     return (int64_t)(heap.uordblks + heap.hblkhd);
 }
 
-static uint64_t read_clock_ms(void *ctx)
+static uint64_t read_clock_ms(void *)
 {
-    (void)ctx;
     return now_s * NK_MS_PER_SEC;
 }
 

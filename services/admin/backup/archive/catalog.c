@@ -154,9 +154,8 @@ struct manifest_scan {
     bool corrupt;
 };
 
-static void add_object(void *visitor, uint32_t shard, const struct archive_object *object)
+static void add_object(void *visitor, uint32_t, const struct archive_object *object)
 {
-    (void)shard;
     struct manifest_scan *manifest_scan = visitor;
     struct archive_catalog *catalog = manifest_scan->catalog;
     char name[ARCHIVE_NAME_SIZE];
@@ -336,9 +335,8 @@ static void add_present_object(void *visitor, const char *name)
     (void)nk_map_put(&check->present, nk_bytes_of_string(name), check);
 }
 
-static void check_object_exists(void *visitor, uint32_t shard, const struct archive_object *object)
+static void check_object_exists(void *visitor, uint32_t, const struct archive_object *object)
 {
-    (void)shard;
     struct existence_check *check = visitor;
     char name[ARCHIVE_NAME_SIZE];
     archive_object_name(object, name);

@@ -57,10 +57,8 @@ static enum nk_err describe_failure(const struct archive_directory *directory, e
     return explain_last_error(&directory->fs, reason) == NK_DENIED ? NK_DENIED : NK_IO;
 }
 
-static void ignore_name(void *visitor, const char *name)
+static void ignore_name(void *, const char *)
 {
-    (void)visitor;
-    (void)name;
 }
 
 /* Returns whether `err` means that a single object is missing. Returns false if the entire target

@@ -74,9 +74,8 @@ static enum nk_err view_open(void *ctx, const char *name, enum nk_fs_open mode,
     return mode == NK_FS_READ ? NK_NOT_FOUND : NK_IO;
 }
 
-static void view_close(void *ctx, struct nk_file **file)
+static void view_close(void *, struct nk_file **file)
 {
-    (void)ctx;
     *file = NULL;
 }
 
@@ -100,17 +99,15 @@ static enum nk_err view_pread(void *ctx, struct nk_file *handle, uint64_t offset
     return NK_OK;
 }
 
-static enum nk_err view_size(void *ctx, struct nk_file *handle, uint64_t *out_size)
+static enum nk_err view_size(void *, struct nk_file *handle, uint64_t *out_size)
 {
-    (void)ctx;
     *out_size = ((const archived_file *)handle)->size;
     return NK_OK;
 }
 
-static enum nk_err view_list(void *ctx, const char *directory,
+static enum nk_err view_list(void *ctx, const char *,
                              void (*visit)(void *visitor, const char *name), void *visitor)
 {
-    (void)directory;
     const struct archive_tree *tree = ctx;
     for (size_t i = 0; i < tree->shard->n_files; i++) {
         visit(visitor, tree->shard->files[i]->name);

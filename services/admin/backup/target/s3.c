@@ -84,9 +84,8 @@ struct xml {
     struct nk_buf text;
 };
 
-static void xml_start(void *ctx, const XML_Char *name, const XML_Char **attributes)
+static void xml_start(void *ctx, const XML_Char *name, const XML_Char **)
 {
-    (void)attributes;
     struct xml *xml = ctx;
     if (++xml->depth < NK_COUNT_OF(xml->names)) {
         (void)snprintf(xml->names[xml->depth], sizeof xml->names[0], "%s", name);

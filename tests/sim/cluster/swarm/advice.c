@@ -439,9 +439,8 @@ static bool run_recover(struct swarm *swarm, const struct advice *advice)
     return applies;
 }
 
-static bool run_resume_deletion(struct swarm *swarm, const struct advice *advice)
+static bool run_resume_deletion(struct swarm *swarm, const struct advice *)
 {
-    (void)advice;
     Norikv__V1__ResumeBackupDeletionRequest request =
         NORIKV__V1__RESUME_BACKUP_DELETION_REQUEST__INIT;
     swarm_count(swarm, EVENT_ADVICE_RESUME_DELETION);

@@ -78,9 +78,8 @@ static void on_etcd_response(struct gateway_watch *stream, struct nk_bytes packe
     etcdserverpb__watch_response__free_unpacked(response, NULL);
 }
 
-static void on_etcd_stream_closed(struct gateway_watch *stream, enum nk_err err)
+static void on_etcd_stream_closed(struct gateway_watch *stream, enum nk_err)
 {
-    (void)err;
     struct keyspace_watcher *watcher = NK_CONTAINER_OF(stream, struct keyspace_watcher, stream);
     frontend_watch_closed(gateway_of(watcher), &watcher->connection, stream);
     watcher->via = NULL;

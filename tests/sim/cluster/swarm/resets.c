@@ -26,9 +26,8 @@ static void note_record(void *visitor, const struct raftlog_record *record)
     *highest = record->kind == RAFTLOG_FORGET ? 0 : nk_max_u64(*highest, index);
 }
 
-static void ignore_gap(void *visitor)
+static void ignore_gap(void *)
 {
-    (void)visitor;
 }
 
 /* Finds the highest index of each shard that has an intact record. Returns whether a shardhost

@@ -87,9 +87,8 @@ static void finish_call(struct nk_detached_call *call)
     atomic_store(&call->finished, 1);
 }
 
-static enum nk_err start_call(void *ctx, struct nk_detached_call *call)
+static enum nk_err start_call(void *, struct nk_detached_call *call)
 {
-    (void)ctx;
     if (fixture.slow_waits > 0) {
         call->run(call);
     } else if (fixture.hang_next) {
@@ -101,9 +100,8 @@ static enum nk_err start_call(void *ctx, struct nk_detached_call *call)
     return NK_OK;
 }
 
-static void advance_clock(void *ctx, uint64_t duration_us)
+static void advance_clock(void *, uint64_t duration_us)
 {
-    (void)ctx;
     fixture.fake.now_us += duration_us;
 }
 

@@ -56,9 +56,8 @@ static struct {
 void __wrap_nk_call_begin(struct nk_calls *calls, struct nk_call *call);
 void __wrap_nk_call_cancel(struct nk_call *call);
 
-void __wrap_nk_call_begin(struct nk_calls *calls, struct nk_call *call)
+void __wrap_nk_call_begin(struct nk_calls *, struct nk_call *call)
 {
-    (void)calls;
     cr_assert_lt(fixture.message_count, MESSAGES_MAX);
     struct message *message = &fixture.messages[fixture.message_count++];
     *message = (struct message){.call = call, .is_put = call->op == SHARD_OP(PUT)};

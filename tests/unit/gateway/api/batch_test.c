@@ -55,11 +55,8 @@ static void record_completion(void *ctx, struct gateway_request *request)
     }
 }
 
-static void ignore_operation(void *ctx, enum gateway_op op, enum nk_err err)
+static void ignore_operation(void *, enum gateway_op, enum nk_err)
 {
-    (void)ctx;
-    (void)op;
-    (void)err;
 }
 
 /* Delivers a frame that holds `reply`, or a heartbeat if it is NULL, and then runs a tick. */

@@ -30,9 +30,8 @@ static struct nk_buf message;
 static bool completed;
 static const Norikv__V1__ScanResponse *page;
 
-static void record_completion(void *ctx, struct gateway_request *done)
+static void record_completion(void *, struct gateway_request *done)
 {
-    (void)ctx;
     completed = true;
     page = done->err != NK_OK ? NULL
                               : (const void *)nk_unpack(&norikv__v1__scan_response__descriptor,

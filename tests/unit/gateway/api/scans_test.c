@@ -20,9 +20,8 @@ static struct gateway_scans *scans;
 static uint64_t frame_number;
 static size_t completions;
 
-static void count_completion(void *ctx, struct gateway_request *request)
+static void count_completion(void *, struct gateway_request *request)
 {
-    (void)ctx;
     cr_expect_eq(request->err, NK_OK, "%s", request->text);
     completions++;
 }

@@ -96,9 +96,8 @@ void etcd_rig_reply(struct etcd_rig *rig, size_t index, enum nk_err err,
     nk_buf_deinit(&packed);
 }
 
-static void record_result(void *ctx, struct gateway_request *request)
+static void record_result(void *, struct gateway_request *request)
 {
-    (void)ctx;
     struct etcd_rig_call *call = NK_CONTAINER_OF(request, struct etcd_rig_call, request);
     cr_assert_not(call->is_done);
     call->is_done = true;
@@ -124,9 +123,8 @@ void etcd_rig_end(struct etcd_rig_call *call)
     memset(call, 0, sizeof *call);
 }
 
-static void close_stream(void *ctx, struct gateway_watch *stream, enum nk_err err)
+static void close_stream(void *, struct gateway_watch *stream, enum nk_err err)
 {
-    (void)ctx;
     etcd_watches_remove(stream);
     stream->closed(stream, err);
 }

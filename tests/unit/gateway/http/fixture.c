@@ -162,9 +162,8 @@ static void exchange_respond_error(struct nk_http_exchange *exchange, unsigned s
     nk_buf_append_string(&test_call->body, message);
 }
 
-static void ignore_stream_call(struct nk_http_stream *stream)
+static void ignore_stream_call(struct nk_http_stream *)
 {
-    (void)stream;
 }
 
 static struct nk_http_stream *exchange_respond_stream(struct nk_http_exchange *exchange,

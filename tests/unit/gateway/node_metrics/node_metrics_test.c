@@ -105,11 +105,8 @@ static void deliver_cluster_state(struct node *node, const char *http_address)
     (void)gateway_role_ops.tick(node->gateway);
 }
 
-static bool no_route(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool no_route(void *, struct nk_http_exchange *, size_t *)
 {
-    (void)ctx;
-    (void)exchange;
-    (void)out_body_max;
     return false;
 }
 
@@ -146,11 +143,8 @@ struct scrape {
     _Atomic unsigned status;
 };
 
-static struct nk_bytes no_header(struct nk_http_exchange *exchange, const char *name,
-                                 size_t *out_count)
+static struct nk_bytes no_header(struct nk_http_exchange *, const char *, size_t *out_count)
 {
-    (void)exchange;
-    (void)name;
     *out_count = 0;
     return nk_bytes_of(NULL, 0);
 }
@@ -165,12 +159,8 @@ static void record_response(struct nk_http_exchange *exchange,
 }
 
 static void respond_error(struct nk_http_exchange *exchange, unsigned status, const char *code,
-                          const char *message, const struct nk_http_field *fields,
-                          size_t field_count)
+                          const char *, const struct nk_http_field *, size_t)
 {
-    (void)message;
-    (void)fields;
-    (void)field_count;
     const struct nk_http_response response = {.status = status, .body = nk_bytes_of_string(code)};
     record_response(exchange, &response);
 }

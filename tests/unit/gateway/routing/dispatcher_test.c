@@ -60,9 +60,8 @@ struct fixture {
     nk_peer batch_to;
 };
 
-static void record_completion(void *ctx, struct gateway_request *request)
+static void record_completion(void *, struct gateway_request *request)
 {
-    (void)ctx;
     struct test_request *test_request = NK_CONTAINER_OF(request, struct test_request, request);
     test_request->completions++;
     size_t size = request->response.size;
@@ -1695,9 +1694,8 @@ Test(gateway_dispatcher, reads_are_repeated_in_the_order_in_which_they_were_with
     close_dispatcher(&fixture);
 }
 
-static void ignore_completion(struct gateway_request *request)
+static void ignore_completion(struct gateway_request *)
 {
-    (void)request;
 }
 
 Test(gateway_dispatcher, a_small_scan_does_not_wait_behind_the_large_reads_of_its_connection)

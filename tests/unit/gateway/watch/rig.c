@@ -418,17 +418,15 @@ void rig_complete_scan(struct rig *rig, const char *key, uint64_t index, bool is
     nk_buf_deinit(&packed);
 }
 
-static void record_failure(void *ctx, struct gateway_watch *watch, enum nk_err err)
+static void record_failure(void *, struct gateway_watch *watch, enum nk_err err)
 {
-    (void)ctx;
     cr_assert_neq(watch->text[0], '\0');
     NK_CONTAINER_OF(watch, struct client, watch)->err = err;
     nk_charge_close(&watch->charge);
 }
 
-static void ignore_wakeup(void *ctx)
+static void ignore_wakeup(void *)
 {
-    (void)ctx;
 }
 
 static void announce_cluster(struct rig *rig)

@@ -14,10 +14,8 @@
 
 TestSuite(shardhost_readiness, .timeout = 60);
 
-static void ignore_record(void *visitor, const struct raftlog_record *record)
+static void ignore_record(void *, const struct raftlog_record *)
 {
-    (void)visitor;
-    (void)record;
 }
 
 static void log_entry_after_a_gap(const struct nk_fs *fs)

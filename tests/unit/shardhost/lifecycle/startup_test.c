@@ -518,10 +518,8 @@ Test(shardhost_startup, rejects_log_without_its_newest_segment)
     fake_env_close(&node.fake);
 }
 
-static void ignore_record(void *visitor, const struct raftlog_record *record)
+static void ignore_record(void *, const struct raftlog_record *)
 {
-    (void)visitor;
-    (void)record;
 }
 
 /* Replaces the log with one that contains only `records`. */

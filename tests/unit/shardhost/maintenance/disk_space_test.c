@@ -284,15 +284,12 @@ Test(shardhost_disk_space, a_backup_yields_before_its_tables_fill_the_disk)
 
 static size_t yield_count;
 
-static void ignore_report(struct replica *hashed, const uint64_t *hash)
+static void ignore_report(struct replica *, const uint64_t *)
 {
-    (void)hashed;
-    (void)hash;
 }
 
-static void count_yield(struct replica *hashed)
+static void count_yield(struct replica *)
 {
-    (void)hashed;
     yield_count++;
 }
 

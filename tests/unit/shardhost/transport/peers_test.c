@@ -97,10 +97,9 @@ static const char *address_of(size_t at)
 
 /* ---- The network ---- */
 
-static enum nk_err net_open(void *ctx, const char *address)
+static enum nk_err net_open(void *ctx, const char *)
 {
     struct mesh_host *host = ctx;
-    (void)address;
     host->links_opened++;
     return NK_OK;
 }

@@ -185,15 +185,10 @@ Test(admin_archive, a_delayed_sweep_keeps_objects_of_later_operations)
     sim_fs_free(&fixture.fs);
 }
 
-static enum nk_err list_nothing(void *ctx, const char *directory,
-                                void (*visit)(void *visitor, const char *name), void *visitor,
-                                struct nk_text *reason)
+static enum nk_err list_nothing(void *, const char *, void (*)(void *visitor, const char *name),
+                                void *visitor, struct nk_text *)
 {
-    (void)ctx;
-    (void)directory;
-    (void)visit;
     (void)visitor;
-    (void)reason;
     return NK_OK;
 }
 

@@ -307,12 +307,8 @@ Test(kv_scan, later_writes_are_not_visible)
 static struct nk_buf disk_calls;
 static const struct nk_fs_ops *real_ops;
 
-static void trace_prefetch(void *ctx, struct nk_file *file, uint64_t offset, size_t size)
+static void trace_prefetch(void *, struct nk_file *, uint64_t, size_t)
 {
-    (void)ctx;
-    (void)file;
-    (void)offset;
-    (void)size;
     nk_buf_append_u8(&disk_calls, 'p');
 }
 

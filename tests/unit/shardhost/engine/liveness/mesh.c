@@ -55,11 +55,8 @@ static void on_event(void *ctx, uint64_t store, const struct liveness_event *eve
     }
 }
 
-static void ignore(void *ctx, uint64_t store, uint64_t peer)
+static void ignore(void *, uint64_t, uint64_t)
 {
-    (void)ctx;
-    (void)store;
-    (void)peer;
 }
 
 static void receive(void *ctx, uint64_t store, uint64_t from, const void *content)
@@ -81,11 +78,8 @@ static void receive(void *ctx, uint64_t store, uint64_t from, const void *conten
                           .period = pair->follows});
 }
 
-static uint64_t end_iteration(void *ctx, uint64_t store, uint64_t now_ms)
+static uint64_t end_iteration(void *, uint64_t, uint64_t)
 {
-    (void)ctx;
-    (void)store;
-    (void)now_ms;
     return UINT64_MAX;
 }
 

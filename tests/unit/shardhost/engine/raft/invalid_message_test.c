@@ -34,7 +34,7 @@ static void random_message(struct nk_prng *prng, const struct raft_status *statu
                            struct raft_entry *entries, size_t entries_max,
                            struct raft_message *out_message)
 {
-    static const uint8_t payload[16] = "0123456789abcdef";
+    static const uint8_t payload[16] = "0123456789abcde";
     uint64_t near = nk_prng_chance(prng, 500000) ? status->commit : status->last;
     *out_message = (struct raft_message){
         .type = (enum raft_message_type)nk_prng_below(prng, 10),

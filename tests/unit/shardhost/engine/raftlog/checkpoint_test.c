@@ -21,9 +21,8 @@ struct fixture {
     size_t gap_count;
 };
 
-static void count_record(void *visitor, const struct raftlog_record *record)
+static void count_record(void *visitor, const struct raftlog_record *)
 {
-    (void)record;
     ((struct fixture *)visitor)->record_count++;
 }
 

@@ -5,10 +5,8 @@
 
 TestSuite(raftlog_inspect, .timeout = 20);
 
-static void ignore(void *visitor, const struct raftlog_record *record)
+static void ignore(void *, const struct raftlog_record *)
 {
-    (void)visitor;
-    (void)record;
 }
 
 static void collect_line(void *ctx, struct nk_bytes line)

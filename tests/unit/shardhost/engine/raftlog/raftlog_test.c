@@ -465,9 +465,8 @@ Test(raftlog, reports_oldest_holder_until_release)
     sim_fs_free(&sim);
 }
 
-static bool is_shard_4(void *ctx, uint32_t shard)
+static bool is_shard_4(void *, uint32_t shard)
 {
-    (void)ctx;
     return shard == 4;
 }
 

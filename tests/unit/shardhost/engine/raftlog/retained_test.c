@@ -97,10 +97,8 @@ Test(raftlog_retained, snapshot_discards_conflicting_spans)
 
 static const struct raftlog_options options = {.segment_bytes = 4096};
 
-static void ignore(void *visitor, const struct raftlog_record *record)
+static void ignore(void *, const struct raftlog_record *)
 {
-    (void)visitor;
-    (void)record;
 }
 
 static struct raftlog *open_log(struct sim_fs *sim, uint64_t retained_max)
