@@ -93,6 +93,7 @@ static ssize_t read_body(void *ctx, uint64_t, char *out, size_t capacity)
         if (stream->offset == stream->chunk.size) {
             stream->offset = 0;
             nk_buf_deinit(&stream->chunk);
+            link->client->output_bytes = 0;
         }
         return (ssize_t)size;
     }

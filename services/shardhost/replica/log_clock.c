@@ -14,7 +14,7 @@
  * a restart or failover. */
 #define STAMP_ERROR_MS_MAX ((uint64_t)1000)
 
-/* The rates of two monotonic clocks differ by less than this fraction. */
+/* The rates of two monotonic clocks differ by less than 1/DRIFT_DIVISOR. */
 #define DRIFT_DIVISOR      8
 
 struct log_time_report {

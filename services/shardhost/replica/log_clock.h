@@ -124,7 +124,8 @@ static inline struct kv_time log_clock_last_stamp(const struct log_clock *clock)
 uint64_t log_clock_now_ms(const struct log_clock *clock, uint64_t now_us);
 
 /* Returns the current log time as if no delayed append had set the clock back. Use it to detect
- * outages, but not to expire anything, because it can be ahead of the leader's time. */
+ * outages, but not to expire anything, because it can be ahead of the leader's time. While it is
+ * ahead, a leader transfer can be mistaken for an outage, which only prolongs leases. */
 uint64_t log_clock_undelayed_ms(const struct log_clock *clock, uint64_t now_us);
 
 /* Returns the log time at which a recovery restarts the group from this replica, without a majority

@@ -109,7 +109,7 @@ struct disk {
     int64_t headroom_bytes;
     uint64_t fetched_bytes;
 
-    /* The size of the files that were pinned at the last measurement and have not been released. */
+    /* A lower bound on the size of the files that have been pinned since the last measurement. */
     uint64_t pinned_bytes;
 
     /* The space that was used neither by replicas and unfinished snapshots nor by obsolete files

@@ -579,6 +579,12 @@ static void begin_sent_frame(struct frames *frames, const struct frames_header *
 
 void frames_sent(struct frames *frames, struct nk_bytes bytes)
 {
+    /* A slow client may never accept all output. Retained memory therefore also expires as gRPC's
+     * output advances, because the bridge would otherwise buffer more with every reset stream. */
+    size_t released_bytes = nk_min_size(frames->retained_bytes, bytes.size);
+    frames->retained_bytes -= released_bytes;
+    frames->blocked_bytes -= released_bytes;
+
     const struct frames_header *frame = &frames->out.current;
     while (bytes.size > 0) {
         size_t size = read_payload(&frames->out, &bytes).size;

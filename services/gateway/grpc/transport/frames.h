@@ -111,7 +111,7 @@ struct frames {
     struct nk_map streams;
     uint32_t last_stream_id;
 
-    /* The part of `blocked_bytes` that frames_drained releases. */
+    /* The part of `blocked_bytes` that frames_sent and frames_drained release. */
     size_t retained_bytes;
 
     /* The total size of the input that has been forwarded, and the most in one call. */

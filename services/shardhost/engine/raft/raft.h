@@ -387,8 +387,8 @@ struct raft_status {
     raft_index recovered;
 
     /* The term of the last entry when this replica was last elected. No entry was committed in any
-     * term between this term and that of the election (Leader Completeness, dissertation section
-     * 3.6). */
+     * term between `previous_term` and the term of the election (Leader Completeness, dissertation
+     * section 3.6). */
     raft_term previous_term;
 
     /* Set on a leader that has committed an entry of its term. */

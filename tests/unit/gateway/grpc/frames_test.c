@@ -107,6 +107,18 @@ Test(frames, the_connection_pays_for_a_stream_without_a_call_until_it_closes)
     cr_expect_eq(frames.blocked_bytes, 0);
 }
 
+Test(frames, a_slow_client_that_keeps_reading_does_not_accumulate_reset_streams)
+{
+    static const uint8_t data[9 + 16384] = {0, 0x40, 0, DATA, 0, 0, 0, 0, 1};
+    for (uint8_t stream = 3; stream < 100; stream += 2) {
+        receive_frame(HEADERS, END_HEADERS, stream, 0);
+        receive_frame(RST_STREAM, 0, stream, 4);
+        frames_sent(&frames, nk_bytes_of(data, sizeof data));
+        frames_sent(&frames, nk_bytes_of(data, sizeof data));
+    }
+    cr_expect_eq(frames.blocked_bytes, 0);
+}
+
 Test(frames, only_unacknowledged_pings_are_limited)
 {
     for (size_t i = 0; i < 2 * FRAMES_WASTE_MAX; i++) {
