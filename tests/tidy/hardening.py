@@ -15,7 +15,7 @@ PROTECTIONS = {
     "the stack protector": r" UND __stack_chk_fail\b",
     "fortified calls": r" UND __\w+_chk\b",
     "RELRO": r" GNU_RELRO ",
-    "BIND_NOW": r"\(FLAGS\).* BIND_NOW\b",
+    "BIND_NOW": r"\(FLAGS_1\).* NOW\b",
     "a non-executable stack": r" GNU_STACK .* RW +0x",
 }
 
