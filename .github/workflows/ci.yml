@@ -24,9 +24,15 @@ jobs:
       options: --privileged --init
     steps:
       # Without Git, the checkout action downloads an archive instead of cloning the repository.
+      # Node.js needs libatomic1.
       - name: Install Git
-        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates git libatomic1
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       # Debian provides neither program, and the tests that need them are skipped without them.
       - name: Install Helm and actionlint
         id: tools

@@ -35,15 +35,18 @@ jobs:
       # The system tests create network namespaces and mount file systems.
       options: --privileged --init
     steps:
-      # The upgrade test builds the last release from the Git history.
+      # The upgrade test builds the last release from the Git history. Node.js needs libatomic1.
       - name: Install Git
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git
+          apt-get install -y --no-install-recommends ca-certificates git libatomic1
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - name: Install the third-party programs
         id: programs
         uses: mamba-org/setup-micromamba@v2

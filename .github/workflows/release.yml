@@ -81,12 +81,17 @@ jobs:
     container: debian:13
     steps:
       - uses: actions/checkout@v4
-      - name: Build the packages of the client libraries
+      # Node.js needs libatomic1.
+      - name: Install the packaging tools
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends ca-certificates npm python3-pip \
+          apt-get install -y --no-install-recommends ca-certificates libatomic1 python3-pip \
             python3-setuptools python3-wheel
-          deploy/release clients build/dist
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
+      - name: Build the packages of the client libraries
+        run: deploy/release clients build/dist
       - uses: actions/upload-artifact@v4
         with:
           name: dist-clients

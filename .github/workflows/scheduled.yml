@@ -31,12 +31,16 @@ jobs:
       options: --privileged --init
     steps:
       # Without Git, the checkout action downloads an archive instead of cloning the repository.
+      # Node.js needs libatomic1.
       - name: Install Git
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git
+          apt-get install -y --no-install-recommends ca-certificates git libatomic1
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: tests/run ${{ matrix.arguments }}
       - uses: actions/upload-artifact@v4
         with:
@@ -57,6 +61,11 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
+      - name: Install the library that Node.js needs
+        run: apt-get update && apt-get install -y --no-install-recommends libatomic1
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: tests/run ${{ matrix.build }}
 
   fuzz:

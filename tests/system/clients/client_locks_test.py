@@ -383,7 +383,7 @@ class SharedLock(unittest.TestCase):
             for link in links:
                 link.close()
 
-        victims = [drivers.Driver(name) for name in drivers.SELECTED]
+        victims = [drivers.Driver(driver.name) for driver in self.fixture.drivers]
         for victim in victims:
             self.addCleanup(victim.close)
         with concurrent.futures.ThreadPoolExecutor(WAITERS + len(victims)) as pool:

@@ -44,7 +44,7 @@ class Package(unittest.TestCase):
         run(node_client.build(), "npm", "test")
 
     def test_the_lock_files_name_no_registry(self):
-        for directory in (node_client.SOURCE, PROGRAMS):
+        for directory in (node_client.SOURCE, PROGRAMS, manifests.SCHEMA):
             self.assertNotIn('"resolved"', (directory / "package-lock.json").read_text("utf-8"))
 
 

@@ -28,6 +28,7 @@ import os
 import re
 import select
 import shlex
+import shutil
 import subprocess
 import unittest
 
@@ -110,7 +111,10 @@ def provide_go():
 
 def provide_node():
     client = shlex.quote(str(node_client.build()))
-    return (f"mkdir node_modules && ln -s {client} node_modules/norikv-client && "
+    # The shell has a fixed PATH, which may not contain Node.js.
+    programs = shlex.join(map(shutil.which, ("node", "npx")))
+    return (f"ln -s {programs} ../release && "
+            f"mkdir node_modules && ln -s {client} node_modules/norikv-client && "
             f"ln -s {client}/node_modules/{{.bin,@types}} node_modules")
 
 

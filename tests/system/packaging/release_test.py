@@ -11,7 +11,7 @@ import unittest
 
 import yaml
 
-from support import harness
+from support import harness, manifests
 
 CHANGELOG = "# Changelog\n\n## 1.2.3\n\n### Fixed\n\n- New entry.\n\n## 1.2.2\n\n- Old entry.\n"
 CHART = 'apiVersion: v2\nname: norikv\nversion: 1.2.3\nappVersion: "1.2.3"\n'
@@ -151,6 +151,7 @@ class ReleaseScript(unittest.TestCase):
                          f"[d]({base}/CHANGELOG.md#e), [f](https://g.test)\n")
 
     def test_each_client_gets_a_package_with_a_checksum(self):
+        manifests.require_node()
         package = '{"name": "@norikv/client", "version": "1.2.3", "lockfileVersion": 3, ' \
                   '"packages": {}}'
         for name, text in (("go/go.mod", "module sample\n"), ("node/package.json", package),

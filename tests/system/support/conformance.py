@@ -37,8 +37,15 @@ class Fixture:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
         self.drivers = []
         for name in drivers.SELECTED:
-            self.drivers.append(drivers.Driver(name))
-            unittest.addModuleCleanup(self.drivers[-1].close)
+            try:
+                self.drivers.append(drivers.Driver(name))
+            except unittest.SkipTest as reason:
+                # The other drivers still run. tests/runner/summary.py parses this line.
+                print(f"SKIPPED the {name} driver: {reason}", flush=True)
+            else:
+                unittest.addModuleCleanup(self.drivers[-1].close)
+        if not self.drivers:
+            raise unittest.SkipTest("every selected driver was skipped")
         self.keys = Keys()
         self.cluster = Cluster(self, *flags, shards=shards, credentials=self.keys)
         self.nodes = self.cluster.bootstrap(prepare)

@@ -13,10 +13,24 @@ from support import harness
 
 CHART = harness.SOURCE / "deploy/helm/norikv"
 SCHEMA = pathlib.Path(__file__).parent / "schema"
+NODE_VERSION = 26
 
 
 def selects(selector, labels):
     return selector.items() <= labels.items()
+
+
+def _has_node():
+    if not (shutil.which("node") and shutil.which("npm")):
+        return False
+    version = subprocess.check_output(["node", "--version"], text=True)
+    return int(version.removeprefix("v").split(".")[0]) >= NODE_VERSION
+
+
+def require_node():
+    """Skips the test unless PATH contains npm and a supported version of Node.js."""
+    if not _has_node():
+        raise unittest.SkipTest(f"requires Node.js {NODE_VERSION} or later and npm from nodejs.org")
 
 
 def _has_registry():
@@ -28,6 +42,7 @@ def _has_registry():
 def npm_packages(directory):
     """Installs the packages in the directory's package-lock.json under the build directory, unless
     they are already installed. Returns the path of node_modules."""
+    require_node()
     digest = hashlib.sha256((directory / "package-lock.json").read_bytes()).hexdigest()
     target = harness.BUILD / "tests/system" / f"{directory.name}-{digest[:16]}"
     if not (target / "node_modules").exists():
@@ -45,6 +60,7 @@ def npm_packages(directory):
 
 
 def schema_errors(objects):
+    # The script is passed as text, so that its imports are resolved in the working directory.
     return subprocess.check_output(
-        ["node", SCHEMA / "check.cjs"], input=json.dumps(objects), text=True,
-        env={**os.environ, "NODE_PATH": str(npm_packages(SCHEMA))}).splitlines()
+        ["node", "--input-type=module", "--eval", (SCHEMA / "check.mjs").read_text("utf-8")],
+        cwd=npm_packages(SCHEMA).parent, input=json.dumps(objects), text=True).splitlines()

@@ -17,6 +17,7 @@ PACKAGE = f"norikv-client-{VERSION}.tgz"
 def build():
     """Runs `npm pack` in a copy of the client, unless an earlier test has done so. Returns the
     directory of the copy, which contains PACKAGE."""
+    manifests.require_node()
     files = sorted(path for pattern in ("*.json", "*.mjs", "*.md", "src/*.ts", "test/*")
                    for path in SOURCE.glob(pattern))
     digest = hashlib.sha256(b"".join(path.read_bytes() for path in (PROTO, *files))).hexdigest()
@@ -51,6 +52,6 @@ def make_project(directory, packages):
 
 def compile_typescript(project, *arguments):
     """Compiles files with `tsc --strict`, which also checks the client's declarations."""
-    subprocess.run([build() / "node_modules/.bin/tsc", "--strict", "--target", "es2022", "--lib",
-                    "es2022", "--module", "node16", "--types", "node", *arguments], cwd=project,
+    subprocess.run([build() / "node_modules/.bin/tsc", "--strict", "--target", "es2025", "--lib",
+                    "es2025", "--module", "nodenext", "--types", "node", *arguments], cwd=project,
                    check=True)

@@ -1,4 +1,5 @@
 import {EventEmitter} from "node:events";
+import {keyvStorageCapability, type KeyvStorageAdapter, type KeyvStorageEntry} from "keyv";
 
 import type {Client} from "./client";
 import {checkOptions} from "./options";
@@ -10,9 +11,9 @@ export interface KeyvStoreOptions {
 }
 
 /** A store for Keyv. Give each Keyv instance its own store. The stores can share a client. */
-export class KeyvStore extends EventEmitter {
-  /** Keyv 5 provides `iterator()` only for the dialects on a fixed list. */
-  readonly opts = {dialect: "etcd"};
+export class KeyvStore extends EventEmitter implements KeyvStorageAdapter {
+  /** Declares that the store accepts absolute expiration times instead of TTLs. */
+  readonly capabilities = keyvStorageCapability(this);
   /** Keyv sets this property. */
   namespace: string | undefined;
 
@@ -26,13 +27,13 @@ export class KeyvStore extends EventEmitter {
     this.#prefix = options.prefix ?? "keyv/";
   }
 
-  async get<Value = string>(key: string): Promise<Value | undefined> {
-    return (await this.#client.get(this.#key(key)))?.value.toString() as Value | undefined;
+  async get(key: string): Promise<string | undefined> {
+    return (await this.#client.get(this.#key(key)))?.value.toString();
   }
 
-  async getMany<Value = string>(keys: string[]): Promise<(Value | undefined)[]> {
+  async getMany(keys: string[]): Promise<(string | undefined)[]> {
     const entries = await this.#client.batch(keys.map(key => ({type: "get", key: this.#key(key)})));
-    return entries.map(entry => entry?.value.toString() as Value | undefined);
+    return entries.map(entry => entry?.value.toString());
   }
 
   async has(key: string): Promise<boolean> {
@@ -43,15 +44,15 @@ export class KeyvStore extends EventEmitter {
     return (await this.getMany(keys)).map(value => value !== undefined);
   }
 
-  async set(key: string, value: string, ttl?: number): Promise<boolean> {
-    await this.#client.put(this.#key(key), value, {ttlMs: toTtlMs(ttl)});
+  async set(key: string, value: string, expires?: number): Promise<boolean> {
+    await this.#client.put(this.#key(key), value, {ttlMs: toTtlMs(expires)});
     return true;
   }
 
-  async setMany(entries: {key: string; value: string; ttl?: number}[]): Promise<boolean[]> {
+  async setMany(entries: KeyvStorageEntry[]): Promise<boolean[]> {
     // A batch may write each key only once, so the last entry of a key takes precedence.
-    const ops = new Map(entries.map(({key, value, ttl}): [string, PutOp] =>
-      [key, {type: "put", key: this.#key(key), value, ttlMs: toTtlMs(ttl)}]));
+    const ops = new Map(entries.map(({key, value, expires}): [string, PutOp] =>
+      [key, {type: "put", key: this.#key(key), value, ttlMs: toTtlMs(expires)}]));
     await this.#client.batch([...ops.values()]);
     return entries.map(() => true);
   }
@@ -60,11 +61,13 @@ export class KeyvStore extends EventEmitter {
     return this.#client.delete(this.#key(key));
   }
 
-  /** Resolves to whether all of the keys existed. */
-  async deleteMany(keys: string[]): Promise<boolean> {
-    const existed = await this.#client.batch(
-      [...new Set(keys)].map(key => ({type: "delete", key: this.#key(key)})));
-    return existed.every(Boolean);
+  /** Resolves to whether each key existed. A repeated key counts only at its first position. */
+  async deleteMany(keys: string[]): Promise<boolean[]> {
+    const unique = [...new Set(keys)];
+    const results = await this.#client.batch(
+      unique.map(key => ({type: "delete", key: this.#key(key)})));
+    const existed = new Set(unique.filter((_, i) => results[i]));
+    return keys.map(key => existed.delete(key));
   }
 
   /** Deletes the keys of the namespace. */
@@ -72,10 +75,10 @@ export class KeyvStore extends EventEmitter {
     await this.#client.deletePrefix(this.#key(""));
   }
 
-  async *iterator<Value = string>(): AsyncGenerator<[string, Awaited<Value>], void> {
+  async *iterator(): AsyncGenerator<[string, string], void> {
     const prefix = this.#key("");
     for await (const {key, value} of this.#client.scan({prefix})) {
-      yield [key.toString().slice(prefix.length), value.toString() as Awaited<Value>];
+      yield [key.toString().slice(prefix.length), value.toString()];
     }
   }
 
@@ -85,7 +88,7 @@ export class KeyvStore extends EventEmitter {
   }
 }
 
-/** In Keyv, a TTL of 0 is unlimited, and a negative TTL has already expired. */
-function toTtlMs(ttl: number | undefined): number | undefined {
-  return ttl && ttl !== Infinity ? Math.max(ttl, 1) : undefined;
+/** Converts a Unix time in milliseconds to a TTL. A time in the past yields the shortest TTL. */
+function toTtlMs(expires: number | undefined): number | undefined {
+  return expires === undefined ? undefined : Math.max(expires - Date.now(), 1);
 }

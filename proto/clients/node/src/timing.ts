@@ -55,10 +55,9 @@ export async function sleep(ms: number, ...signals: (AbortSignal | undefined)[])
   if (signals.some(signal => signal?.aborted)) {
     return;
   }
-  let cleanups: (() => void)[] = [];
-  await new Promise<unknown>(wake => {
-    cleanups = [at(performance.now() + ms, () => wake(undefined)),
-                ...signals.map(signal => onAbort(signal, wake))];
-  });
+  const {promise, resolve} = Promise.withResolvers<unknown>();
+  const cleanups = [at(performance.now() + ms, () => resolve(undefined)),
+                    ...signals.map(signal => onAbort(signal, resolve))];
+  await promise;
   cleanups.forEach(cleanup => cleanup());
 }

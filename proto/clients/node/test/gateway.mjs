@@ -45,9 +45,7 @@ export async function startGateway(t, overrides = {}) {
     }])));
   const port = await promisify(server.bindAsync).call(
     server, "127.0.0.1:0", grpc.ServerCredentials.createInsecure());
-  // The shutdown completes when the test's clients have been closed. forceShutdown is unsuitable,
-  // because Node.js 20 can loop forever while it destroys a session that has an active stream.
-  t.after(() => server.tryShutdown(() => {}));
+  t.after(() => server.forceShutdown());
   return {endpoint: `127.0.0.1:${port}`, requests, unaryCalls};
 }
 

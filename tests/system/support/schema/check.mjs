@@ -1,10 +1,12 @@
 // Checks Kubernetes objects against their schemas. Reads a JSON array from standard input and
 // prints one line for each error. manifests.py installs the packages and runs it.
 
-function modelOf({apiVersion, kind}) {
+import {json} from "node:stream/consumers";
+
+async function modelOf({apiVersion, kind}) {
     const packageName = apiVersion.startsWith("monitoring.coreos.com/")
         ? "@kubernetes-models/prometheus-operator" : "kubernetes-models";
-    return require(`${packageName}/${apiVersion}/${kind}`)[kind];
+    return (await import(`${packageName}/${apiVersion}/${kind}`))[kind];
 }
 
 function validationError(Model, object) {
@@ -31,8 +33,8 @@ function* unknownFields(Model, object, part, path) {
     }
 }
 
-for (const object of JSON.parse(require("fs").readFileSync(0, "utf-8"))) {
-    const Model = modelOf(object);
+for (const object of await json(process.stdin)) {
+    const Model = await modelOf(object);
     const error = validationError(Model, object);
     for (const line of error ? [error] : unknownFields(Model, object, object, "data")) {
         console.log(`${object.kind} ${object.metadata.name}: ${line}`);
