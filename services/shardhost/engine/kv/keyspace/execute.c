@@ -129,8 +129,7 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
                                !plan.view.has_record);
         }
         plan.outcome.meta = plan.view.meta;
-        plan.outcome.added_key_count =
-            request->copy_id == 0 ? (int64_t)(plan.view.meta.key_count - before.key_count) : 0;
+        plan.outcome.added_key_count = (int64_t)(plan.view.meta.key_count - before.key_count);
         plan.outcome.work = plan.view.work;
         plan.outcome.result_count = plan.results.size / sizeof(struct keyspace_result);
         nk_buf_deinit(out);

@@ -69,8 +69,8 @@ uint64_t kv_take_changed_keyspaces(struct kv *kv);
 /* Returns whether the history of a keyspace has been compacted since the previous call. */
 bool kv_take_compaction(struct kv *kv);
 
-/* Returns the net number of keys that commands other than imports have added to the keyspaces since
- * the state machine was opened. */
+/* Returns the net number of keys that have been added to the keyspaces since the state machine was
+ * opened. The keys of a copy count once the copy has been published. */
 int64_t kv_added_keyspace_key_count(const struct kv *kv);
 
 /* Returns whether a keyspace or a copy has been discarded since the previous call. */

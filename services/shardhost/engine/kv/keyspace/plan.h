@@ -37,7 +37,7 @@ struct keyspace_outcome {
     /* Set if the command has marked an ID as garbage. */
     bool has_discarded;
 
-    /* The change in the number of the keyspace's keys. It is 0 for the commands of an import. */
+    /* The change in the number of the keyspace's keys. */
     int64_t added_key_count;
 
     /* The last lease that was written, or zeros. */

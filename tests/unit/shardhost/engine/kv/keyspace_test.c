@@ -813,6 +813,22 @@ KEYSPACE_TEST(a_copy_replaces_the_keyspace_in_one_command)
     cr_expect_eq(run_read(test_read_status())->status->keys, 1);
 }
 
+KEYSPACE_TEST(the_keys_of_a_copy_are_counted_once_it_is_published)
+{
+    put_many(600, 0);
+    struct backup backup = create_backup();
+    (void)put("later", "1");
+    (void)apply_write(START(7, true));
+    cr_expect_eq(fill_copy(&backup, 7), 0);
+    cr_expect_eq(kv_added_keyspace_key_count(store.kv), 601);
+    for (int i = 0; i < 2; i++) {
+        cr_expect_eq(apply_write(FINISH(7, true, 600))->error, 0);
+        cr_expect_eq(kv_added_keyspace_key_count(store.kv), 600);
+    }
+    (void)apply_write(drop());
+    cr_expect_eq(kv_added_keyspace_key_count(store.kv), 0);
+}
+
 KEYSPACE_TEST(an_incomplete_or_displaced_copy_is_never_published)
 {
     put_many(600, 0);
