@@ -41,11 +41,13 @@ jobs:
           environment-name: tools
           create-args: --channel conda-forge kubernetes-helm=4.2.0 actionlint=1.7.12
           init-shell: none
-      - name: Build and test
+      # The rest of the environment must not hide Debian's programs.
+      - name: Add Helm and actionlint to PATH
         env:
           TOOLS: ${{ steps.tools.outputs.environment-path }}
+        run: ln -s "$TOOLS/bin/helm" "$TOOLS/bin/actionlint" /usr/local/bin/
+      - name: Build and test
         run: |
-          export PATH="$PATH:$TOOLS/bin"
           helm version
           actionlint -version
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
