@@ -7,16 +7,18 @@ import unittest
 import grpc
 
 from support import clients, harness, http2
-from support.keys import Keys
+from support.keys import Keys, bearer, settings
 
 Code = grpc.StatusCode
 ENHANCE_YOUR_CALM = 11
 LARGE_BATCH = {"ops": [{"get": {"key": b"%d" % i}} for i in range(1000)]}
 
 
-def start_calls(client, method, fields, count):
+def start_calls(client, method, fields, count, token=None):
     request = client.request("Kv", method, fields)
-    return [client.method("Kv", method).future(request, timeout=600) for _ in range(count)]
+    metadata = tuple(bearer(token).items())
+    return [client.method("Kv", method).future(request, timeout=600, metadata=metadata)
+            for _ in range(count)]
 
 
 def count_full_sockets(address):
@@ -24,10 +26,10 @@ def count_full_sockets(address):
     return sum(each.unread_bytes >= 32 * 1024 for each in http2.server_sockets(address))
 
 
-class Admission(unittest.TestCase):
-    def setUp(self):
+class InflightTest(unittest.TestCase):
+    def start_node(self, *flags):
         self.node = harness.Node(harness.make_directory(self._testMethodName),
-                                 "--total-shards", "2").start()
+                                 "--total-shards", "2", *flags).start()
         self.addCleanup(self.node.stop)
         self.client = self.connect()
         self.client.put(key=b"key", value=b"value")
@@ -43,14 +45,38 @@ class Admission(unittest.TestCase):
         harness.wait_for(lambda: self.metric("inflight_requests") in (count, count + 1),
                          f"{count} requests in flight")
 
+
+class LargeBatches(InflightTest):
+    """The shardhost queues about 16,000 reads. Whether it accepts more depends on how many it
+    serves while it is receiving the others, and therefore on the speed of the machine."""
+
+    def setUp(self):
+        self.keys = Keys()
+        self.start_node(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
+
     def test_many_large_batches_do_not_exclude_a_light_client(self):
         with self.node.paused("shardhost"):
-            calls = start_calls(self.connect(), "Batch", LARGE_BATCH, 20)
-            self.wait_for_inflight(20000)
+            calls = start_calls(self.connect(), "Batch", LARGE_BATCH, 15)
+            self.wait_for_inflight(15000)
             gets = start_calls(self.client, "Get", {"key": b"key"}, 10)
-            self.wait_for_inflight(20010)
+            self.wait_for_inflight(15010)
         self.assertEqual({call.code() for call in gets}, {Code.OK})
-        self.assertEqual([call.result().failed_count for call in calls], [0] * 20)
+        self.assertEqual([call.result().failed_count for call in calls], [0] * 15)
+
+    def test_a_full_queue_of_the_shardhost_rejects_only_the_largest_user(self):
+        with self.node.paused("shardhost"):
+            heavy = start_calls(self.client, "Batch", LARGE_BATCH, 60)
+            self.wait_for_inflight(60000)
+            light = start_calls(self.connect(), "Batch", LARGE_BATCH, 3, self.keys.root)
+            self.wait_for_inflight(63000)
+        self.assertEqual([call.result().failed_count for call in light], [0] * 3)
+        self.assertLessEqual({result.message for call in heavy for result in call.result().results},
+                             {"", "OVERLOADED: too many pending requests of this tenant"})
+
+
+class Admission(InflightTest):
+    def setUp(self):
+        self.start_node()
 
     def test_a_call_that_would_miss_its_deadline_is_rejected(self):
         # These gets raise the average latency to at least one second.
