@@ -268,10 +268,15 @@ void log_clock_lead(struct log_clock *clock, const struct raft_configuration *me
 /* The follower adopts the leader's time even if its own time is higher, because monotonic clocks
  * run at slightly different rates. A follower that kept the higher time would be minutes ahead
  * after a few months. */
-void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t now_us)
+void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t sent_after_us,
+                      uint64_t now_us)
 {
     if (time.term == clock->terms[0]) {
-        clock->undelayed_us = undelayed_time_us(clock, now_us);
+        /* A difference that exceeds the longest possible delay means that log time has gone back,
+         * for example because the leader has not counted an outage. */
+        uint64_t delay_us_max = now_us - nk_min_u64(sent_after_us, now_us);
+        clock->undelayed_us =
+            nk_min_u64(undelayed_time_us(clock, now_us), time.log_ms * NK_US_PER_MS + delay_us_max);
         clock->followed_us = now_us;
         set_synced(clock, time.log_ms, now_us);
         discard_reports(clock);

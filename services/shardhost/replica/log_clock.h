@@ -96,8 +96,10 @@ void log_clock_lead(struct log_clock *clock, const struct raft_configuration *me
                     uint64_t wall_ms, uint64_t now_us);
 
 /* Synchronizes the clock with the leader of `time.term`. Does nothing unless the last log entry
- * belongs to that term. */
-void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t now_us);
+ * belongs to that term. `sent_after_us` is a local monotonic time that is known to precede the
+ * sending of `time`, or 0. */
+void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t sent_after_us,
+                      uint64_t now_us);
 
 /* Records the log time that the member `from` has reported (see log_clock_report). */
 void log_clock_receive_report(struct log_clock *clock, const struct raft_configuration *members,

@@ -571,10 +571,29 @@ Test(shardhost_leases, a_delayed_append_does_not_hide_an_outage_during_a_transfe
         fake_env_advance(&cluster.hosts[at].fake, 5000);
     }
     struct replica *successor = replica_of(&cluster.hosts[1]);
-    log_clock_follow(&successor->clock, sent, host_now_us(successor->host));
+    log_clock_follow(&successor->clock, sent, raft_fresh_ms(successor->raft) * NK_US_PER_MS,
+                     host_now_us(successor->host));
     cr_assert_eq(test_cluster_leader(&cluster, 800), 1);
     test_cluster_run(&cluster, 50);
     cr_expect_gt(read_leader(&cluster, test_read_lease(1))->lease->remaining_ms, 9000);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leases, an_earlier_step_back_of_log_time_is_not_mistaken_for_an_outage)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    (void)send_write(&cluster.hosts[0], WRITE({.put = "a", .value = "1"}));
+    test_cluster_run(&cluster, 61000);
+
+    /* The successor has counted an outage that the other replicas have not. */
+    replica_of(&cluster.hosts[1])->clock.synced.time.log_ms += 7000;
+    (void)send_write(&cluster.hosts[0], test_write_grant(1, 10));
+    test_cluster_run(&cluster, 8000);
+    transfer(&cluster, 0, 1);
+    test_cluster_run(&cluster, 100);
+    cr_assert_eq(test_cluster_leader(&cluster, 0), 1);
+    cr_expect_lt(read_leader(&cluster, test_read_lease(1))->lease->remaining_ms, 2100);
     test_cluster_close(&cluster);
 }
 

@@ -158,10 +158,10 @@ Test(log_clock, a_follower_copies_the_leader_even_if_its_own_clock_is_ahead)
 {
     struct log_clock clock;
     start_replica(&clock);
-    log_clock_follow(&clock, (struct log_time){9000, 4}, 0);
-    log_clock_follow(&clock, (struct log_time){5000, 4}, 0);
-    log_clock_follow(&clock, (struct log_time){7000, 3}, 0);
-    log_clock_follow(&clock, (struct log_time){7000, 6}, 0);
+    log_clock_follow(&clock, (struct log_time){9000, 4}, 0, 0);
+    log_clock_follow(&clock, (struct log_time){5000, 4}, 0, 0);
+    log_clock_follow(&clock, (struct log_time){7000, 3}, 0, 0);
+    log_clock_follow(&clock, (struct log_time){7000, 6}, 0, 0);
     cr_expect_eq(log_clock_now_ms(&clock, 0), 5000);
     cr_expect_eq(elect(&clock, 3, 11, 7), 5000);
 }
@@ -170,7 +170,7 @@ Test(log_clock, a_time_from_before_the_term_of_the_last_stamp_is_not_used)
 {
     struct log_clock clock;
     start_replica(&clock);
-    log_clock_follow(&clock, (struct log_time){9000, 4}, 0);
+    log_clock_follow(&clock, (struct log_time){9000, 4}, 0, 0);
     report(&clock, 3, 2, (struct log_time){9000, 4});
     append_noop(&clock, 11, 6);
     cr_expect(log_clock_accepts_term(&clock, 4));
@@ -187,7 +187,7 @@ Test(log_clock, a_truncated_stamp_is_discarded)
     append_stamp(&clock, 11, 5, (struct kv_time){9000, WALL_MS});
     append_noop(&clock, 11, 6);
     cr_expect_not(log_clock_accepts_term(&clock, 5));
-    log_clock_follow(&clock, (struct log_time){3000, 6}, 0);
+    log_clock_follow(&clock, (struct log_time){3000, 6}, 0, 0);
     cr_expect_eq(log_clock_now_ms(&clock, 0), 3000);
 }
 
@@ -216,7 +216,7 @@ Test(log_clock, an_estimate_is_dropped_a_minute_after_the_first_contact_with_a_l
     struct log_clock clock;
     start_replica(&clock);
     log_clock_set_estimate(&clock, (struct log_time){HOUR_MS, 4}, 0);
-    log_clock_follow(&clock, (struct log_time){5000, 4}, 0);
+    log_clock_follow(&clock, (struct log_time){5000, 4}, 0, 0);
     cr_expect_eq(log_clock_report(&clock, 0).log_ms, HOUR_MS);
     cr_expect_eq(log_clock_report(&clock, 60 * NK_US_PER_SEC).log_ms, 65000);
 }
@@ -226,7 +226,7 @@ Test(log_clock, reports_without_a_term_do_not_override_a_running_clock)
     struct log_clock clock;
     start_replica(&clock);
     struct log_time wrong = {STAMP_MS + HOUR_MS, 0};
-    log_clock_follow(&clock, (struct log_time){5000, 4}, 0);
+    log_clock_follow(&clock, (struct log_time){5000, 4}, 0, 0);
     cr_expect_eq(log_clock_report(&clock, 0).log_ms, 5000);
     report(&clock, 3, 2, wrong);
     report(&clock, 3, 3, wrong);
@@ -238,8 +238,8 @@ Test(log_clock, a_delayed_append_sets_back_the_time_but_not_the_undelayed_time)
 {
     struct log_clock clock;
     start_replica(&clock);
-    log_clock_follow(&clock, (struct log_time){HOUR_MS, 4}, 0);
-    log_clock_follow(&clock, (struct log_time){HOUR_MS, 4}, 5 * NK_US_PER_SEC);
+    log_clock_follow(&clock, (struct log_time){HOUR_MS, 4}, 0, 0);
+    log_clock_follow(&clock, (struct log_time){HOUR_MS, 4}, 0, 5 * NK_US_PER_SEC);
     cr_expect_eq(log_clock_now_ms(&clock, 5 * NK_US_PER_SEC), HOUR_MS);
     cr_expect_eq(log_clock_undelayed_ms(&clock, 5 * NK_US_PER_SEC), HOUR_MS + 5000);
     log_clock_deinit(&clock);
@@ -251,7 +251,7 @@ Test(log_clock, the_undelayed_time_does_not_drift_away_from_a_slow_leader)
     start_replica(&clock);
     for (uint64_t second = 0; second < 1000; second++) {
         uint64_t log_ms = HOUR_MS + second * 900;
-        log_clock_follow(&clock, (struct log_time){log_ms, 4}, second * NK_US_PER_SEC);
+        log_clock_follow(&clock, (struct log_time){log_ms, 4}, 0, second * NK_US_PER_SEC);
         cr_assert_leq(log_clock_undelayed_ms(&clock, second * NK_US_PER_SEC), log_ms + 100);
     }
     log_clock_deinit(&clock);
