@@ -1,4 +1,5 @@
 #include "services/shardhost/membership/membership.h"
+#include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/shardhost.h"
@@ -42,6 +43,9 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
         out_replica->voter_count += members->members[i].after == RAFT_VOTER;
         bool lost = replica->is_leader && replica_member_is_lost(replica, &members->members[i]);
         out_replica->lost |= (uint32_t)lost << i;
+        bool compared =
+            replica->is_leader && verification_has_recent_sample(replica, members->members[i].id);
+        out_replica->compared |= (uint32_t)compared << i;
     }
     uint64_t now_us = host_now_us(host);
     if (replica->is_leader && members->count > replica_replication_factor(replica)) {

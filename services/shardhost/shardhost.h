@@ -49,6 +49,10 @@ struct shardhost_replica {
 
     /* Bit i is set if this replica is the leader and considers the data of member i lost. */
     uint32_t lost;
+
+    /* Bit i is set if this replica is the leader and would not compare the data of member i again
+     * before a removal. */
+    uint32_t compared;
     uint64_t commit;
     enum nk_shard_condition condition;
 

@@ -272,10 +272,10 @@ static void request_data_round(struct replica *replica)
     }
 }
 
-/* Returns whether the member has taken part in a requested round that is still recent. The result
- * of a long round is valid for longer, so that it is not repeated for a requester that was late.
- * The period begins when the round ends, which for an incomplete round is at its timeout. */
-static bool has_recent_sample(const struct replica *replica, raft_id id)
+/* The result of a long round is valid for longer, so that it is not repeated for a requester that
+ * was late. The period begins when the round ends, which for an incomplete round is at its
+ * timeout. */
+bool verification_has_recent_sample(const struct replica *replica, raft_id id)
 {
     const struct data_round *round = &replica->comparison.data;
     if (replica->verification.requested_round != round->id ||
@@ -292,11 +292,12 @@ static bool has_recent_sample(const struct replica *replica, raft_id id)
 static bool has_recent_comparison(const struct replica *replica, raft_id id)
 {
     const struct raft_configuration *group = raft_current_configuration(replica->raft);
-    bool compared = id != replica->replica_id && has_recent_sample(replica, id);
+    bool compared = id != replica->replica_id && verification_has_recent_sample(replica, id);
     for (size_t i = 0; id == replica->replica_id && i < group->count; i++) {
-        compared |= group->members[i].id != id && has_recent_sample(replica, group->members[i].id);
+        compared |= group->members[i].id != id &&
+                    verification_has_recent_sample(replica, group->members[i].id);
     }
-    return compared && has_recent_sample(replica, replica->replica_id);
+    return compared && verification_has_recent_sample(replica, replica->replica_id);
 }
 
 bool verification_compare_member(struct replica *replica, const struct raft_member *member)
@@ -394,7 +395,7 @@ enum nk_err verification_keep_member(struct replica *replica, const struct raft_
     bool is_current = round_covers_divergence(replica) && !verification_permits_copy(replica) &&
                       comparison_is_complete(replica, COMPARISON_DATA) && kept != NULL;
     if (!is_current && (!comparison_has_ended(replica, COMPARISON_DATA) ||
-                        !has_recent_sample(replica, member->id))) {
+                        !verification_has_recent_sample(replica, member->id))) {
         request_data_round(replica);
         return NK_BUSY;
     }
@@ -476,7 +477,7 @@ static bool may_start_data_round(const struct replica *replica)
 {
     return replica != NULL && replica->is_leader && is_comparable(replica) &&
            replica_has_peers(replica) && comparison_has_ended(replica, COMPARISON_DATA) &&
-           !has_recent_sample(replica, replica->replica_id);
+           !verification_has_recent_sample(replica, replica->replica_id);
 }
 
 static void visit_replica(struct replica *replica)

@@ -49,6 +49,9 @@ void verification_start_comparison(struct replica *replica);
  * not have diverged. */
 bool verification_compare_member(struct replica *replica, const struct raft_member *member);
 
+/* Returns whether the member has taken part in a requested round whose result is still valid. */
+bool verification_has_recent_sample(const struct replica *replica, raft_id id);
+
 /* Returns whether several consecutive rounds have timed out, because a member did not respond. */
 bool verification_has_timed_out(const struct replica *replica);
 

@@ -5,6 +5,7 @@
 
 #include "proto/binary.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster/swarm/swarm.h"
 
 /* This is twice the longest timeout of a comparison round. */
@@ -136,7 +137,8 @@ static bool has_lost_host(const struct swarm *swarm, const struct divergence *di
 }
 
 /* Until a leader knows of the mismatch, the cluster may replace a replica that is offline or far
- * behind. The corrupt value may prevail if that happens while no correct replica is current. */
+ * behind. The corrupt value may prevail if that happens while no correct replica is current, or if
+ * the comparison for a removal has preceded the corruption. */
 static void check_witnesses(struct swarm *swarm, uint32_t id)
 {
     struct swarm_shard *shard = &swarm->shards[id];
@@ -159,7 +161,8 @@ static void check_witnesses(struct swarm *swarm, uint32_t id)
     if (corrupt != replicas_hosts(swarm, id)) {
         divergence->hosts = replicas_hosts(swarm, id);
         divergence->lacks_witness = now_us > divergence->witnessed_us + LAG_US;
-    } else if (divergence->lacks_witness || has_lost_host(swarm, divergence)) {
+    } else if (divergence->lacks_witness || divergence->follows_comparison ||
+               has_lost_host(swarm, divergence)) {
         divergence_exempt(swarm, id);
     }
 }
@@ -328,6 +331,19 @@ static struct machine *corrupt_replica(struct swarm *swarm, uint32_t shard, mach
     return victim;
 }
 
+/* Returns whether the leader would not compare the machine's replica again before a removal. */
+static bool was_just_compared(struct swarm *swarm, uint32_t shard, const struct machine *machine)
+{
+    const struct machine *leader = replicas_leader(swarm, shard);
+    struct shardhost_replica replica;
+    if (leader == NULL || machine_shardhost(leader) == NULL ||
+        !shardhost_inspect(machine_shardhost(leader), shard, &replica)) {
+        return false;
+    }
+    raft_id id = swarm->shards[shard].replicas[machine->node->number].id;
+    return (replica.compared >> raft_member_position(replica.configuration, id) & 1) != 0;
+}
+
 /* Corrupts one or two replicas of the shard, and leaves at least one intact. Returns false if the
  * shard has no suitable replica. */
 static bool corrupt_shard(struct swarm *swarm, uint32_t shard)
@@ -347,7 +363,12 @@ static bool corrupt_shard(struct swarm *swarm, uint32_t shard)
         return false;
     }
     swarm->shards[shard].divergence = (struct divergence){
-        .state = DIVERGENCE_LATENT, .victim = victim, .hosts = hosts, .lacks_witness = true};
+        .state = DIVERGENCE_LATENT,
+        .victim = victim,
+        .hosts = hosts,
+        .follows_comparison = was_just_compared(swarm, shard, victim),
+        .lacks_witness = true,
+    };
     if (machine_set_size(hosts) >= 3 && swarm_chance(swarm, 25) &&
         corrupt_replica(swarm, shard, running & ~machine_bit(victim), corrupt_counters[1]) !=
             NULL) {

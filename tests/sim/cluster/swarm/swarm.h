@@ -251,6 +251,9 @@ struct divergence {
     machine_set hosts;
     uint64_t detected_ms;
 
+    /* Whether the victim was corrupted right after a comparison that permits a removal. */
+    bool follows_comparison;
+
     /* Set once a leader has known of the mismatch. */
     bool leader_knows;
 
