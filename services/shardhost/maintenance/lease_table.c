@@ -430,7 +430,13 @@ void lease_table_hand_over(struct replica *replica, uint64_t store)
         send_times(replica, store, &handover);
         nk_buf_deinit(&handover.leases);
     } else if (replica->leases.handover != NULL && is_from_predecessor(replica)) {
-        send_times(replica, store, replica->leases.handover);
+        /* The successor follows this replica's log time, which may omit an outage. */
+        uint64_t now_us = host_now_us(replica->host);
+        uint64_t omitted_ms = log_clock_undelayed_ms(&replica->clock, now_us) -
+                              log_clock_now_ms(&replica->clock, now_us);
+        struct lease_handover handover = *replica->leases.handover;
+        handover.available_ms -= nk_min_u64(omitted_ms, handover.available_ms);
+        send_times(replica, store, &handover);
     }
 }
 

@@ -551,30 +551,60 @@ Test(shardhost_leases, a_transfer_that_turns_into_an_outage_restarts_the_ttls)
     test_cluster_close(&cluster);
 }
 
+/* Grants a lease of 10 s, and pauses all hosts for 5 s during a transfer from host 0 to host 1. */
+static void pause_during_transfer(struct test_cluster *cluster)
+{
+    /* During its first minute, a replica also considers the clocks of the other voters. */
+    (void)send_write(&cluster->hosts[0], WRITE({.put = "a", .value = "1"}));
+    test_cluster_run(cluster, 61000);
+    (void)send_write(&cluster->hosts[0], test_write_grant(1, 10));
+    test_cluster_run(cluster, 3000);
+    struct replica *leader = replica_of(&cluster->hosts[0]);
+    struct log_time sent = {replica_time_ms(leader), leader->term};
+    transfer(cluster, 0, 1);
+    test_host_tick(&cluster->hosts[0]);
+
+    /* After a pause, the successor reads the last append, and then the resignation. */
+    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
+        fake_env_advance(&cluster->hosts[at].fake, 5000);
+    }
+    struct replica *successor = replica_of(&cluster->hosts[1]);
+    log_clock_follow(&successor->clock, sent, raft_fresh_ms(successor->raft) * NK_US_PER_MS,
+                     host_now_us(successor->host));
+}
+
 Test(shardhost_leases, a_delayed_append_does_not_hide_an_outage_during_a_transfer)
 {
     struct test_cluster cluster;
     test_cluster_open(&cluster);
-
-    /* During its first minute, a replica also considers the clocks of the other voters. */
-    (void)send_write(&cluster.hosts[0], WRITE({.put = "a", .value = "1"}));
-    test_cluster_run(&cluster, 61000);
-    (void)send_write(&cluster.hosts[0], test_write_grant(1, 10));
-    test_cluster_run(&cluster, 3000);
-    struct replica *leader = replica_of(&cluster.hosts[0]);
-    struct log_time sent = {replica_time_ms(leader), leader->term};
-    transfer(&cluster, 0, 1);
-    test_host_tick(&cluster.hosts[0]);
-
-    /* After a pause, the successor reads the last append, and then the resignation. */
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        fake_env_advance(&cluster.hosts[at].fake, 5000);
-    }
-    struct replica *successor = replica_of(&cluster.hosts[1]);
-    log_clock_follow(&successor->clock, sent, raft_fresh_ms(successor->raft) * NK_US_PER_MS,
-                     host_now_us(successor->host));
+    pause_during_transfer(&cluster);
     cr_assert_eq(test_cluster_leader(&cluster, 800), 1);
     test_cluster_run(&cluster, 50);
+    cr_expect_gt(read_leader(&cluster, test_read_lease(1))->lease->remaining_ms, 9000);
+    test_cluster_close(&cluster);
+}
+
+Test(shardhost_leases, times_that_are_passed_on_do_not_hide_an_outage)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    pause_during_transfer(&cluster);
+    struct replica *second = replica_of(&cluster.hosts[1]);
+    struct replica *third = replica_of(&cluster.hosts[2]);
+    while (!second->is_leader) {
+        test_cluster_run(&cluster, 1);
+    }
+
+    /* The third replica receives an append that it knows to be recent. */
+    transfer(&cluster, 1, 2);
+    while (third->clock.terms[0] != second->term) {
+        test_cluster_run(&cluster, 1);
+    }
+    uint64_t now_us = host_now_us(third->host);
+    log_clock_follow(&third->clock, (struct log_time){replica_time_ms(second), second->term},
+                     now_us, now_us);
+    test_cluster_run(&cluster, 100);
+    cr_assert_eq(test_cluster_leader(&cluster, 0), 2);
     cr_expect_gt(read_leader(&cluster, test_read_lease(1))->lease->remaining_ms, 9000);
     test_cluster_close(&cluster);
 }
