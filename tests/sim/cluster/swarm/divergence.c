@@ -159,6 +159,7 @@ static void check_witnesses(struct swarm *swarm, uint32_t id)
     /* A replica that the cluster has removed or overwritten while it was current does not count as
      * a lack of witnesses. */
     if (corrupt != replicas_hosts(swarm, id)) {
+        divergence->follows_comparison &= divergence->hosts == replicas_hosts(swarm, id);
         divergence->hosts = replicas_hosts(swarm, id);
         divergence->lacks_witness = now_us > divergence->witnessed_us + LAG_US;
     } else if (divergence->lacks_witness || divergence->follows_comparison ||

@@ -176,13 +176,12 @@ void leases_check(struct swarm *swarm)
     enum disturbance disturbance = nk_prng_below(swarm->scenario.prng, DISTURBANCE_COUNT);
     sim_trace(swarm->scenario.world, "lease disturbance", "", disturbance);
 
-    /* A leader cannot honor a renewal or a handover that it never receives. */
+    /* Some checks lose no frames, because a leader cannot honor a renewal or a handover that it
+     * never receives. */
     struct sim_profile *profile = &swarm->scenario.world->profile;
     uint32_t frame_loss_chance = profile->frame_loss_chance;
-    if (disturbance == DISTURBANCE_STALLED_DISKS || disturbance == DISTURBANCE_TRANSFERS) {
-        profile->frame_loss_chance = 0;
-    }
     if (disturbance == DISTURBANCE_STALLED_DISKS) {
+        profile->frame_loss_chance = 0;
         stall_disks(&lease);
     } else if (disturbance != DISTURBANCE_TRANSFERS) {
         cause_outage(&lease, disturbance);
@@ -190,7 +189,9 @@ void leases_check(struct swarm *swarm)
 
     /* The hold of the previous version remains if the request to release it has failed. */
     bool hands_over = oracle_registry(swarm->scenario.oracle)->cluster_version >= NK_VERSION_0_12;
-    await_end(&lease, disturbance == DISTURBANCE_TRANSFERS && hands_over);
+    bool transfers = disturbance == DISTURBANCE_TRANSFERS && hands_over;
+    profile->frame_loss_chance = transfers ? 0 : frame_loss_chance;
+    await_end(&lease, transfers);
     profile->frame_loss_chance = frame_loss_chance;
     advice_reach_health(swarm);
 }

@@ -251,7 +251,8 @@ struct divergence {
     machine_set hosts;
     uint64_t detected_ms;
 
-    /* Whether the victim was corrupted right after a comparison that permits a removal. */
+    /* Whether the victim was corrupted right after a comparison that permits a removal, and the
+     * members have not changed since. */
     bool follows_comparison;
 
     /* Set once a leader has known of the mismatch. */
