@@ -41,7 +41,7 @@ jobs:
           environment-name: tools
           create-args: --channel conda-forge kubernetes-helm=4.2.0 actionlint=1.7.12
           init-shell: none
-      # The rest of the environment must not hide Debian's programs.
+      # Link only these two programs, so that the environment does not shadow Debian's programs.
       - name: Add Helm and actionlint to PATH
         env:
           TOOLS: ${{ steps.tools.outputs.environment-path }}

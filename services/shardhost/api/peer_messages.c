@@ -204,7 +204,8 @@ static void follow_leader_clock(struct replica *replica, const struct peers_even
 {
     const struct raft_message *message = event->message;
     if (carries_log_time(event) && message->type == RAFT_MESSAGE_APPEND && !replica->is_leader) {
-        /* A heartbeat reply that was ordered before the append has established the freshness. */
+        /* The append was sent after raft_fresh_ms, because that time is derived from a heartbeat
+         * reply that preceded the append. */
         log_clock_follow(&replica->clock, (struct log_time){event->time.log_ms, message->term},
                          raft_fresh_ms(replica->raft) * NK_US_PER_MS, host_now_us(replica->host));
     }

@@ -430,7 +430,8 @@ void lease_table_hand_over(struct replica *replica, uint64_t store)
         send_times(replica, store, &handover);
         nk_buf_deinit(&handover.leases);
     } else if (replica->leases.handover != NULL && is_from_predecessor(replica)) {
-        /* The successor follows this replica's log time, which may omit an outage. */
+        /* A delayed append may have set this replica's log time back. Subtract the difference,
+         * because the successor uses that log time to detect an outage. */
         uint64_t now_us = host_now_us(replica->host);
         uint64_t omitted_ms = log_clock_undelayed_ms(&replica->clock, now_us) -
                               log_clock_now_ms(&replica->clock, now_us);

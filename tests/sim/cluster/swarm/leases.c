@@ -176,8 +176,8 @@ void leases_check(struct swarm *swarm)
     enum disturbance disturbance = nk_prng_below(swarm->scenario.prng, DISTURBANCE_COUNT);
     sim_trace(swarm->scenario.world, "lease disturbance", "", disturbance);
 
-    /* Some checks lose no frames, because a leader cannot honor a renewal or a handover that it
-     * never receives. */
+    /* Frame loss is disabled during stalls and transfers, because a leader cannot honor a renewal
+     * or a handover that it never receives. */
     struct sim_profile *profile = &swarm->scenario.world->profile;
     uint32_t frame_loss_chance = profile->frame_loss_chance;
     if (disturbance == DISTURBANCE_STALLED_DISKS) {
