@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 3.25...4.4)
-project(norikv VERSION 0.12.0 LANGUAGES C)
+project(norikv VERSION 0.13.0 LANGUAGES C)
 
 option(NK_INVARIANTS "check expensive invariants (NK_INVARIANT)" OFF)
 option(NK_INJECT_BUGS "let the tests enable the bugs in common/base/injected_bug.h" OFF)

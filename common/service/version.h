@@ -10,6 +10,9 @@
 /* The cluster version from which the commands, messages and files of 0.12.0 may be written. */
 #define NK_VERSION_0_12    ((uint32_t)0x000c00)
 
+/* The cluster version from which the commands, messages and files of 0.13.0 may be written. */
+#define NK_VERSION_0_13    ((uint32_t)0x000d00)
+
 /* Return the version of this program as a number and as a static string. */
 uint32_t nk_version_current(void);
 const char *nk_version_text(void);

@@ -27,7 +27,7 @@ ENV PATH=/usr/bin
 USER 10001:10001
 
 FROM scratch AS node
-ARG VERSION=0.12.0
+ARG VERSION=0.13.0
 ARG REVISION=unknown
 ARG SOURCE=unknown
 LABEL org.opencontainers.image.title="NoriKV" \

@@ -1,7 +1,7 @@
 openapi: 3.1.0
 info:
   title: NoriKV HTTP API
-  version: 0.12.0
+  version: 0.13.0
   description: >-
     The HTTP API of a NoriKV gateway. Later releases may add fields, so clients must ignore fields
     that they do not know.
