@@ -54,13 +54,12 @@ void ctl_admin_usage_error(struct ctl_admin *command, const char *message)
 
 bool ctl_admin_confirm(struct ctl_admin *command, bool yes, const char *consequence)
 {
-    if (yes || !isatty(STDIN_FILENO)) {
-        return true;
-    }
-    (void)fprintf(stderr, "%s Continue? [y/N] ", consequence);
-    bool agreed = ctl_read_confirmation();
+    char question[TEXT_BYTES_MAX];
+    (void)snprintf(question, sizeof question, "%s Continue?", consequence);
+    bool agreed = yes || (ctl_can_confirm(command->name, consequence) &&
+                          ctl_confirm(command->name, question));
     if (!agreed) {
-        ctl_admin_usage_error(command, "canceled; nothing was changed");
+        command->exit = CTL_FAILURE;
     }
     return agreed;
 }

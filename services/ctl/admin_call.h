@@ -4,6 +4,7 @@
 
 #include "proto/norikv/v1/admin.pb-c.h"
 
+#include "services/ctl/confirm.h"
 #include "services/ctl/ctl.h"
 #include "services/ctl/options.h"
 #include "services/ctl/output.h"
@@ -55,8 +56,8 @@ enum ctl_exit ctl_admin_end(struct ctl_admin *command);
 /* Prints a usage error and sets the exit status. */
 void ctl_admin_usage_error(struct ctl_admin *command, const char *message);
 
-/* Asks the user to confirm a destructive action, unless `yes` is set or standard input is not a
- * terminal. If the user declines, prints an error, sets the exit status and returns false. */
+/* Asks the user to confirm a destructive action, unless `yes` is set. If the user declines or
+ * standard input is not a terminal, prints an error, sets the exit status and returns false. */
 bool ctl_admin_confirm(struct ctl_admin *command, bool yes, const char *consequence);
 
 /* Calls a method of the Admin service. The response is allocated from the command's arena. On

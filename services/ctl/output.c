@@ -105,13 +105,6 @@ void ctl_table_end_on(struct ctl_table *table, FILE *stream)
     nk_buf_deinit(&table->cells);
 }
 
-bool ctl_read_confirmation(void)
-{
-    char answer[16];
-    return fgets(answer, sizeof answer, stdin) != NULL &&
-           (strcasecmp(answer, "y\n") == 0 || strcasecmp(answer, "yes\n") == 0);
-}
-
 int ctl_write_output(struct nk_bytes bytes)
 {
     bool written = bytes.size == 0 || fwrite(bytes.data, 1, bytes.size, stdout) == bytes.size;

@@ -29,9 +29,6 @@ void ctl_append_printable(struct nk_buf *out, struct nk_bytes bytes);
 /* Writes to standard output and flushes it. Returns 0 or an errno value. */
 int ctl_write_output(struct nk_bytes bytes);
 
-/* Reads a line from standard input, and returns whether it is "y" or "yes". */
-bool ctl_read_confirmation(void);
-
 #define CTL_CELL_SIZE ((size_t)32)
 
 /* These functions format a value for display and return `out`. Examples are "1.5 GiB", "2026-12-26

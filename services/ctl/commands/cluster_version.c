@@ -1,7 +1,6 @@
 /* Implements "norikvctl cluster-version". */
 
 #include <stdio.h>
-#include <unistd.h>
 
 #include "common/base/units.h"
 
@@ -17,9 +16,7 @@ static const char help[] =
     "\n"
     "  hold              prevent the version from advancing; run this before an upgrade\n"
     "  release           end the hold, which finalizes the upgrade once all nodes are upgraded\n"
-    "\n"
-    "  --yes             release without asking for confirmation; required if standard input is\n"
-    "                    not a terminal\n" CTL_ADMIN_HELP "\n"
+    "\n" CTL_YES_HELP CTL_ADMIN_HELP "\n"
     "Exit status: 0 on success; 2 on any error.\n"
     "\n"
     "Examples:\n"
@@ -64,9 +61,6 @@ enum ctl_exit ctl_cluster_version(int argc, char **argv)
         Norikv__V1__HoldClusterVersionRequest request =
             NORIKV__V1__HOLD_CLUSTER_VERSION_REQUEST__INIT;
         change_hold(&command, "HoldClusterVersion", &request.base);
-    } else if (!yes && !isatty(STDIN_FILENO)) {
-        ctl_admin_usage_error(&command, "release cannot be undone, and standard input is not a "
-                                        "terminal; add --yes to confirm");
     } else if (ctl_admin_confirm(&command, yes,
                                  "Once all nodes run a newer release, the upgrade cannot be "
                                  "rolled back.")) {

@@ -1,12 +1,11 @@
 #include "delete_prefix.h"
 
 #include <stdio.h>
-#include <strings.h>
-#include <unistd.h>
 
 #include "common/data_json/data_json.h"
 
 #include "services/ctl/client/batcher.h"
+#include "services/ctl/confirm.h"
 #include "services/ctl/progress.h"
 #include "services/ctl/scanner.h"
 
@@ -37,17 +36,16 @@ static bool confirm_deletion(const struct ctl_kv *command, const Norikv__V1__Sca
 {
     struct nk_buf prefix = {0};
     ctl_append_printable(&prefix, nk_bytes_of_binary(request->range->prefix));
+    struct nk_buf question = {0};
     if (prefix.size == 0) {
-        (void)fprintf(stderr, "Delete every key in the cluster (%" PRIu64 ")? [y/N] ", count);
+        nk_buf_printf(&question, "Delete every key in the cluster (%" PRIu64 ")?", count);
     } else {
-        (void)fprintf(stderr, "Delete %" PRIu64 " %s with the prefix \"%.*s\"? [y/N] ", count,
+        nk_buf_printf(&question, "Delete %" PRIu64 " %s with the prefix \"%.*s\"?", count,
                       count == 1 ? "key" : "keys", (int)prefix.size, (const char *)prefix.data);
     }
+    bool agreed = ctl_confirm(command->name, (const char *)question.data);
+    nk_buf_deinit(&question);
     nk_buf_deinit(&prefix);
-    bool agreed = ctl_read_confirmation();
-    if (!agreed) {
-        (void)ctl_fail(command->name, "canceled; nothing was deleted");
-    }
     return agreed;
 }
 
@@ -150,11 +148,14 @@ enum ctl_exit ctl_delete_prefix(struct ctl_kv *command, const struct ctl_delete_
     if (options->dry_run) {
         return list_keys(command, &request);
     }
-    if (options->yes || !isatty(STDIN_FILENO)) {
+    if (options->yes) {
         return delete_keys(command, &request);
     }
     uint64_t count;
-    if (!ctl_count_keys(command, &request, &count)) {
+    if (!ctl_can_confirm(command->name, options->all
+                                            ? "Every key in the cluster will be deleted."
+                                            : "All keys with the prefix will be deleted.") ||
+        !ctl_count_keys(command, &request, &count)) {
         return CTL_FAILURE;
     }
     if (count == 0) {

@@ -9,6 +9,7 @@
 
 #include "services/ctl/client/batcher.h"
 #include "services/ctl/commands/import_keyspace.h"
+#include "services/ctl/confirm.h"
 #include "services/ctl/etcd/etcd.h"
 #include "services/ctl/import_input.h"
 #include "services/ctl/import_losses.h"
@@ -46,9 +47,8 @@ static const char help[] =
     "its clients read their keys again.\n"
     "\n"
     "  --keyspace NAME   create this keyspace from the input\n"
-    "  --replace         with --keyspace, replace an existing keyspace; on a terminal, the\n"
-    "                    command asks for confirmation\n"
-    "  --yes             do not ask for confirmation\n"
+    "  --replace         with --keyspace, replace an existing keyspace, after a "
+    "confirmation\n" CTL_YES_HELP
     "  --dry-run         check the input and print the report, but write nothing\n"
     "  --lease-ttl TIME  import the keys of leases and locks, with this TTL\n" CTL_BULK_HELP "\n"
     "Exit status: 0 if every key was imported, except for those of leases and locks; 1 if the\n"

@@ -31,7 +31,8 @@ static const char help[] =
     "                    plan: fail if the cluster has a member that is not in the\n"
     "                    comma-separated LIST; use it before you delete the other machines\n"
     "  --for TIME        pause: resume automatically after this time, such as 1h\n"
-    "  --yes             set-replication-factor: do not ask for confirmation of a value below 3\n"
+    "  --yes             set-replication-factor: do not ask for confirmation of a value below 3;\n"
+    "                    required without a terminal\n"
     "  --no-wait         set-replication-factor: exit once the value is recorded\n" CTL_ADMIN_HELP
     "\n"
     "Exit status: 0 on success; 1 if the request was rejected or a member is not listed in\n"

@@ -10,7 +10,8 @@
 static const char help[] =
     "Usage: norikvctl put [OPTION...] KEY [VALUE]\n"
     "\n"
-    "Write a key. If VALUE is omitted, read the value from standard input.\n"
+    "Write a key. If VALUE is omitted, read the value from standard input. Empty input is an\n"
+    "error, because it usually comes from a failed command; to write an empty value, pass \"\".\n"
     "\n"
     "  --ttl TIME        expire the key after TIME, such as 500ms, 30s, 5m, 2h or 7d\n"
     "  --keep-ttl        keep the expiration time of an existing key; a missing key is created\n"
@@ -75,7 +76,12 @@ enum ctl_exit ctl_put(int argc, char **argv)
         if (command.value != NULL) {
             code =
                 put_key(&command, ttl_ms, keep_ttl, &if_version, nk_bytes_of_string(command.value));
-        } else if (ctl_kv_read_input(&command, "the value", NK_VALUE_BYTES_MAX, &input)) {
+        } else if (!ctl_kv_read_input(&command, "the value", NK_VALUE_BYTES_MAX, &input)) {
+            code = CTL_FAILURE;
+        } else if (input.size == 0) {
+            code = ctl_fail(command.name, "nothing was written, because standard input is empty; "
+                                          "to write an empty value, pass \"\" as VALUE");
+        } else {
             code = put_key(&command, ttl_ms, keep_ttl, &if_version, nk_buf_bytes(&input));
         }
     }

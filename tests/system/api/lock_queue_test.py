@@ -110,7 +110,7 @@ class LockQueues(backups.Test):
         backup = cluster.back_up()
         cluster.call("put", key=KEY)
         waiters = [read_until(join_queue(cluster.client()), State.QUEUED) for _ in range(2)]
-        cluster.json("restore", backup, "--shards", "0", "--replace")
+        cluster.json("restore", backup, "--shards", "0", "--replace", "--yes")
         for waiter in waiters:
             read_until(waiter, State.TURN).cancel()
 

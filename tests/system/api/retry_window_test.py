@@ -203,7 +203,7 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
         for key in (b"old/1", b"old/2"):
             self.client.put(key=key)
         self.recorder.lost_count = 1
-        self.assertEqual(self.run_ctl("delete", "--prefix", "old/"), "2\n")
+        self.assertEqual(self.run_ctl("delete", "--yes", "--prefix", "old/"), "2\n")
         self.assertEqual([write.idempotency_key for write in self.recorder.writes], [""] * 4)
 
     def test_an_import_retries_its_batches_while_the_input_stalls(self):

@@ -168,7 +168,7 @@ class Encryption(backups.Test):
         self.restart(node, OLD_KEY)
         self.assertEqual(self.states(cluster), {plain: "unauthenticated"})
         for words in (("backup", "verify"), ("restore", plain, "--prefix", ""),
-                      ("restore", plain, "--shards", "0-1", "--replace")):
+                      ("restore", plain, "--shards", "0-1", "--replace", "--yes")):
             self.expect_error(cluster.ctl(*words), 1, "is not authenticated")
             cluster.json(*words, "--allow-unauthenticated")
         self.assertLessEqual({f"Restore {plain} allow_unauthenticated=1{options}"
@@ -245,7 +245,7 @@ class Encryption(backups.Test):
         self.assertEqual(self.statuses(new, root_token, FORGED_TOKEN, None), [200, 401, 401])
 
         new = self.start_cluster(1, 2)
-        result = new.ctl("restore", backup, "--restore-users", *self.credentials)
+        result = new.ctl("restore", backup, "--restore-users", "--yes", *self.credentials)
         self.assertRegex(result.stderr, f"alice +{sha256(FORGED_TOKEN.encode()).hex()[:32]} ")
         self.assertEqual(self.statuses(new, FORGED_TOKEN), [200])
         self.assertIn(f"Restore {backup} restore_users=1", self.actions(new))
@@ -273,16 +273,16 @@ class Encryption(backups.Test):
             return result.stderr, self.statuses(new, None)[0]
 
         self.assertEqual(restore(without_users)[1], 401)
-        self.assertEqual(restore(without_users, "--restore-users")[1], 401)
+        self.assertEqual(restore(without_users, "--restore-users", "--yes")[1], 401)
         self.assertEqual(restore(forged)[1], 401)
-        review, status = restore(forged, "--restore-users")
+        review, status = restore(forged, "--restore-users", "--yes")
         self.assertRegex(review, "anonymous +none +admin ")
         self.assertEqual(status, 200)
 
         # These users leave no space for the entry of anonymous.
         padding = [(MANIFEST_USERS, user(name=f"u{i}", certificate=True).SerializeToString())
                    for i in range(1024)]
-        self.assertEqual(restore(padding + fields, "--restore-users")[1], 401)
+        self.assertEqual(restore(padding + fields, "--restore-users", "--yes")[1], 401)
 
     def test_a_forged_manifest_cannot_change_the_rows_of_a_listing(self):
         cluster = self.start_cluster(1, 2)

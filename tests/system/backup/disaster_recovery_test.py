@@ -62,7 +62,7 @@ class DisasterRecovery(unittest.TestCase):
         output = self.text_output(self.cluster.running()[0], "recover", *options)
         commands = re.findall(r"(?m)^  norikvctl (.*)", output)
         for command in commands:
-            self.cluster.json(*command.split())
+            self.cluster.json(*command.split(), "--yes")
         return commands
 
     def printed_command(self, lost):
@@ -420,7 +420,8 @@ class DisasterRecovery(unittest.TestCase):
         harness.wait_for(lambda: any(each.get("step") == "restoring shards"
                                      for each in self.cluster.json("operations")["operations"]),
                          "the import")
-        queued = self.cluster.json("restore", backup, "--shards", "1", "--replace", "--no-wait")
+        queued = self.cluster.json("restore", backup, "--shards", "1", "--replace", "--yes",
+                                   "--no-wait")
         self.cluster.create(1)
         self.cluster.json("recover", "--lost", "n2,n3", "--confirm")
         self.assertIn("a recovery may have discarded",

@@ -90,9 +90,11 @@ class Administration(KeyspaceTest):
         self.assertGreater(node.metric("kv_leader_keyspace_bytes"), 150_000)
 
         stream = self.watch(first)
-        self.assertEqual(self.cluster.ctl("keyspace", "delete", "b").stdout, "deleted keyspace b\n")
+        self.assertEqual(self.cluster.ctl("keyspace", "delete", "b", "--yes").stdout,
+                         "deleted keyspace b\n")
         self.assertGreater(stream.receive().compact_revision, 2)
-        self.expect_error(self.cluster.ctl("keyspace", "delete", "b"), 1, "no such keyspace")
+        self.expect_error(self.cluster.ctl("keyspace", "delete", "b", "--yes"), 1,
+                          "no such keyspace")
         self.assertEqual(list(self.listed()), ["a", "c"])
         self.assertGreater(first.call("Put", key=b"k").header.revision, 3)
         self.assertEqual(self.listed()["b"], 1)
@@ -127,7 +129,7 @@ class Restores(KeyspaceTest):
         self.assertEqual((contents(other), contents(client)), (saved, []))
 
         stream = self.watch(client)
-        self.cluster.json("restore", backup, "--keyspace", "a", "--replace")
+        self.cluster.json("restore", backup, "--keyspace", "a", "--replace", "--yes")
         self.assertEqual(contents(client), saved)
         self.assertGreater(stream.receive().compact_revision, lost + 10**9)
         self.assertEqual(len(client.call("LeaseTimeToLive", ID=lease, keys=True).keys), 1200)
@@ -144,7 +146,7 @@ class Restores(KeyspaceTest):
         client, neighbor = self.tenant("a"), self.tenant("b")
         fill(client, 3000)
         saved = contents(client)
-        words = (self.cluster.back_up(), "--keyspace", "a", "--replace")
+        words = (self.cluster.back_up(), "--keyspace", "a", "--replace", "--yes")
         stream = self.watch(neighbor)
 
         with backups.stalled_restore(self.cluster, s3, *words) as operation:
@@ -173,7 +175,7 @@ class Imports(KeyspaceTest):
 
     def expect_import(self, path, client, expected, leases):
         """Replaces the keyspace, and checks its keys and the TTLs of its leases by ID."""
-        result = self.cluster.json("import", "--keyspace", "a", path, "--replace")
+        result = self.cluster.json("import", "--keyspace", "a", path, "--replace", "--yes")
         self.assertEqual(contents(client), list(expected.kvs))
         self.assertEqual({each.ID: client.call("LeaseTimeToLive", ID=each.ID).grantedTTL
                           for each in client.call("LeaseLeases").leases}, leases)
@@ -253,7 +255,7 @@ class Imports(KeyspaceTest):
 
         def expect_rejection(source, message):
             for flags in ([], ["--dry-run"]):
-                self.expect_error(self.run_import(source, "--replace", *flags), 2, message)
+                self.expect_error(self.run_import(source, "--replace", "--yes", *flags), 2, message)
 
         # The offsets are those of a record, and of the page that contains it.
         database = snapshot[:-32]

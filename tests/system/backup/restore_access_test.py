@@ -53,7 +53,8 @@ class RestoreAccess(backups.Test):
         self.assertEqual(self.anonymous_statuses(without_secret, "private/a"), [404])
 
         new = self.start_cluster(1, 2, self.secret)
-        for options in (("--prefix", "p"), ("--shards", "0-1"), ("--shards", "0", "--replace")):
+        for options in (("--prefix", "p"), ("--shards", "0-1"),
+                        ("--shards", "0", "--replace", "--yes")):
             self.expect_rejection(new, EXPOSED, backup, *options)
         self.admin(new, "restore", backup)
         self.assertEqual(self.anonymous_statuses(new, "private/a"), [401])
@@ -63,7 +64,7 @@ class RestoreAccess(backups.Test):
         old = self.start_source()
         self.admin(old, "user", "set", "anonymous", "--read", "public/")
         backup = self.back_up(old)
-        self.admin(old, "restore", backup, "--shards", "0-1", "--replace")
+        self.admin(old, "restore", backup, "--shards", "0-1", "--replace", "--yes")
         self.admin(old, "restore", backup, "--prefix", "private/", "--to-prefix", "old/")
         self.expect_rejection(old, EXPOSED, backup, "--prefix", "private/", "--end", "private/ z",
                               "--to-prefix", "public/old/")
@@ -96,7 +97,7 @@ class RestoreAccess(backups.Test):
             self.assertEqual(new.ctl("operations", operation, *self.credentials).returncode, 1)
         self.admin(new, "accept", "--shards", "0-1", "--yes")
         self.assertEqual(self.anonymous_statuses(new, "private/a"), [401])
-        self.admin(new, "restore", backup, "--shards", "0-1", "--replace")
+        self.admin(new, "restore", backup, "--shards", "0-1", "--replace", "--yes")
         self.assertEqual(self.anonymous_statuses(new, "private/a"), [401])
 
     def test_an_old_backup_is_assumed_to_be_private(self):
@@ -113,7 +114,8 @@ class RestoreAccess(backups.Test):
         self.expect_rejection(new, UNKNOWN, backup, "--prefix", "")
         for options in (("--prefix", ""), ("--shards", "0")):
             self.assertIn("provide a token", new.ctl("restore", backup, ASSUME, *options).stderr)
-        self.assertIn(UNKNOWN, self.admin(new, "restore", backup, "--restore-users")["warning"])
+        self.assertIn(UNKNOWN,
+                      self.admin(new, "restore", backup, "--restore-users", "--yes")["warning"])
         self.assertEqual(self.anonymous_statuses(new, "any"), [401])
 
 

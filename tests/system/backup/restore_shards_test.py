@@ -87,7 +87,7 @@ class RestoreShards(backups.Test):
         before = version_of(cluster.call("put", key=key_in(2), value=b"new"))
         watch = cluster.client().watch(range={"prefix": b"key"})
         next(watch)
-        cluster.json("restore", backup, "--shards", "2", "--replace")
+        cluster.json("restore", backup, "--shards", "2", "--replace", "--yes")
         self.assertEqual(contents(cluster), VALUES | {key_in(1): b"new"})
         self.assertGreater(version_of(cluster.call("get", key=key_in(2))), before)
         with self.assertRaises(grpc.RpcError) as caught:
@@ -101,7 +101,7 @@ class RestoreShards(backups.Test):
         cluster.fill({key_in(2): b"new"})
         backup, newest = cluster.back_up(), cluster.back_up()
         with backups.stalled_restore(cluster, s3, backup, "--shards", "2,5",
-                                     "--replace") as operation:
+                                     "--replace", "--yes") as operation:
             cluster.admin("CancelOperation", id=operation)
             cluster.json("operations", operation, code=1)
         cluster.json("backup", "delete", backup)
@@ -110,8 +110,8 @@ class RestoreShards(backups.Test):
         cluster.start()
         self.expect_error(cluster.ctl("get", key_in(5).decode()), 2, "RESTORING")
         self.expect_error(cluster.ctl("restore", other, "--shards", "2"), 1, "use --replace")
-        cluster.json("restore", other, "--shards", "2", "--replace")
-        self.assertEqual(cluster.json("accept", "--shards", "4-5"), {"accepted": [4, 5]})
+        cluster.json("restore", other, "--shards", "2", "--replace", "--yes")
+        self.assertEqual(cluster.json("accept", "--yes", "--shards", "4-5"), {"accepted": [4, 5]})
         self.assertEqual(contents(cluster), values_in(0, 1, 2, 3, 4, 6, 7))
         cluster.wait_healthy()
 
@@ -137,7 +137,8 @@ class RestoreShards(backups.Test):
                             (("--shards", "1", "--replace", "--skip-corrupt"), "be combined"),
                             (("--keep-existing",), "requires --shards")):
             self.expect_error(cluster.ctl("restore", backup, *words), 2, text)
-        self.expect_error(cluster.ctl("accept", "--shards", "0-8"), 2, "highest shard ID is 7")
+        self.expect_error(cluster.ctl("accept", "--yes", "--shards", "0-8"), 2,
+                          "highest shard ID is 7")
 
         request = {"backup_id": backup, "shards": [1], "idempotency_key": "once"}
         self.assertEqual(cluster.admin("Restore", **request).id,

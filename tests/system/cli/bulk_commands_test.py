@@ -54,7 +54,7 @@ class Commands(DataCtlTest):
         self.assertEqual(ctl_json(self.node.rpc_address, "count", "--prefix", "copy/"),
                          {"count": len(items)})
         self.assertEqual(self.output("scan", "--limit", "11000", "copy/n").count("\n"), 11000)
-        self.assertEqual(self.output("delete", "--prefix", "copy/"), f"{len(items)}\n")
+        self.assertEqual(self.output("delete", "--yes", "--prefix", "copy/"), f"{len(items)}\n")
         self.assertEqual(self.export("copy/"), [])
 
     def test_export_and_import_preserve_the_ttl(self):
@@ -194,12 +194,12 @@ class Commands(DataCtlTest):
         for words in (("--prefix", ""), ("--prefix", "safe/", "--all"), ("--all", "safe/0000000"),
                       ("--prefix", "--dry-run"),
                       ("--dry-run", "safe/0000000"), ("--prefix", "safe/", "--if-version", "1.1")):
-            self.assertEqual(self.ctl("delete", *words)[:2], (2, ""), words)
+            self.assertEqual(self.ctl("delete", "--yes", *words)[:2], (2, ""), words)
         self.assertEqual(self.ctl("delete", "--prefix", "safe/", "--dry-run"),
                          (0, "safe/0000000\nsafe/0000001\n", "would delete 2 keys\n"))
         self.assertEqual(self.output("count", "safe/"), "2\n")
         total = int(self.output("count"))
-        self.assertEqual(ctl_json(self.node.rpc_address, "delete", "--all"),
+        self.assertEqual(ctl_json(self.node.rpc_address, "delete", "--yes", "--all"),
                          {"deleted": total, "skipped": 0})
         self.assertEqual(self.output("scan"), "")
 
@@ -236,7 +236,7 @@ class Commands(DataCtlTest):
 
 class ForeignFormats(DataCtlTest):
     def setUp(self):
-        self.output("delete", "--all")
+        self.output("delete", "--yes", "--all")
 
     def test_etcd(self):
         self.assertEqual(self.ctl("import", SAMPLES / "etcd"), (
@@ -331,7 +331,7 @@ class OnATerminal(DataCtlTest):
                 (("import", path), r"Imported \d+ keys? \(100%\)", "imported 50 keys\n"),
                 (("count", "progress/"), r"Counted \d+ keys?", "50\n"),
                 (("export", "progress/"), r"Exported \d+ keys?", self.compact(items)),
-                (("delete", "--prefix", "progress/"), r"Deleted \d+ keys?", "50\n")):
+                (("delete", "--yes", "--prefix", "progress/"), r"Deleted \d+ keys?", "50\n")):
             terminal = Terminal(self, words, ("stderr",))
             self.assertEqual(terminal.finish(), (0, output))
             self.assertRegex(terminal.screen, progress + r"[^\n]*\r\033\[K\Z")
@@ -461,7 +461,7 @@ class Failures(CliTest):
         self.addCleanup(os.close, master)
         self.addCleanup(os.close, slave)
         termios.tcflow(slave, termios.TCOOFF)
-        process = start(self, node.rpc_address, "delete", "--prefix", "key/", "--json",
+        process = start(self, node.rpc_address, "delete", "--yes", "--prefix", "key/", "--json",
                         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=slave)
         harness.wait_for(lambda: ctl(node.rpc_address, "get", items[0]["key"])[0] == 1,
                          "the first deletion")

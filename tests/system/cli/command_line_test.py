@@ -118,7 +118,7 @@ class SingleNode(harness.NodeTest):
 
     def test_json_uses_text_only_for_valid_utf8(self):
         for text in ("", "plain", "世界 🍙", 'quote " backslash \\ newline \n nul \0'):
-            self.ctl("put", "text", stdin=text.encode())
+            self.ctl("put", "text", *([] if text else [""]), stdin=text.encode())
             result = self.json("get", "text")
             self.assertEqual((result["value"], "value_base64" in result), (text, False))
         for value in (b"\xff", b"\xc0\x80", b"\xed\xa0\x80", "世".encode()[:-1]):

@@ -98,7 +98,8 @@ class Fixture(unittest.TestCase):
         cluster = Cluster(self, *self.flags, *flags, size=1, shards=4,
                           network=network.Network(self))
         node, = cluster.bootstrap(self.shift_clock)
-        self.ctl(cluster, "restore", backup_id, "--restore-users", "--assume-anonymous-access")
+        self.ctl(cluster, "restore", backup_id, "--restore-users", "--yes",
+                 "--assume-anonymous-access")
         backed_up = self.manifest["backup_keys"]
         later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
         self.expect_keys(node, {**backed_up, **later}, elapsed_ms, same_versions=False)

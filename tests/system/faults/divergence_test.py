@@ -115,13 +115,13 @@ class Divergence(unittest.TestCase):
         harness.wait_for(lambda: "diverged" in self.cluster.ctl("placement", "plan").stdout,
                          "the plan to be blocked")
         self.assertNotEqual(self.cluster.ctl("backup", "create").returncode, 0)
-        self.assertIn("use --from", self.cluster.ctl("accept", "--shards", "0").stderr)
+        self.assertIn("use --from", self.cluster.ctl("accept", "--yes", "--shards", "0").stderr)
         self.assertIn("no replica",
-                      self.cluster.ctl("accept", "--shards", "0", "--from", "n7").stderr)
+                      self.cluster.ctl("accept", "--yes", "--shards", "0", "--from", "n7").stderr)
         self.assertEqual(len(self.cluster.replicas()[0]), 2)
 
         # Shard 1 is the system shard, which has not diverged.
-        self.cluster.json("accept", "--shards", "0-1", "--from", "n0")
+        self.cluster.json("accept", "--yes", "--shards", "0-1", "--from", "n0")
         self.wait_for_status("health  healthy", "n1 keeps the data of diverged replicas")
         self.assertEqual(int(self.cluster.ctl("get", "counter").stdout), COUNTER)
 
@@ -130,7 +130,7 @@ class Divergence(unittest.TestCase):
         self.wait_for_status("health  degraded: replicas-diverged")
         self.assertIn("newest backup of shard 0 while that shard is closed or diverged",
                       self.cluster.json("backup", "delete", self.backup, code=1)["message"])
-        self.cluster.json("restore", self.backup, "--shards", "0", "--replace")
+        self.cluster.json("restore", self.backup, "--shards", "0", "--replace", "--yes")
         self.wait_for_status("health  healthy")
         self.assertEqual(int(self.cluster.ctl("get", "counter").stdout), COUNTER)
 

@@ -377,7 +377,8 @@ class Leaks(UsersTest):
 
         self.keys = Keys()
         new = self.start(*self.keys.secret, *settings(backup__target=target), name="new")
-        self.assertEqual(self.keys.ctl(new, "restore", backup, "--restore-users").returncode, 0)
+        self.assertEqual(
+            self.keys.ctl(new, "restore", backup, "--restore-users", "--yes").returncode, 0)
         self.assertEqual([self.get(new, each) for each in (None, earlier, token)], [401, 401, 200])
         users = json.loads(places["users"])
         del users["users"][1]["overlap_ends_ms"]

@@ -119,7 +119,7 @@ def do_get(command):
 
 
 def do_put(command):
-    return run(command, "put", *key_of(command),
+    return run(command, "put", *key_of(command), *([] if command["value"] else [""]),
                *options(command, ttl_ms="--ttl", keep_ttl="--keep-ttl", if_match="--if-version"),
                stdin=command["value"].encode("latin-1"), negative="conflict")[0]
 
@@ -173,7 +173,7 @@ def do_count(command):
 
 
 def do_delete_prefix(command):
-    return {"count": run(command, "delete", f"--prefix={command['prefix']}")[0]["deleted"]}
+    return {"count": run(command, "delete", "--yes", f"--prefix={command['prefix']}")[0]["deleted"]}
 
 
 def read_updates(process, has_reset, updates):
