@@ -3,33 +3,44 @@
 #include <sodium.h>
 
 #include "common/base/assert.h"
+#include "common/base/user_text.h"
 
 #define LINE_BYTES (2 * NK_SECRET_BYTES)
 
 enum nk_err nk_secret_parse(struct nk_bytes text, struct nk_secret *out_secret,
                             struct nk_text *reason)
 {
+    if (!nk_user_text_check(text, reason)) {
+        return NK_INVALID;
+    }
     struct nk_secret secret = {.count = 0};
-    size_t at = 0;
-    do {
-        size_t end = at + LINE_BYTES;
+    struct nk_bytes line;
+    for (size_t number = 1; nk_user_text_next_line(&text, &line); number++) {
+        if (line.size == 0) {
+            continue;
+        }
         if (secret.count == NK_SECRET_LINES_MAX) {
-            nk_text_printf(reason, "the file has more than %zu lines", NK_SECRET_LINES_MAX);
+            nk_text_printf(reason, "the file has more than %zu keys", NK_SECRET_LINES_MAX);
             return NK_INVALID;
         }
-        if (end > text.size || (end < text.size && text.data[end] != '\n') ||
-            sodium_hex2bin(secret.lines[secret.count], NK_SECRET_BYTES,
-                           (const char *)text.data + at, LINE_BYTES, NULL, NULL, NULL) != 0) {
-            nk_text_printf(
-                reason,
-                "line %" PRIu64
-                " is not 64 hexadecimal digits; generate a key with openssl rand -hex 32",
-                secret.count + 1);
+
+        /* The messages must not suggest a new key, because the cluster or its backups may depend
+         * on the key that the file was meant to contain. */
+        if (line.size != LINE_BYTES ||
+            sodium_hex2bin(secret.lines[secret.count], NK_SECRET_BYTES, (const char *)line.data,
+                           LINE_BYTES, NULL, NULL, NULL) != 0) {
+            nk_text_printf(reason,
+                           "line %zu is not 64 hexadecimal digits; compare the file with the "
+                           "original or with the copy on another node",
+                           number);
             return NK_INVALID;
         }
         secret.count++;
-        at = end + 1;
-    } while (at < text.size);
+    }
+    if (secret.count == 0) {
+        nk_text_add(reason, "the file is empty; it must contain a key of 64 hexadecimal digits");
+        return NK_INVALID;
+    }
     *out_secret = secret;
     return NK_OK;
 }

@@ -21,8 +21,8 @@ struct nk_secret {
     uint8_t lines[NK_SECRET_LINES_MAX][NK_SECRET_BYTES];
 };
 
-/* Parses a secret file, in which each line has 64 hexadecimal digits. Returns NK_INVALID if the
- * file is malformed. */
+/* Parses a secret file, in which each line has 64 hexadecimal digits or is blank. White space is
+ * ignored as in base/user_text.h. Returns NK_INVALID if the file is malformed. */
 NK_MUST_CHECK enum nk_err nk_secret_parse(struct nk_bytes text, struct nk_secret *out_secret,
                                           struct nk_text *reason);
 
@@ -48,8 +48,8 @@ struct nk_key_pair nk_secret_key_pair(const struct nk_secret *secret, size_t lin
 /* Generates a token with 256 random bits. */
 void nk_token_new(char out_token[NK_TOKEN_SIZE]);
 
-/* Parses a file that contains one token and an optional newline. Returns NK_INVALID if the file is
- * malformed. */
+/* Parses a file that contains one token. Returns NK_INVALID if the file is malformed. Like the next
+ * two functions, it ignores a byte order mark and white space around the token. */
 NK_MUST_CHECK enum nk_err nk_token_parse(struct nk_bytes text, char out_token[NK_TOKEN_SIZE],
                                          struct nk_text *reason);
 

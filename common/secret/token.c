@@ -9,6 +9,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/base/user_text.h"
 
 #define TOKEN_BYTES_MIN ((size_t)32)
 
@@ -35,9 +36,11 @@ void nk_token_new(char out_token[NK_TOKEN_SIZE])
     add_hex(&text, bytes, sizeof bytes);
 }
 
-/* Copies `token` to `out_token` and returns true if it is a valid token. */
+/* Copies `token` to `out_token` and returns true if it is a valid token. A token in a request
+ * is trimmed too, because scripts pass the contents of a file, as in "$(cat app.token)". */
 static bool copy_token(struct nk_bytes token, char out_token[NK_TOKEN_SIZE])
 {
+    token = nk_user_text_trim(token);
     bool valid = token.size >= TOKEN_BYTES_MIN && token.size < NK_TOKEN_SIZE;
     for (size_t i = 0; i < token.size && valid; i++) {
         valid = token.data[i] > ' ' && token.data[i] <= '~';
@@ -52,11 +55,13 @@ static bool copy_token(struct nk_bytes token, char out_token[NK_TOKEN_SIZE])
 enum nk_err nk_token_parse(struct nk_bytes text, char out_token[NK_TOKEN_SIZE],
                            struct nk_text *reason)
 {
-    text.size -= text.size > 0 && text.data[text.size - 1] == '\n';
+    if (!nk_user_text_check(text, reason)) {
+        return NK_INVALID;
+    }
     if (!copy_token(text, out_token)) {
         nk_text_add(
             reason,
-            text.size == 0
+            nk_user_text_trim(text).size == 0
                 ? "the file is empty"
                 : "a token must be one line of 32 to 128 printable characters without spaces");
         return NK_INVALID;

@@ -7,6 +7,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/base/user_text.h"
 #include "common/service/mutex.h"
 
 #define FILE_BYTES_MAX    ((size_t)NK_MIB)
@@ -52,6 +53,7 @@ static enum nk_err read_texts(const struct nk_tls *tls, struct tls_files *files,
             nk_text_printf(reason, " (%s)", settings[i]);
             return NK_INVALID;
         }
+        nk_user_text_normalize(&files->texts[i]);
     }
     files->has_client_ca = config->tls.client_ca_file[0] != '\0';
     return NK_OK;
@@ -137,6 +139,7 @@ static enum nk_err parse_files(struct tls_files *files, struct nk_text *reason)
                                ? "the certificate's key in PEM format, without a password"
                                : "certificates in PEM format",
                            tls_take_error());
+            nk_user_text_explain(nk_buf_bytes(&files->texts[file]), reason);
             return NK_INVALID;
         }
     }

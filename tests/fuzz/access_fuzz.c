@@ -4,6 +4,8 @@
  * No input may be accepted as a credential, and no user may gain permissions that its record does
  * not grant. */
 
+#include <ctype.h>
+
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
@@ -20,7 +22,11 @@ static void try_credentials(struct nk_bytes bytes)
     nk_text_init(&reason, memory, sizeof memory);
     struct nk_secret parsed;
     if (nk_secret_parse(bytes, &parsed, &reason) == NK_OK) {
-        NK_ASSERT((bytes.size + 1) / 65 == parsed.count);
+        size_t digit_count = 0;
+        for (size_t i = 0; i < bytes.size; i++) {
+            digit_count += isxdigit(bytes.data[i]) != 0;
+        }
+        NK_ASSERT(parsed.count > 0 && digit_count == parsed.count * 2 * NK_SECRET_BYTES);
     }
     char token[NK_TOKEN_SIZE];
     char again[NK_TOKEN_SIZE];

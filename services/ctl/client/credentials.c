@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "common/base/units.h"
+#include "common/base/user_text.h"
 #include "common/env_posix/env_posix.h"
 
 static const char *nonempty_env(const char *name)
@@ -29,9 +30,11 @@ static bool read_pem(const char *path, struct nk_buf *out, struct nk_text *reaso
         return true;
     }
     bool read = env_posix_read_file(path, NK_MIB, out, reason) == NK_OK;
+    nk_user_text_normalize(out);
     nk_buf_append_u8(out, 0);
     if (read && strstr((const char *)out->data, "-----BEGIN ") == NULL) {
         nk_text_printf(reason, "%s: not a PEM file", path);
+        nk_user_text_explain(nk_bytes_of(out->data, out->size - 1), reason);
         return false;
     }
     return read;

@@ -51,6 +51,23 @@ Test(user_text, every_line_ending_ends_one_line)
     }
 }
 
+Test(user_text, normalizing_keeps_the_white_space_around_text)
+{
+    struct nk_buf text = {0};
+    nk_user_text_normalize(&text);
+    cr_expect_eq(text.size, 0);
+    nk_buf_append_string(&text, BOM "x \r\n\t\r\n" BOM "y\r  z\t");
+    nk_user_text_normalize(&text);
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&text), BYTES("x \n\ny\n  z\t")));
+
+    const struct nk_bytes utf16 = BYTES("\xFF\xFEx\0\r\0\n\0");
+    nk_buf_clear(&text);
+    nk_buf_append(&text, utf16);
+    nk_user_text_normalize(&text);
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&text), utf16));
+    nk_buf_deinit(&text);
+}
+
 Test(user_text, other_encodings_are_rejected_with_advice)
 {
     char memory[256];

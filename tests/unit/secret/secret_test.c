@@ -3,6 +3,7 @@
 #include "common/base/units.h"
 #include "common/secret/secret.h"
 
+#define BOM   "\xEF\xBB\xBF"
 #define HALF  "000102030405060708090a0b0c0d0e0f"
 #define FIRST HALF "101112131415161718191A1B1C1D1E1F"
 #define OTHER HALF HALF
@@ -34,9 +35,8 @@ Test(secret, parses_one_to_sixteen_hex_lines)
         {"\n", 0},
         {HALF, 0},
         {FIRST "0", 0},
-        {FIRST "\r\n", 0},
-        {FIRST "\n\n", 0},
-        {" " FIRST, 0},
+        {FIRST " " OTHER, 0},
+        {HALF "\n" HALF, 0},
         {HALF "g01112131415161718191a1b1c1d1e1f", 0},
         {HALF "101112131415161718191a1b1c1d1e\n\n", 0},
         {FOUR FOUR FOUR FOUR, 16},
@@ -44,6 +44,24 @@ Test(secret, parses_one_to_sixteen_hex_lines)
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         cr_expect_eq(parse(cases[i].text).count, cases[i].count, "case %zu", i);
+    }
+}
+
+Test(secret, white_space_and_byte_order_marks_do_not_change_the_keys)
+{
+    static const char *const texts[] = {
+        BOM FIRST "\r\n" OTHER "\r\n",
+        "\n " FIRST " \t\n\n" OTHER "\n \n",
+        BOM FIRST "\n" BOM OTHER,
+    };
+    struct nk_secret expected = {.count = 2};
+    for (uint8_t i = 0; i < NK_SECRET_BYTES; i++) {
+        expected.lines[0][i] = i;
+        expected.lines[1][i] = i % 16;
+    }
+    for (size_t i = 0; i < NK_COUNT_OF(texts); i++) {
+        struct nk_secret secret = parse(texts[i]);
+        cr_expect_arr_eq(&secret, &expected, sizeof secret, "case %zu", i);
     }
 }
 
@@ -82,6 +100,7 @@ Test(secret, invalid_header_yields_unmatchable_token)
     static const char *const cases[][2] = {
         {"Bearer " HALF, HALF},
         {"bearer   " HALF, HALF},
+        {"Bearer " BOM HALF "\r", HALF},
         {"Basic eDowMDAxMDIwMzA0MDUwNjA3MDgwOTBhMGIwYzBkMGUwZg==", HALF},
         {"Basic MDAwMTAyMDMwNDA1MDYwNzA4MDkwYTBiMGMwZDBlMGY=", "?"},
         {"", "?"},
@@ -116,7 +135,7 @@ Test(secret, loads_files_and_names_the_path_in_errors)
     char token[NK_TOKEN_SIZE];
     cr_assert_eq(nk_secret_load(read_path_as_contents, FIRST "\n", &secret, &reason), NK_OK);
     cr_expect_eq(secret.count, 1);
-    cr_assert_eq(nk_token_load(read_path_as_contents, HALF "\n", token, &reason), NK_OK);
+    cr_assert_eq(nk_token_load(read_path_as_contents, BOM HALF " \r\n\n", token, &reason), NK_OK);
     cr_expect_str_eq(token, HALF);
     cr_expect_str_eq(memory, "");
     cr_expect_eq(nk_token_load(read_path_as_contents, "short", token, &reason), NK_INVALID);
