@@ -10,6 +10,7 @@
 #include <yaml.h>
 
 #include "common/base/assert.h"
+#include "common/base/user_text.h"
 
 #include "value.h"
 
@@ -132,16 +133,35 @@ static enum nk_err reject_unsupported_yaml(const struct walk *walk, const yaml_e
 
 static enum nk_err read_stream(struct walk *walk);
 
+static bool file_contains(const struct walk *walk, const char *text)
+{
+    return walk->text.size > 0 &&
+           memmem(walk->text.data, walk->text.size, text, strlen(text)) != NULL;
+}
+
+/* Extends the error message with a likely cause that an editor does not display. */
+static void explain_invisible_cause(const struct walk *walk)
+{
+    size_t size = strlen(walk->error->text);
+    struct nk_text hint;
+    nk_text_init(&hint, walk->error->text + size, sizeof walk->error->text - size);
+    if (walk->parser.error == YAML_READER_ERROR) {
+        nk_user_text_explain(walk->text, &hint);
+    } else if (walk->parser.error == YAML_SCANNER_ERROR && file_contains(walk, "\n\t")) {
+        nk_text_add(&hint, "; indent with spaces, not with tabs");
+    } else if (file_contains(walk, NK_NO_BREAK_SPACE)) {
+        nk_text_add(&hint, "; the file contains a no-break space (U+00A0), which YAML does not "
+                           "treat as a space");
+    }
+}
+
 enum nk_err config_read_file(struct nk_settings *settings, const struct nk_config_input *input,
                              struct nk_config_error *error)
 {
     if (input->file_name == NULL) {
         return NK_OK;
     }
-    struct walk walk = {.settings = settings,
-                        .error = error,
-                        .file_name = input->file_name,
-                        .text = input->file_text};
+    struct walk walk = {.settings = settings, .error = error, .file_name = input->file_name};
     struct config_origin start = {CONFIG_FROM_FILE, input->file_name, 1};
     if (input->file_text.size > NK_CONFIG_FILE_BYTES_MAX) {
         return config_error_at(error, &start, nk_bytes_of(NULL, 0),
@@ -150,13 +170,18 @@ enum nk_err config_read_file(struct nk_settings *settings, const struct nk_confi
     if (!yaml_parser_initialize(&walk.parser)) {
         return config_error_at(error, &start, nk_bytes_of(NULL, 0), "out of memory");
     }
+    struct nk_buf text = {0};
+    nk_buf_append(&text, input->file_text);
+    nk_user_text_normalize(&text);
+    walk.text = nk_buf_bytes(&text);
     static const uint8_t empty_input = 0;
-    yaml_parser_set_encoding(&walk.parser, YAML_UTF8_ENCODING);
-    yaml_parser_set_input_string(&walk.parser,
-                                 input->file_text.size > 0 ? input->file_text.data : &empty_input,
-                                 input->file_text.size);
+    yaml_parser_set_input_string(&walk.parser, text.size > 0 ? text.data : &empty_input, text.size);
     enum nk_err err = read_stream(&walk);
+    if (err != NK_OK) {
+        explain_invisible_cause(&walk);
+    }
     yaml_parser_delete(&walk.parser);
+    nk_buf_deinit(&text);
     return err;
 }
 

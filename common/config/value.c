@@ -1,7 +1,9 @@
-/* Parses and formats values. Parsing is strict in order to avoid ambiguity, so "yes", "64MB" and
- * "1e3" are all rejected. */
+/* Parses and formats values. Parsing is strict in order to avoid ambiguity, so "64MB" and "1e3" are
+ * rejected. */
 
 #include "value.h"
+
+#include <strings.h>
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
@@ -154,15 +156,24 @@ bool nk_config_size_parse(struct nk_bytes text, uint64_t *out_size)
     return false;
 }
 
+static bool equals_ignoring_case(struct nk_bytes text, const char *word)
+{
+    return text.size == strlen(word) && strncasecmp((const char *)text.data, word, text.size) == 0;
+}
+
 static bool parse_bool(const struct config_key *key, struct nk_bytes text, struct nk_config *config)
 {
-    bool value = nk_bytes_equal(text, nk_bytes_of_string("true"));
-    if (!value && !nk_bytes_equal(text, nk_bytes_of_string("false"))) {
-        return false;
+    /* These are the booleans of YAML 1.1 (https://yaml.org/type/bool.html), in pairs. */
+    static const char *const words[] = {"true", "false", "yes", "no", "on", "off", "y", "n"};
+    for (size_t i = 0; i < NK_COUNT_OF(words); i++) {
+        if (equals_ignoring_case(text, words[i])) {
+            bool value = i % 2 == 0;
+            NK_ASSERT(key->size == sizeof value);
+            memcpy(field_address(key, config), &value, sizeof value);
+            return true;
+        }
     }
-    NK_ASSERT(key->size == sizeof value);
-    memcpy(field_address(key, config), &value, sizeof value);
-    return true;
+    return false;
 }
 
 static_assert(sizeof(enum nk_config_log_level) == sizeof(int) &&
@@ -175,7 +186,7 @@ static bool parse_choice(const struct config_key *key, struct nk_bytes text,
 {
     NK_ASSERT(key->size == sizeof(int));
     for (int i = 0; key->choices[i] != NULL; i++) {
-        if (nk_bytes_equal(text, nk_bytes_of_string(key->choices[i]))) {
+        if (equals_ignoring_case(text, key->choices[i])) {
             memcpy(field_address(key, config), &i, sizeof i);
             return true;
         }

@@ -362,8 +362,8 @@ Test(config, reports_invalid_variables)
         "environment NORIKV_RAFT_HEARTBEAT_MS: raft.heartbeat_ms: \"1s\" is invalid; it must be an "
         "integer number of milliseconds from 1 to 600000");
     expect_variable_rejected(
-        "NORIKV_TELEMETRY_PROMETHEUS_ENABLED=yes",
-        "environment NORIKV_TELEMETRY_PROMETHEUS_ENABLED: telemetry.prometheus.enabled: \"yes\" is "
+        "NORIKV_TELEMETRY_PROMETHEUS_ENABLED=yep",
+        "environment NORIKV_TELEMETRY_PROMETHEUS_ENABLED: telemetry.prometheus.enabled: \"yep\" is "
         "invalid; it must be true or false");
 }
 

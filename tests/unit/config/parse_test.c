@@ -39,9 +39,18 @@ Test(config_parse, accepts_empty_file)
 Test(config_parse, accepts_empty_section)
 {
     struct loading loading = {0};
-    loading_yaml(&loading, "raft:\n# lease_ms: 1\nlsm: {}\nlog:\n  level: warn\n");
+    loading_yaml(&loading, "raft:\n# lease_ms: 1\nlsm: {}\nlog:\n  level: WARN\n");
     cr_expect_eq(loading.config->raft.lease_ms, 360);
     cr_expect_eq(loading.config->log.level, NK_CONFIG_LOG_WARN);
+    loading_end(&loading);
+}
+
+Test(config_parse, accepts_blank_lines_with_tabs_and_concatenated_files)
+{
+    struct loading loading = {0};
+    loading_yaml(&loading, "log:\t\r\n  level: warn\r\n\t\r\n\xEF\xBB\xBFlsm: {compression: none}");
+    cr_expect_eq(loading.config->log.level, NK_CONFIG_LOG_WARN);
+    cr_expect_eq(loading.config->lsm.compression, NK_CONFIG_COMPRESSION_NONE);
     loading_end(&loading);
 }
 
@@ -142,9 +151,16 @@ Test(config_parse, rejects_unsupported_yaml)
         {"http_addr: !!str a:1\n", "n.yaml:3: tags (!) are not supported; remove the tag"},
         {"---\nlog: {level: info}\n", "n.yaml:3: the file must contain only one YAML document"},
         {"log: {level: info\n", "n.yaml:4: invalid YAML: did not find expected ',' or '}'"},
+        {"log:\n\tlevel: info\n", "n.yaml:4: invalid YAML: found character that cannot start any "
+                                  "token; indent with spaces, not with tabs"},
+        {"log:\n  level:\xC2\xA0info\n",
+         "n.yaml:3: \"log\" is a section; it must contain indented keys; the file contains a "
+         "no-break space (U+00A0), which YAML does not treat as a space"},
         {"log: @\n", "n.yaml:3: invalid YAML: found character that cannot start any token"},
         {"\nhttp_addr: \x01\n", "n.yaml:4: invalid YAML: control characters are not allowed"},
-        {"http_addr: \xff\n", "n.yaml:3: invalid YAML: invalid leading UTF-8 octet"},
+        {"http_addr: \xff\n",
+         "n.yaml:3: invalid YAML: invalid leading UTF-8 octet; the text is not UTF-8; save it as "
+         "UTF-8, not as UTF-16 (Unicode) or a code page (ANSI)"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         expect_rejected(cases[i].yaml, cases[i].line);

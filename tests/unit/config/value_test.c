@@ -99,12 +99,25 @@ Test(config_value, sizes_accept_binary_units)
     check(wrong, NK_COUNT_OF(wrong));
 }
 
-Test(config_value, bools_must_be_true_or_false)
+Test(config_value, bools_have_the_spellings_of_yaml)
 {
+    static const char *const spellings[][2] = {
+        {"false", "true"}, {"False", "True"}, {"FALSE", "TRUE"}, {"no", "yes"},
+        {"No", "Yes"},     {"off", "on"},     {"OFF", "ON"},     {"n", "Y"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(spellings); i++) {
+        for (size_t value = 0; value < 2; value++) {
+            char yaml[128];
+            (void)snprintf(yaml, sizeof yaml, "backup.await_restore: %s", spellings[i][value]);
+            struct loading loading = {0};
+            loading_yaml(&loading, yaml);
+            cr_expect_eq(loading.config->backup.await_restore, value, "%s", yaml);
+            loading_end(&loading);
+        }
+    }
     static const struct value_case cases[] = {
-        {"telemetry.prometheus.enabled", "true", true},
-        {"telemetry.prometheus.enabled", "false", true},
-        {"telemetry.prometheus.enabled", "True", false},
+        {"telemetry.prometheus.enabled", "tru", false},
+        {"telemetry.prometheus.enabled", "none", false},
         {"telemetry.prometheus.enabled", "1", false},
         {"telemetry.prometheus.enabled", "", false},
     };
