@@ -52,9 +52,10 @@ func WithTLS(config TLS) ClientOption {
 	return func(c *Client) { c.tls = &config }
 }
 
-// WithToken authenticates the client with a bearer token. Surrounding white space is ignored.
+// WithToken authenticates the client with a bearer token. Surrounding white space and a byte order
+// mark are ignored.
 func WithToken(token string) ClientOption {
-	return func(c *Client) { c.token = strings.TrimSpace(token) }
+	return func(c *Client) { c.token = strings.TrimSpace(strings.TrimPrefix(token, byteOrderMark)) }
 }
 
 // WithTimeout sets how long a call is retried if its context has no deadline. The default is 30
@@ -119,7 +120,8 @@ func (c *Client) validate() error {
 		return invalidf("timeouts must be positive")
 	}
 	if strings.IndexFunc(c.token, func(r rune) bool { return r < ' ' || r > '~' }) >= 0 {
-		return invalidf("the token must be one line of printable ASCII characters")
+		return invalidf("the token must be one line of printable ASCII characters; " +
+			"a token file must be saved as UTF-8, not as UTF-16")
 	}
 	if c.tls != nil {
 		if _, err := c.tls.load(); err != nil {

@@ -10,6 +10,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"strings"
 	"sync/atomic"
 
 	"google.golang.org/grpc/credentials"
@@ -29,10 +30,27 @@ type TLS struct {
 	ServerName string
 }
 
+// byteOrderMark starts the files that some Windows programs save.
+const byteOrderMark = "\ufeff"
+
+// readPEM reads a file that must contain a PEM block. It removes byte order marks, because
+// encoding/pem silently skips a block that follows one.
+func readPEM(path, label string) ([]byte, error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	if !bytes.Contains(text, []byte(strings.ToUpper(label)+"-----")) {
+		return nil, fmt.Errorf("%s contains no %s in PEM format; a PEM file must be saved as UTF-8, not as UTF-16",
+			path, label)
+	}
+	return bytes.ReplaceAll(text, []byte(byteOrderMark), nil), nil
+}
+
 func (t *TLS) load() (*tls.Config, error) {
 	config := &tls.Config{ServerName: t.ServerName, MinVersion: tls.VersionTLS12}
 	if t.CAFile != "" {
-		pem, err := os.ReadFile(t.CAFile)
+		pem, err := readPEM(t.CAFile, "certificate")
 		if err != nil {
 			return nil, err
 		}
@@ -45,7 +63,15 @@ func (t *TLS) load() (*tls.Config, error) {
 		return nil, errors.New("CertFile and KeyFile must be set together")
 	}
 	if t.CertFile != "" {
-		cert, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile)
+		certPEM, err := readPEM(t.CertFile, "certificate")
+		if err != nil {
+			return nil, err
+		}
+		keyPEM, err := readPEM(t.KeyFile, "private key")
+		if err != nil {
+			return nil, err
+		}
+		cert, err := tls.X509KeyPair(certPEM, keyPEM)
 		if err != nil {
 			return nil, err
 		}

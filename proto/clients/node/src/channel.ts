@@ -104,9 +104,12 @@ export function loadTls(tls: TlsOptions): SecureContext {
     throw new TypeError("certFile and keyFile must be set together");
   }
   const read = (option: keyof TlsOptions, label: string) => {
-    const pem = tls[option] === undefined ? undefined : readFileSync(tls[option]);
-    if (pem && !pem.includes(`${label.toUpperCase()}-----`)) {
-      throw new TypeError(`${option} "${tls[option]}" contains no ${label} in PEM format`);
+    // OpenSSL silently skips a certificate that follows a blank line and a byte order mark.
+    const pem = tls[option] === undefined
+      ? undefined : readFileSync(tls[option], "utf8").replaceAll("\ufeff", "");
+    if (pem !== undefined && !pem.includes(`${label.toUpperCase()}-----`)) {
+      throw new TypeError(`${option} "${tls[option]}" contains no ${label} in PEM format; `
+                          + "a PEM file must be saved as UTF-8, not as UTF-16");
     }
     return pem;
   };

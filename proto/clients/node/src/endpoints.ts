@@ -38,7 +38,8 @@ export class Endpoints {
     if (token !== undefined) {
       // Metadata would include an invalid token in its error message.
       if (typeof token !== "string" || !/^[!-~]+$/.test(token.trim())) {
-        throw new TypeError("token must be a string of printable ASCII characters");
+        throw new TypeError("token must be a string of printable ASCII characters; "
+                            + "a token file must be saved as UTF-8, not as UTF-16");
       }
       this.#metadata.set("authorization", `Bearer ${token.trim()}`);
     }

@@ -1,6 +1,8 @@
 """TLS settings, and the diagnosis of failed handshakes."""
 
+import codecs
 import contextlib
+import re
 import socket
 import ssl
 from dataclasses import dataclass
@@ -29,6 +31,11 @@ class TLS:
             raise ValueError("cert_file and key_file must be set together")
 
 
+def trim_token(token: str) -> str:
+    """Removes the byte order mark and the white space that a token file may contain."""
+    return token.removeprefix("\ufeff").strip()
+
+
 def check_credentials(tls: TLS | None, token: str | None) -> None:
     """Raises TypeError or ValueError for credentials that cannot work with any server."""
     if not isinstance(tls, TLS | None):
@@ -37,15 +44,17 @@ def check_credentials(tls: TLS | None, token: str | None) -> None:
     if not isinstance(token, str | None):
         raise TypeError('token must be a str, as in token=Path("app.token").read_text(); '
                         f"got {type(token).__name__}")
-    if token is not None and not (token.isascii() and token.strip().isprintable()):
-        raise ValueError("token must be one line of ASCII text")
+    if token is not None and not re.fullmatch("[ -~]*", trim_token(token)):
+        raise ValueError("token must be one line of ASCII text; "
+                         "a token file must be saved and read as UTF-8, not as UTF-16")
     if tls is None:
         return
     for name, path, label in (("ca_file", tls.ca_file, "certificate"),
                               ("cert_file", tls.cert_file, "certificate"),
                               ("key_file", tls.key_file, "private key")):
-        if path is not None and f"{label.upper()}-----".encode() not in Path(path).read_bytes():
-            raise ValueError(f"{name} {str(path)!r} contains no {label} in PEM format")
+        if path is not None and f"{label.upper()}-----".encode() not in _read_pem(path):
+            raise ValueError(f"{name} {str(path)!r} contains no {label} in PEM format; "
+                             "a PEM file must be saved as UTF-8, not as UTF-16")
     try:
         _context(tls)
     except ssl.SSLError as error:
@@ -56,7 +65,7 @@ def load_credentials(tls: TLS) -> grpc.ChannelCredentials:
     """Raises OSError if the files are unreadable, incomplete or do not match."""
     # gRPC accepts invalid files, and later fails to connect without stating the cause.
     _context(tls)
-    return grpc.ssl_channel_credentials(*(None if path is None else Path(path).read_bytes()
+    return grpc.ssl_channel_credentials(*(None if path is None else _read_pem(path)
                                           for path in (tls.ca_file, tls.key_file, tls.cert_file)))
 
 
@@ -105,6 +114,11 @@ def diagnose(endpoint: str, tls: TLS | None, timeout: float) -> str | None:
     except OSError:
         pass
     return None
+
+
+def _read_pem(path: str | Path) -> bytes:
+    # gRPC's TLS library skips a PEM block that follows a byte order mark.
+    return Path(path).read_bytes().replace(codecs.BOM_UTF8, b"")
 
 
 def _context(tls: TLS | None) -> ssl.SSLContext:

@@ -20,7 +20,7 @@ from ._retry import Retry
 from ._retry_window import Reading, RetryWindow
 from ._runtime import Flag, Runtime
 from ._stream import SILENCE_LIMIT
-from ._tls import TLS, check_credentials, diagnose, load_credentials
+from ._tls import TLS, check_credentials, diagnose, load_credentials, trim_token
 
 WriteRequest = (pb.PutRequest | pb.DeleteRequest | pb.IncrementRequest | pb.TouchRequest
                 | pb.TxnRequest)
@@ -45,7 +45,8 @@ class Transport:
         self.closed = False
         self._endpoints = endpoints
         self._tls = tls
-        self._metadata = () if token is None else (("authorization", f"Bearer {token.strip()}"),)
+        self._metadata = (() if token is None
+                          else (("authorization", f"Bearer {trim_token(token)}"),))
         # The current endpoint, and the process that has chosen it.
         self._position = 0
         self._pid: int | None = None
