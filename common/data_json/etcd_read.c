@@ -5,6 +5,7 @@
 
 #include <ctype.h>
 
+#include "common/base/user_text.h"
 #include "common/data_json/internal.h"
 #include "common/secret/secret.h"
 #include "proto/wire.h"
@@ -94,9 +95,12 @@ static bool read_enum(const struct reader *reader, const struct position *positi
         is_string_without_nul(value)
             ? protobuf_c_enum_descriptor_get_value_by_name(type, json_string_value(value))
             : NULL;
-    *out_number = named != NULL ? named->value : json_integer_value(value);
-    return named != NULL ||
-           (json_is_integer(value) && *out_number >= INT32_MIN && *out_number <= INT32_MAX) ||
+    if (named != NULL) {
+        *out_number = named->value;
+        return true;
+    }
+    return (nk_data_json_integer_of(value, out_number) && *out_number >= INT32_MIN &&
+            *out_number <= INT32_MAX) ||
            nk_data_json_reject(reader, position, "expected the name or number of an enum value");
 }
 
@@ -207,6 +211,7 @@ bool nk_etcd_json_read(const ProtobufCMessageDescriptor *type, struct nk_bytes t
                        struct nk_buf *out, struct nk_text *reason)
 {
     const struct reader reader = {.reason = reason};
+    text = nk_user_text_skip_bom(text);
     bool is_valid = nk_data_json_check_size(text, reason);
     for (size_t offset = 0, size; is_valid && offset < text.size; offset += size) {
         size = 1;

@@ -21,6 +21,10 @@ struct reader {
     struct nk_text *reason;
 };
 
+/* Converts a JSON number, such as 30, 30.0 or 3e1, to an integer. Returns false if the value has
+ * another type, has a fraction, or may have been rounded by the parser. */
+bool nk_data_json_integer_of(const json_t *value, int64_t *out_number);
+
 /* These functions return false or NULL after they have appended the cause to the reason. */
 bool nk_data_json_reject(const struct reader *reader, const struct position *position,
                          const char *problem);

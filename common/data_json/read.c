@@ -5,6 +5,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/base/user_text.h"
 #include "common/base/utf8.h"
 #include "common/data_json/internal.h"
 #include "common/secret/secret.h"
@@ -13,6 +14,10 @@
 
 /* The maximum number of bytes of an unknown name that an error message quotes. */
 #define QUOTED_BYTES_MAX ((size_t)32)
+
+/* Jansson parses a number with a fraction or an exponent as a double. From 2^53 on, different
+ * integers have the same double. */
+#define EXACT_REAL_LIMIT 0x1p53
 
 static ProtobufCMessage *read_message(const struct reader *reader, const struct position *position,
                                       const ProtobufCMessageDescriptor *type, json_t *object);
@@ -119,22 +124,38 @@ bool nk_data_json_parse_signed(struct nk_bytes text, int64_t *out_number)
     return true;
 }
 
-bool nk_data_json_read_signed(const struct reader *reader, const struct position *position,
-                              const json_t *value, int64_t *out_number)
+bool nk_data_json_integer_of(const json_t *value, int64_t *out_number)
 {
     if (json_is_integer(value)) {
         *out_number = json_integer_value(value);
         return true;
     }
-    return nk_data_json_parse_signed(string_of(value), out_number) ||
+    double real = json_real_value(value);
+    if (!json_is_real(value) || real <= -EXACT_REAL_LIMIT || real >= EXACT_REAL_LIMIT) {
+        return false;
+    }
+    int64_t number = (int64_t)real;
+    if ((double)number < real || (double)number > real) {
+        return false;
+    }
+    *out_number = number;
+    return true;
+}
+
+bool nk_data_json_read_signed(const struct reader *reader, const struct position *position,
+                              const json_t *value, int64_t *out_number)
+{
+    return nk_data_json_integer_of(value, out_number) ||
+           nk_data_json_parse_signed(string_of(value), out_number) ||
            nk_data_json_reject(reader, position, "expected a signed 64-bit integer");
 }
 
 bool nk_data_json_read_unsigned(const struct reader *reader, const struct position *position,
                                 const json_t *value, uint64_t *out_number)
 {
-    if (json_is_integer(value) && json_integer_value(value) >= 0) {
-        *out_number = (uint64_t)json_integer_value(value);
+    int64_t number;
+    if (nk_data_json_integer_of(value, &number) && number >= 0) {
+        *out_number = (uint64_t)number;
         return true;
     }
     return nk_text_parse_u64(string_of(value), out_number) ||
@@ -327,6 +348,7 @@ json_t *nk_data_json_load(struct nk_bytes text, struct nk_text *reason, size_t *
     json_t *root = json_loadb((const char *)text.data, text.size, flags, &error);
     if (root == NULL) {
         report_syntax_error(&error, reason);
+        nk_user_text_explain(text, reason);
     } else if (out_size != NULL) {
         *out_size = (size_t)error.position;
     }
@@ -336,6 +358,7 @@ json_t *nk_data_json_load(struct nk_bytes text, struct nk_text *reason, size_t *
 ProtobufCMessage *nk_data_json_read(const ProtobufCMessageDescriptor *type, struct nk_bytes text,
                                     struct nk_arena *arena, struct nk_text *reason)
 {
+    text = nk_user_text_skip_bom(text);
     if (text.size == 0) {
         nk_text_add(reason, "the input is empty; expected a JSON object");
         return NULL;

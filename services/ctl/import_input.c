@@ -2,6 +2,8 @@
 
 #include <errno.h>
 
+#include "common/base/user_text.h"
+
 void ctl_import_input_init(struct ctl_import_input *input, int fd, size_t entry_bytes_max)
 {
     *input = (struct ctl_import_input){0};
@@ -169,7 +171,8 @@ static bool read_etcd_member(struct ctl_import_input *input, struct nk_text *rea
     if (is_entries) {
         return start_etcd_entries(input, reason);
     }
-    if (!take_value(input, &text) || (is_count && !nk_text_parse_u64(text, &input->total_count))) {
+    if (!take_value(input, &text) ||
+        (is_count && !ctl_import_count_parse(text, &input->total_count))) {
         return report_malformed(input, reason);
     }
     input->has_more |= is_more && !is_text(text, "false");
@@ -230,16 +233,6 @@ static enum ctl_import_result next_element(struct ctl_import_input *input, struc
 
 /* ---- JSON lines ---- */
 
-static bool is_blank(struct nk_bytes line)
-{
-    for (size_t i = 0; i < line.size; i++) {
-        if (!is_space(line.data[i])) {
-            return false;
-        }
-    }
-    return true;
-}
-
 static enum ctl_import_result next_line(struct ctl_import_input *input, struct nk_arena *arena,
                                         struct ctl_import_entry *out_entry, struct nk_text *reason)
 {
@@ -248,7 +241,7 @@ static enum ctl_import_result next_line(struct ctl_import_input *input, struct n
     do {
         result = ctl_lines_next(&input->lines, &line);
         input->number = input->lines.number;
-    } while (result == CTL_LINE_OK && is_blank(line));
+    } while (result == CTL_LINE_OK && nk_user_text_trim(line).size == 0);
     if (result == CTL_LINE_END) {
         return CTL_IMPORT_END;
     }
@@ -267,8 +260,17 @@ static enum ctl_import_result next_line(struct ctl_import_input *input, struct n
     return CTL_IMPORT_ENTRY;
 }
 
+static void skip_byte_order_mark(struct ctl_import_input *input)
+{
+    /* A pipe may deliver the bytes of the mark separately. */
+    (void)byte_at(input, NK_BYTE_ORDER_MARK_BYTES - 1);
+    struct nk_bytes start = ctl_lines_buffered(&input->lines);
+    ctl_lines_consume(&input->lines, start.size - nk_user_text_skip_bom(start).size);
+}
+
 static void detect_format(struct ctl_import_input *input)
 {
+    skip_byte_order_mark(input);
     input->state = CTL_IMPORT_STATE_FIRST_ENTRY;
     if (starts_with(input, "[")) {
         input->format = CTL_IMPORT_CONSUL;

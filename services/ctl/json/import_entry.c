@@ -1,5 +1,6 @@
 #include <jansson.h>
 
+#include "common/base/user_text.h"
 #include "common/secret/secret.h"
 
 #include "json.h"
@@ -43,12 +44,12 @@ static bool unpack_entry(enum ctl_import_format format, json_t *object, json_err
 {
     if (format == CTL_IMPORT_ETCD) {
         /* etcd omits fields that are empty or zero. */
-        json_int_t numbers[4] = {0};
+        double numbers[4] = {0};
         bool is_valid =
-            json_unpack_ex(object, error, JSON_STRICT, "{s:s, s?s, s?I, s?I, s?I, s?I}", "key",
+            json_unpack_ex(object, error, JSON_STRICT, "{s:s, s?s, s?F, s?F, s?F, s?F}", "key",
                            out_key, "value", out_value, "lease", &numbers[0], "create_revision",
                            &numbers[1], "mod_revision", &numbers[2], "version", &numbers[3]) == 0;
-        entry->is_leased = numbers[0] != 0;
+        entry->is_leased = !is_equal(numbers[0], 0);
         return is_valid;
     }
 
@@ -68,8 +69,7 @@ bool ctl_import_entry_parse(enum ctl_import_format format, struct nk_bytes text,
                             struct nk_text *reason)
 {
     /* Consul's flags are unsigned 64-bit numbers, which Jansson cannot represent as integers. */
-    size_t flags =
-        JSON_REJECT_DUPLICATES | (format == CTL_IMPORT_ETCD ? 0 : JSON_DECODE_INT_AS_REAL);
+    size_t flags = JSON_REJECT_DUPLICATES | JSON_DECODE_INT_AS_REAL;
     json_error_t error;
     json_t *object = json_loadb((const char *)text.data, text.size, flags, &error);
     struct ctl_import_entry entry = {0};
@@ -80,6 +80,12 @@ bool ctl_import_entry_parse(enum ctl_import_format format, struct nk_bytes text,
         nk_text_printf(reason, "not in the format of %s: ",
                        format == CTL_IMPORT_ETCD ? "etcdctl get -w json" : "consul kv export");
         nk_text_add_escaped(reason, nk_bytes_of_string(error.text));
+        nk_user_text_explain(text, reason);
+        if (format == CTL_IMPORT_CONSUL && object != NULL &&
+            json_object_get(object, "flags") == NULL) {
+            nk_text_add(reason,
+                        "; the format of norikvctl export has one object per line, not an array");
+        }
     } else if (key[0] == '\0') {
         nk_text_add(reason, "the key is empty");
         is_valid = false;
@@ -92,6 +98,18 @@ bool ctl_import_entry_parse(enum ctl_import_format format, struct nk_bytes text,
     json_decref(object);
     if (is_valid) {
         *out_entry = entry;
+    }
+    return is_valid;
+}
+
+bool ctl_import_count_parse(struct nk_bytes text, uint64_t *out_count)
+{
+    json_t *value = json_loadb((const char *)text.data, text.size, JSON_DECODE_ANY, NULL);
+    double count = json_number_value(value);
+    bool is_valid = json_is_number(value) && count >= 0 && count < (double)INT64_MAX;
+    json_decref(value);
+    if (is_valid) {
+        *out_count = (uint64_t)count;
     }
     return is_valid;
 }

@@ -1,6 +1,7 @@
 #include "json.h"
 
 #include "common/base/limits.h"
+#include "common/base/user_text.h"
 
 static bool mentions(struct nk_bytes line, const char *text)
 {
@@ -16,7 +17,7 @@ const Norikv__V1__KeyValue *ctl_import_line_parse(struct nk_bytes line, struct n
         if (mentions(line, "\"mod_revision\"") || mentions(line, "\"flags\"")) {
             nk_text_add(reason, "; the values of etcd and Consul are in base64, so import the "
                                 "unmodified output of etcdctl or consul");
-        } else if (!nk_bytes_starts_with(line, nk_bytes_of_string("{"))) {
+        } else if (!nk_bytes_starts_with(nk_user_text_trim(line), nk_bytes_of_string("{"))) {
             nk_text_add(reason, "; each line must contain one JSON object");
         }
         return NULL;

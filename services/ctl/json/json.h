@@ -135,3 +135,6 @@ struct ctl_import_entry {
 bool ctl_import_entry_parse(enum ctl_import_format format, struct nk_bytes text,
                             struct nk_arena *arena, struct ctl_import_entry *out_entry,
                             struct nk_text *reason);
+
+/* Parses the value of etcd's member "count". Returns false unless it is a non-negative number. */
+bool ctl_import_count_parse(struct nk_bytes text, uint64_t *out_count);

@@ -78,7 +78,15 @@ static const struct {
      JSON({"increment":{"key":"","delta":-9223372036854775808}})},
     {JSON({"increment":{"delta":"9223372036854775808"}}),
      "ops[0].increment.delta: expected a signed 64-bit integer"},
-    {JSON({"increment":{"delta":1.0}}), "ops[0].increment.delta: expected a signed 64-bit integer"},
+    {JSON({"increment":{"delta":-9007199254740991.0,"ttl_ms":3e4}}),
+     JSON({"increment":{"key":"","delta":-9007199254740991,"ttl_ms":30000}})},
+    {JSON({"increment":{"delta":1.5}}), "ops[0].increment.delta: expected a signed 64-bit integer"},
+    {JSON({"increment":{"delta":9007199254740993.0}}),
+     "ops[0].increment.delta: expected a signed 64-bit integer"},
+    {JSON({"increment":{"delta":-1e300}}),
+     "ops[0].increment.delta: expected a signed 64-bit integer"},
+    {JSON({"increment":{"ttl_ms":-1.0}}),
+     "ops[0].increment.ttl_ms: expected a non-negative integer"},
     {JSON({"increment":{"ttl_ms":-1}}), "ops[0].increment.ttl_ms: expected a non-negative integer"},
 
     /* Versions */
