@@ -133,6 +133,7 @@ struct nk_config {
         uint32_t election_timeout_min_ms;
         uint32_t election_timeout_max_ms;
         uint32_t lease_ms;
+        bool lease_reads;
         uint32_t max_entries_per_append;
         uint64_t entry_cache_bytes;
         uint64_t entry_cache_entries_per_shard;

@@ -232,6 +232,13 @@ static const struct config_key keys[] = {
      .max = MS_MAX,
      .help = "How long a leader may serve reads locally after a quorum has responded. Must be at "
              "most 90% of raft.election_timeout_min_ms. Ignored for single-replica shards"},
+    {.name = "raft.lease_reads",
+     .type = CONFIG_BOOL,
+     FIELD(raft.lease_reads),
+     .default_text = "false",
+     .help = "Let a leader serve default reads and etcd keep-alives from its lease, without "
+             "contacting a quorum. A leader whose clock stops, as in a paused virtual machine, can "
+             "then return stale data"},
     {.name = "raft.max_entries_per_append",
      .type = CONFIG_NUMBER,
      FIELD(raft.max_entries_per_append),
@@ -283,11 +290,10 @@ static const struct config_key keys[] = {
     {.name = "raft.max_pending_read_index",
      .type = CONFIG_NUMBER,
      FIELD(raft.max_pending_read_index),
-     .default_text = "1000",
-     .min = 1,
+     .default_text = "0",
      .max = 1000000,
      .help = "Maximum number of reads per shard that may wait for a quorum to confirm the leader. "
-             "Further reads fail with OVERLOADED. Reads served under a lease are exempt"},
+             "Further reads fail with OVERLOADED. 0 means that only the memory limits them"},
     {.name = "raft.apply_batch_size",
      .type = CONFIG_NUMBER,
      FIELD(raft.apply_batch_size),

@@ -82,7 +82,7 @@ func checkTTL(ttl time.Duration) error {
 type Consistency string
 
 const (
-	// Lease reads are linearizable if the nodes' clocks run at similar rates. This is the default.
+	// Lease is the default. It equals Linearizable unless the operator has enabled lease reads.
 	Lease Consistency = "lease"
 	// Linearizable reads do not depend on clocks, but cost a round trip to a majority.
 	Linearizable Consistency = "linearizable"

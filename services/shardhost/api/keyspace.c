@@ -369,6 +369,24 @@ static void run_query(const struct request *read, struct kv_query **query)
     }
 }
 
+/* Returns whether a read continues from a position that this leader has applied, as the later pages
+ * of a range and the polls for events do. Such a read needs no quorum, because committed history
+ * is the same on a leader that has been replaced. */
+static bool continues_applied_history(const struct replica *replica, const read_message *request)
+{
+    const Norikv__Internal__V1__KeyspacePosition *position = NULL;
+    if (request->query_case == NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_EVENTS) {
+        position = request->events->start;
+    } else if (request->query_case == NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_TXN &&
+               request->txn->n_ops == 1) {
+        position = request->txn->ops[0]->position;
+    }
+    const struct lease_keyspace *keyspace;
+    return position != NULL && replica->is_leader &&
+           lease_table_find(replica, nk_bytes_of_binary(request->keyspace), &keyspace) == NK_OK &&
+           position->revision <= keyspace->state.revision + (position->event == 0);
+}
+
 void keyspace_api_serve_read(const struct request *read)
 {
     struct kv_query *query;
@@ -381,7 +399,9 @@ void keyspace_api_serve_read(const struct request *read)
         request->query_case == NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_LIST_KEYSPACES;
     if (admit_request(read) &&
         (is_listing || ownership_require_key(read, nk_bytes_of_binary(request->keyspace))) &&
-        read_ensure_consistent(read, NK_CONSISTENCY_LEASE) && read_ensure_open(read)) {
+        (continues_applied_history(read->replica, request) ||
+         read_ensure_consistent(read, NK_CONSISTENCY_LEASE)) &&
+        read_ensure_open(read)) {
         run_query(read, &query);
     }
     kv_query_close(&query);

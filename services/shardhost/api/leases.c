@@ -1,4 +1,4 @@
-/* A renewal requires the same proof of leadership as a lease read, because every later leader then
+/* A renewal requires the same proof of leadership as a read, because every later leader then
  * starts the TTL after the renewal was sent. Unlike a read, it does not wait for the committed
  * entries to be applied, because a slow command of another keyspace would delay it. No client can
  * have seen the effects of those entries yet, since only the leader serves keyspaces. */
@@ -99,10 +99,10 @@ static void serve_renewal(struct request renewal, const struct lease_write *pars
 {
     struct replica *replica = renewal.replica;
     renewal.is_memory_renewal = true;
-    bool lacks_lease = read_wait_of(replica, NK_CONSISTENCY_LEASE, host_now_us(replica->host)) ==
-                       READ_WAIT_READ_INDEX;
+    bool needs_quorum = read_wait_of(replica, NK_CONSISTENCY_LEASE, host_now_us(replica->host)) ==
+                        READ_WAIT_READ_INDEX;
     const struct lease_keyspace *keyspace;
-    if ((lacks_lease && !read_ensure_consistent(&renewal, NK_CONSISTENCY_LEASE)) ||
+    if ((needs_quorum && !read_ensure_consistent(&renewal, NK_CONSISTENCY_LEASE)) ||
         !find_keyspace(&renewal, parsed->keyspace, &keyspace)) {
         return;
     }

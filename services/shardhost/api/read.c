@@ -64,7 +64,9 @@ enum read_wait read_wait_of(const struct replica *replica, enum nk_consistency m
         (mode == NK_CONSISTENCY_BOUNDED_STALENESS && !replica->is_leader && is_fresh(replica))) {
         return READ_WAIT_NONE;
     }
-    if (mode == NK_CONSISTENCY_LINEARIZABLE || !status.lease_valid) {
+    bool trusts_clock = mode == NK_CONSISTENCY_LEASE ? replica->host->config->raft.lease_reads
+                                                     : mode != NK_CONSISTENCY_LINEARIZABLE;
+    if (!status.lease_is_permanent && !(trusts_clock && status.lease_valid)) {
         return READ_WAIT_READ_INDEX;
     }
     return status.applied < status.commit ? READ_WAIT_APPLY : READ_WAIT_NONE;

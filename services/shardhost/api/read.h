@@ -4,10 +4,10 @@
  * replica's applied state is recent enough, and then reads that state.
  *
  * The read index follows section 6.4 of the Raft thesis. A "linearizable" read always has its read
- * index confirmed by a quorum. A "lease" read uses the commit index while the leader's lease is
- * valid, and falls back to a linearizable read otherwise. Any replica serves "stale_ok" from its
- * applied state. A follower serves "bounded_staleness" if its state is known to be no older than
- * limits.max_staleness_ms, and a leader treats that mode as "lease".
+ * index confirmed by a quorum. So does a "lease" read, unless raft.lease_reads is set and the
+ * leader's lease is valid. Any replica serves "stale_ok" from its applied state. A follower serves
+ * "bounded_staleness" if its state is known to be no older than limits.max_staleness_ms, and a
+ * leader does so while its lease is valid.
  *
  * Expiry is based on log time (kv.h), and the state machine's time is the timestamp of the last
  * applied command. If a value has expired since then, the read waits for a CLOCK command to advance

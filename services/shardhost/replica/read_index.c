@@ -13,8 +13,9 @@ enum nk_err replica_await_read_index(const struct request *get)
     struct host *host = replica->host;
 
     /* Health probes and backups are exempt, so that client load cannot starve them. */
-    if (get->caller.is_client &&
-        replica->requests.awaiting_read_index.count >= host->config->raft.max_pending_read_index) {
+    size_t count_max = host->config->raft.max_pending_read_index;
+    if (get->caller.is_client && count_max != 0 &&
+        replica->requests.awaiting_read_index.count >= count_max) {
         return NK_BUSY;
     }
     struct raft_read read;
@@ -43,14 +44,15 @@ enum nk_err replica_begin_read_index(struct replica *replica, struct raft_read *
     return err;
 }
 
-/* Requests heartbeats to all members. A read index is confirmed when a quorum has responded to a
- * heartbeat that was sent after the read arrived. */
+/* Requests heartbeats to a quorum. A read index is confirmed when a quorum has responded to a
+ * heartbeat that was sent after the read arrived. A heartbeat serves the reads of all shards. */
 static void request_heartbeats(struct replica *replica)
 {
     struct host *host = replica->host;
-    const struct raft_configuration *configuration = raft_current_configuration(replica->raft);
-    for (size_t i = 0; i < configuration->count; i++) {
-        peers_request_heartbeat(host->peers, configuration->members[i].store);
+    uint64_t stores[RAFT_MEMBERS_MAX];
+    size_t count = raft_read_quorum(replica->raft, host_now_us(host) / NK_US_PER_MS, stores);
+    for (size_t i = 0; i < count; i++) {
+        peers_request_heartbeat(host->peers, stores[i]);
     }
 }
 
@@ -74,7 +76,9 @@ static void finish_read_index(struct replica *replica, struct pending *get, enum
         return;
     }
     nk_histogram_observe(&host->metrics.read_index, host_now_us(host) - get->read_started_us);
-    if (replica_applied(replica).index >= get->read.index) {
+
+    /* A renewal needs only the proof of leadership (api/leases.c). */
+    if (get->request.is_memory_renewal || replica_applied(replica).index >= get->read.index) {
         replica_resume_read(replica, get);
     } else {
         pending_resume(get);

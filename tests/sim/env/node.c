@@ -54,13 +54,28 @@ void sim_nodes_share_gossip(struct sim_world *world)
 
 uint64_t sim_mono_us(const struct sim_node *node)
 {
-    return node->world->now_us * node->clock_rate_permille / 1000;
+    uint64_t now_us = node->world->now_us;
+    uint64_t paused_us =
+        node->earlier_pauses_us + nk_min_u64(now_us, node->pause_end_us) - node->pause_start_us;
+    return (now_us - paused_us) * node->clock_rate_permille / 1000;
 }
 
 uint64_t sim_time_of_mono(const struct sim_node *node, uint64_t mono_us)
 {
     uint64_t rate = node->clock_rate_permille;
-    return mono_us / rate * 1000 + (mono_us % rate * 1000 + rate - 1) / rate;
+    uint64_t paused_us = node->earlier_pauses_us + node->pause_end_us - node->pause_start_us;
+    return mono_us / rate * 1000 + (mono_us % rate * 1000 + rate - 1) / rate + paused_us;
+}
+
+void sim_node_pause(struct sim_node *node, uint64_t pause_us)
+{
+    NK_ASSERT(node->pause_end_us <= node->world->now_us);
+    node->earlier_pauses_us += node->pause_end_us - node->pause_start_us;
+    node->pause_start_us = node->world->now_us;
+    node->pause_end_us = node->world->now_us + pause_us;
+    for (enum sim_role role_type = 0; role_type < SIM_ROLE_COUNT; role_type++) {
+        sim_process_pause(&node->processes[role_type], pause_us);
+    }
 }
 
 struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng)

@@ -249,6 +249,9 @@ void sim_process_start(struct sim_process *process)
     struct sim_world *world = process->world;
     struct sim_node *node = process->node;
     NK_ASSERT(process->role == NULL);
+
+    /* A machine on which a process starts is running, and so is its clock. */
+    node->pause_end_us = nk_min_u64(node->pause_end_us, world->now_us);
     process->incarnation++;
     process->started_us = world->now_us;
     process->meta_failed = false;

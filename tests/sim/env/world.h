@@ -253,6 +253,12 @@ struct sim_node {
     /* The rate of the monotonic clock, which is 1000 if the clock does not drift. */
     uint64_t clock_rate_permille;
 
+    /* The latest pause of the machine, and the total duration of the earlier ones. The monotonic
+     * clock does not advance during a pause. */
+    uint64_t pause_start_us;
+    uint64_t pause_end_us;
+    uint64_t earlier_pauses_us;
+
     /* The wall clock reading at simulated time 0. */
     int64_t wall_start_ms;
 
@@ -591,6 +597,10 @@ uint64_t sim_mono_us(const struct sim_node *node);
 
 /* Returns the simulated time at which the node's monotonic clock reaches `mono_us`. */
 uint64_t sim_time_of_mono(const struct sim_node *node, uint64_t mono_us);
+
+/* Pauses all processes of the node together with its monotonic clock, as a hypervisor does. The
+ * wall clock is corrected when the node resumes. The node must not be paused already. */
+void sim_node_pause(struct sim_node *node, uint64_t pause_us);
 
 /* Assigns the IP address 10.0.0.`host` to a node. The node's processes must not be running. */
 void sim_node_set_host(struct sim_node *node, uint8_t host);

@@ -145,6 +145,7 @@ static void draw_settings(struct nk_prng *prng, struct nk_config *config)
     config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;
     config->raft.segment_bytes = nk_prng_between(prng, 4, 64) * NK_KIB;
     config->raft.verify_interval_ms = 500;
+    config->raft.lease_reads = nk_prng_chance(prng, 500000);
     config->disk.reserve_bytes = 0;
     config->watch.history_bytes = SIM_WATCH_HISTORY_BYTES;
 

@@ -33,7 +33,8 @@ Test(config, has_documented_defaults)
     cr_expect_eq(config.raft.entry_cache_bytes, 256 * NK_MIB);
     cr_expect_eq(config.raft.entry_cache_entries_per_shard, 1000000);
     cr_expect_eq(config.raft.snapshot_chunk_bytes, NK_MIB);
-    cr_expect_eq(config.raft.max_pending_read_index, 1000);
+    cr_expect_eq(config.raft.max_pending_read_index, 0);
+    cr_expect_not(config.raft.lease_reads);
     cr_expect_eq(config.raft.apply_batch_size, 100);
     cr_expect_eq(config.raft.segment_bytes, 128 * NK_MIB);
     cr_expect_eq(config.lsm.fanout, 10);

@@ -13,7 +13,7 @@ nk_unit_test(shardhost
     test_host.c shardhost_test.c test_cluster.c test_keyspace.c test_watch.c
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
       api/load_test.c api/ownership_test.c api/restore_test.c api/scan_test.c
-      api/keyspace_test.c api/leases_test.c
+      api/keyspace_test.c api/leases_test.c api/read_test.c
       api/recovery_test.c api/scan_snapshot_test.c api/watch_poll_test.c
     replica/scheduler_test.c
     transport/peers_test.c transport/raft_codec_test.c transport/replies_test.c

@@ -45,6 +45,9 @@ struct liveness_peer {
      * this number is greater than support.heartbeat. */
     uint64_t heartbeat;
 
+    /* While a heartbeat is unacknowledged, a lower bound on the send time of the oldest one. */
+    uint64_t unacknowledged_since_ms;
+
     /* Set if a read is waiting for another heartbeat to be sent after the one in flight. */
     bool heartbeat_requested;
 };

@@ -191,6 +191,9 @@ void liveness_heartbeat_send(struct liveness *liveness, struct liveness_peer *pe
         (void)liveness_queue(liveness, LIVENESS_MESSAGE_EMPTY, peer);
         return;
     }
+    if (peer->heartbeat == peer->support.heartbeat) {
+        peer->unacknowledged_since_ms = liveness->now_ms;
+    }
     peer->heartbeat = ++liveness->heartbeat;
     peer->heartbeat_requested = false;
     liveness_queue(liveness, LIVENESS_MESSAGE_HEARTBEAT, peer)->u.heartbeat =
@@ -212,6 +215,7 @@ static void renew_support(struct liveness *liveness, struct liveness_peer *from,
     }
     support->epoch = reply->epoch;
     support->heartbeat = reply->number;
+    from->unacknowledged_since_ms = reply->sent_ms;
     support->until_ms = lease_end_ms(liveness, reply);
     support->active = support->active || now_ms < liveness_active_until_ms(from);
     nk_round_trip_add(&from->round_trip_ms, now_ms - reply->sent_ms, now_ms, ROUND_TRIP_PERIOD_MS);
@@ -303,6 +307,14 @@ struct liveness_support liveness_received_support(const struct liveness *livenes
 uint64_t liveness_last_heartbeat(const struct liveness *liveness)
 {
     return liveness->heartbeat;
+}
+
+uint64_t liveness_reply_delay_ms(const struct liveness *liveness, uint64_t store, uint64_t now_ms)
+{
+    const struct liveness_peer *peer = liveness_peer(liveness, store);
+    uint64_t waited_ms =
+        peer->heartbeat > peer->support.heartbeat ? now_ms - peer->unacknowledged_since_ms : 0;
+    return nk_max_u64(nk_round_trip_get(&peer->round_trip_ms), waited_ms);
 }
 
 void liveness_request_heartbeat(struct liveness *liveness, uint64_t store, uint64_t now_ms,

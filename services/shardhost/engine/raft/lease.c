@@ -107,6 +107,38 @@ enum nk_err raft_read_begin(const struct raft_node *node, struct raft_read *out_
     return NK_OK;
 }
 
+size_t raft_read_quorum(const struct raft_node *node, uint64_t now_ms,
+                        uint64_t out_stores[RAFT_MEMBERS_MAX])
+{
+    const struct raft_configuration *configuration = &node->configuration;
+    const struct raft_member *members = configuration->members;
+    bool is_selected[RAFT_MEMBERS_MAX];
+    uint64_t delay_ms[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < configuration->count; i++) {
+        is_selected[i] = members[i].id == node->options.id || !raft_member_votes(&members[i]);
+        delay_ms[i] =
+            !is_selected[i] && raft_supported_by(node, members[i].id)
+                ? liveness_reply_delay_ms(node->options.liveness, members[i].store, now_ms)
+                : UINT64_MAX;
+    }
+    size_t count = 0;
+    while (!raft_has_quorum(configuration, is_selected)) {
+        /* The store ID breaks ties, so that all groups choose the same stores and share their
+         * heartbeats. */
+        size_t best = SIZE_MAX;
+        for (size_t i = 0; i < configuration->count; i++) {
+            if (!is_selected[i] &&
+                (best == SIZE_MAX || delay_ms[i] < delay_ms[best] ||
+                 (delay_ms[i] == delay_ms[best] && members[i].store < members[best].store))) {
+                best = i;
+            }
+        }
+        is_selected[best] = true;
+        out_stores[count++] = members[best].store;
+    }
+    return count;
+}
+
 enum nk_err raft_read_check(const struct raft_node *node, const struct raft_read *read)
 {
     if (node->role != RAFT_ROLE_LEADER || node->term != read->term) {

@@ -122,6 +122,7 @@ void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_
     uint64_t until_ms = out_status->established ? raft_lease_until_ms(node) : 0;
     bool valid = now_ms < until_ms;
     out_status->lease_valid = valid;
+    out_status->lease_is_permanent = until_ms == UINT64_MAX;
     out_status->confirmed = valid || (until_ms != 0 && now_ms - until_ms < raft_allowance_ms(node));
     out_status->lease_age_ms = valid ? 0 : now_ms - until_ms;
 }

@@ -340,9 +340,15 @@ struct raft_read {
     raft_index index;
 };
 
-/* Starts a linearizable read. The host must then call liveness_request_heartbeat for the store of
- * each voter. Returns NK_NOT_LEADER if this replica is not the leader. */
+/* Starts a linearizable read. The host must then call liveness_request_heartbeat for each store that
+ * raft_read_quorum selects. Returns NK_NOT_LEADER if this replica is not the leader. */
 NK_MUST_CHECK enum nk_err raft_read_begin(const struct raft_node *node, struct raft_read *out_read);
+
+/* Selects the followers that form a quorum with this leader and are expected to reply first. Writes
+ * their stores to `out_stores`, and returns their number. If one of them fails to reply, the
+ * periodic heartbeats to the other stores confirm the read. */
+size_t raft_read_quorum(const struct raft_node *node, uint64_t now_ms,
+                        uint64_t out_stores[RAFT_MEMBERS_MAX]);
 
 /* Returns NK_OK if the read is confirmed, NK_WOULD_BLOCK if the host should check again after the
  * next heartbeat reply, or NK_NOT_LEADER if leadership was lost. Reads are confirmed in the order
@@ -397,6 +403,10 @@ struct raft_status {
     /* Set on an established leader that holds a lease. It may serve reads locally once `commit` is
      * applied. */
     bool lease_valid;
+
+    /* Set if the lease depends on no clock, because the leader is the only voter. */
+    bool lease_is_permanent;
+
     /* Set if the leader holds a lease, or held one within the last two round-trip times. On a slow
      * network, this is the best indication of leadership that is available without waiting for a
      * heartbeat. It is not sufficient for serving reads. */
@@ -416,7 +426,7 @@ struct raft_status {
 
 void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_status *out_status);
 
-/* Works like raft_get_status, but leaves `lease_valid`, `confirmed` and `lease_age_ms` at zero,
+/* Works like raft_get_status, but leaves the fields from `lease_valid` to `lease_age_ms` at zero,
  * because evaluating the lease is the expensive part. */
 void raft_get_status_without_lease(const struct raft_node *node, struct raft_status *out_status);
 

@@ -111,6 +111,22 @@ void faults_isolate(struct faults *faults, machine_set victims)
     }
 }
 
+void faults_pause(struct faults *faults, struct machine *victim, uint64_t pause_us)
+{
+    struct sim_world *world = faults->scenario->world;
+    size_t paused = victim->node->number;
+    uint64_t end_us = world->now_us + pause_us;
+    sim_node_pause(victim->node, pause_us);
+    for (size_t other = 0; other < world->node_count; other++) {
+        if (other != paused) {
+            break_link(faults, paused, other, false,
+                       nk_max_u64(end_us, faults->heal_us[paused][other]));
+            break_link(faults, other, paused, false,
+                       nk_max_u64(end_us, faults->heal_us[other][paused]));
+        }
+    }
+}
+
 static void heal_links(struct faults *faults, uint64_t until_us)
 {
     struct sim_world *world = faults->scenario->world;

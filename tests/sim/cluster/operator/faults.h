@@ -22,6 +22,9 @@ void faults_crash(struct faults *faults, struct machine *victim);
 /* Partitions the victims from all other machines until faults_suspend is called. */
 void faults_isolate(struct faults *faults, machine_set victims);
 
+/* Pauses the machine together with its clock, and drops its packets until it resumes. */
+void faults_pause(struct faults *faults, struct machine *victim, uint64_t pause_us);
+
 /* Heals the network and injects no further faults until faults_resume is called. Processes that
  * have crashed restart as scheduled. */
 void faults_suspend(struct faults *faults);

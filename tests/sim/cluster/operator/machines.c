@@ -132,7 +132,9 @@ struct machine *machines_draw(struct scenario *scenario, machine_set set)
 
 struct machine *machines_draw_running(struct scenario *scenario)
 {
-    return machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
+    machine_set running = machines_members_in(scenario, MACHINE_ON);
+    machine_set preferred = running & ~scenario->avoided;
+    return machines_draw(scenario, preferred != 0 ? preferred : running);
 }
 
 /* ---- Lifecycle ---- */

@@ -349,7 +349,12 @@ static void observe_leader(struct oracle *oracle, const struct machine *machine,
                  machine->node->node_id, shard, replica->last, group->commit);
     }
     if (replica->term < group->term) {
-        if (replica->lease_valid && group->commit_term > replica->term) {
+        /* A lease outlasts a pause of the clock, so default reads do not rely on it. */
+        const struct sim_node *node = machine->node;
+        bool follows_pause =
+            node->pause_end_us != 0 &&
+            oracle->world->now_us <= node->pause_end_us + node->config.raft.lease_ms * NK_US_PER_MS;
+        if (replica->lease_valid && group->commit_term > replica->term && !follows_pause) {
             sim_fail(oracle->world, SIM_CHECK_GROUP,
                      "%s has a lease for shard %u in term %" PRIu64 ", but term %" PRIu64
                      " has committed entries",

@@ -29,6 +29,9 @@ struct scenario {
     /* The state of --swarm, or NULL. */
     struct swarm *swarm;
 
+    /* The machines that machines_draw_running returns only if no other member is running. */
+    machine_set avoided;
+
     /* The pending `norikvctl remove`, or NULL. */
     struct call *removal;
 

@@ -187,6 +187,30 @@ void actions_crash(struct swarm *swarm)
     }
 }
 
+/* The clients avoid the paused machine, so that its state becomes outdated. Shortly before it
+ * resumes, they all return to it, and their requests are the first that it serves. */
+void actions_pause_machine(struct swarm *swarm)
+{
+    struct scenario *scenario = &swarm->scenario;
+    uint32_t shard = swarm_draw_shard(swarm);
+    struct machine *victim = replicas_leader(swarm, shard);
+    if (victim == NULL) {
+        return;
+    }
+    uint64_t avoided_us = nk_prng_between(scenario->prng, 1, 300) * SCENARIO_STEP_US;
+    uint64_t preferred_us = nk_prng_between(scenario->prng, 1, 20) * SCENARIO_STEP_US;
+    faults_pause(scenario->faults, victim, avoided_us + preferred_us);
+    scenario->avoided = machine_bit(victim);
+    (void)scenario_wait(scenario, avoided_us);
+    scenario->avoided = ~machine_bit(victim);
+    (void)scenario_wait(scenario, preferred_us);
+    scenario->avoided = 0;
+    if (replicas_last_position(swarm, shard).term >
+        swarm->shards[shard].replicas[victim->node->number].last.term) {
+        swarm_count(swarm, EVENT_PAUSED_LEADER_REPLACED);
+    }
+}
+
 static bool is_outage_repaired(struct swarm *swarm)
 {
     machine_set offline = machines_members_in(&swarm->scenario, MACHINE_OFF);

@@ -51,6 +51,7 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_LEASE_SURVIVED] = "keyspace: lease ended on time after an outage or a stall",
     [EVENT_LEASE_HANDED_OVER] = "keyspace: lease ended on time despite leader transfers",
     [EVENT_FAILOVER_VERIFIED] = "failover verified after slow applying",
+    [EVENT_PAUSED_LEADER_REPLACED] = "leader replaced while its machine and clock were paused",
     [EVENT_STALE_READ_VERIFIED] = "stale read verified after a restart without a quorum",
     [EVENT_VERSION_HELD] = "previous cluster version held",
     [EVENT_VERSION_RELEASED] = "hold of the cluster version released",
@@ -99,6 +100,7 @@ static const struct action {
     {FEATURE_FACTORS, 1, actions_change_factor},
     {FEATURE_DIVERGENCE, 3, divergence_inject},
     {FEATURE_CRASHES, 1, actions_crash},
+    {FEATURE_PAUSES, 3, actions_pause_machine},
     {FEATURE_HELD_VERSION, 1, upgrade_release},
     {FEATURE_RESETS, 3, disaster_corrupt_stores},
 };

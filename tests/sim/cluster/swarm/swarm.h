@@ -54,6 +54,7 @@ enum swarm_feature {
     FEATURE_KEYSPACE,
     FEATURE_SLOW_APPLY,
     FEATURE_RESETS,
+    FEATURE_PAUSES,
     FEATURE_COUNT,
 };
 
@@ -98,6 +99,7 @@ enum swarm_event {
     EVENT_LEASE_SURVIVED,
     EVENT_LEASE_HANDED_OVER,
     EVENT_FAILOVER_VERIFIED,
+    EVENT_PAUSED_LEADER_REPLACED,
     EVENT_STALE_READ_VERIFIED,
     EVENT_VERSION_HELD,
     EVENT_VERSION_RELEASED,
@@ -567,6 +569,7 @@ void actions_move_replica(struct swarm *swarm);
 void actions_decommission(struct swarm *swarm);
 void actions_change_factor(struct swarm *swarm);
 void actions_crash(struct swarm *swarm);
+void actions_pause_machine(struct swarm *swarm);
 
 /* Powers a member off until its replicas have been replaced. The member may remain off. */
 void actions_cause_outage(struct swarm *swarm);

@@ -434,6 +434,7 @@ Test(shardhost_leases, a_transfer_hands_over_the_remaining_times)
         size_t at = test_cluster_leader(&cluster, 0);
         if (second == 3) {
             (void)send_write(&cluster.hosts[at], RENEW(1));
+            test_cluster_run(&cluster, 4);
         }
         transfer(&cluster, at, (at + 1) % TEST_CLUSTER_HOSTS);
         uint64_t late = send_write(&cluster.hosts[at], RENEW(2));

@@ -209,10 +209,13 @@ Test(shardhost_scan, each_consistency_level_has_the_rules_of_a_get)
     expect_page(follower, stale, 1, 1);
 
     test_cluster_isolate(&cluster, 0, true);
+    uint64_t by_default = send_scan(leader, request_for(1, ""));
+    leader->fake.config.raft.lease_reads = true;
     uint64_t leased = send_scan(leader, request_for(1, "lease"));
     uint64_t unconfirmed = send_scan(leader, request_for(1, "linearizable"));
     test_cluster_run(&cluster, 900);
     expect_page(leader, leased, 1, 1);
+    cr_expect_eq(test_host_err(leader, by_default), NK_NOT_LEADER);
     const Norikv__Internal__V1__ShardReply *reply = test_host_reply(leader, unconfirmed);
     cr_expect(reply == NULL || reply->err == NK_NOT_LEADER);
     test_cluster_close(&cluster);

@@ -253,6 +253,7 @@ Test(shardhost_replication, rejects_reads_beyond_max_pending_read_index)
     test_cluster_open(&cluster);
     struct test_host *leader = &cluster.hosts[0];
     leader->fake.config.raft.max_pending_read_index = 2;
+    leader->fake.config.raft.lease_reads = true;
     cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
 
     /* The later rounds check that completed and canceled reads no longer count toward the limit on
