@@ -4,8 +4,8 @@
  * shells and password managers add byte order marks, carriage returns and white space to such text,
  * and none of these is significant. The text must be UTF-8, because no function converts it.
  *
- * Returned bytes point into the input. Do not apply these functions to keys or values, in which every
- * byte is significant. */
+ * Returned bytes point into the input. Do not apply these functions to keys or values, in which
+ * every byte is significant. */
 
 #include "common/base/buf.h"
 #include "common/base/text.h"
