@@ -109,6 +109,14 @@ static void append_escape(const struct nk_json *json, uint8_t byte)
     }
 }
 
+/* Returns whether DEL or a C1 control character starts at position `i`. JSON allows these
+ * characters, but terminals interpret them. */
+static bool starts_with_high_control(struct nk_bytes text, size_t i)
+{
+    return text.data[i] == 0x7f ||
+           (text.data[i] == 0xc2 && i + 1 < text.size && text.data[i + 1] <= 0x9f);
+}
+
 void nk_json_string(struct nk_json *json, struct nk_bytes text)
 {
     begin_value(json);
@@ -119,6 +127,11 @@ void nk_json_string(struct nk_json *json, struct nk_bytes text)
         if (byte < 0x20 || byte == '"' || byte == '\\') {
             nk_buf_append(json->out, nk_bytes_of(text.data + copied, i - copied));
             append_escape(json, byte);
+            copied = i + 1;
+        } else if (byte >= 0x7f && !json->defers_escapes && starts_with_high_control(text, i)) {
+            nk_buf_append(json->out, nk_bytes_of(text.data + copied, i - copied));
+            i += byte != 0x7f;
+            nk_buf_printf(json->out, "\\u%04x", text.data[i]);
             copied = i + 1;
         }
     }

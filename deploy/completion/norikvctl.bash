@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--after-version|--as|--backup|--batch|--by|--ca-file|--callers|--cert-file|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--keyspace|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--plan|--prefix|--quota|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--after-version|--as|--backup|--batch|--by|--ca-file|--callers|--cert-file|--cluster|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--keyspace|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--plan|--prefix|--quota|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -33,49 +33,49 @@ _norikvctl_candidates() {
         [[ $pending != *-file && $pending != --output ]]
     elif [[ $current == -* ]]; then
         case $command in
-        '') candidates='--addr --timeout --json --ca-file --tls --cert-file --key-file --server-name --token-file --secret-file --help --version' ;;
-        'put') candidates='--addr --ca-file --cert-file --help --if-version --json --keep-ttl --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
-        'get') candidates='--addr --ca-file --cert-file --consistency --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'delete') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --server-name --timeout --tls --token-file --yes' ;;
-        'touch') candidates='--addr --ca-file --cert-file --help --if-version --json --key-base64 --key-file --no-ttl --secret-file --server-name --timeout --tls --token-file --ttl' ;;
-        'incr') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
-        'txn') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'scan') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --keys-only --limit --no-snapshot --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'count') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'export') candidates='--addr --ca-file --cert-file --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'import') candidates='--addr --ca-file --cert-file --dry-run --help --json --key-file --keyspace --lease-ttl --replace --secret-file --server-name --timeout --tls --token-file --yes' ;;
-        'watch') candidates='--addr --ca-file --cert-file --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
-        'lock') candidates='--addr --ca-file --cert-file --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --value --wait' ;;
-        'status') candidates='--addr --ca-file --cert-file --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
-        'nodes') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
-        'shards') candidates='--addr --by --ca-file --cert-file --help --json --key-file --secret-file --server-name --sort --timeout --tls --token-file --watch' ;;
-        'top') candidates='--addr --ca-file --cert-file --help --json --key-file --limit --no-keys --secret-file --server-name --timeout --tls --token-file --watch' ;;
-        'ok-to-stop') candidates='--addr --ca-file --cert-file --help --json --key-file --retry-errors --secret-file --self --server-name --timeout --tls --token-file --wait' ;;
-        'transfer') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --timeout --tls --to --token-file' ;;
-        'move') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'placement') candidates='--addr --all --ca-file --cert-file --for --help --json --key-file --no-wait --only-nodes --secret-file --server-name --timeout --tls --token-file --wait --yes' ;;
-        'idempotency') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --set-ttl --timeout --tls --token-file' ;;
-        'cluster-version') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
-        'recover') candidates='--addr --after-version --ca-file --cert-file --confirm --discard-corrupt --help --json --key-file --lost --plan --secret-file --server-name --timeout --tls --token-file' ;;
-        'accept') candidates='--addr --ca-file --cert-file --from --help --json --key-file --secret-file --server-name --shards --timeout --tls --token-file --yes' ;;
-        'release-data') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
-        'decommission') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --no-wait --secret-file --server-name --timeout --tls --token-file' ;;
-        'remove') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'flush') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'compact') candidates='--addr --all --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'compare') candidates='--addr --all --ca-file --cert-file --help --json --key-file --keys --last --secret-file --server-name --shards --timeout --tls --token-file' ;;
-        'snapshot') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'backup') candidates='--addr --allow-unauthenticated --ca-file --cert-file --help --json --key-file --no-wait --secret-file --server-name --shards --timeout --tls --token-file' ;;
-        'backup schedule') candidates='--addr --ca-file --cert-file --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --server-name --timeout --tls --token-file --verify' ;;
-        'restore') candidates='--addr --allow-unauthenticated --as --assume-anonymous-access --ca-file --cert-file --end --help --json --keep-existing --key-file --keyspace --no-wait --prefix --replace --restore-users --secret-file --server-name --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
-        'operations') candidates='--addr --ca-file --cancel --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --help --json --key-file --keyspace --lifetime --no-expiry --operator --overlap --quota --read --secret-file --server-name --timeout --tls --token-file --write' ;;
-        'keyspace') candidates='--addr --ca-file --cert-file --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
-        'bench') candidates='--addr --batch --ca-file --callers --cert-file --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --server-name --timeout --tls --token-file --value-bytes --warmup' ;;
-        'debug-bundle') candidates='--addr --ca-file --cert-file --help --json --key-file --metrics-token-file --output --secret-file --server-name --timeout --tls --token-file' ;;
+        '') candidates='--addr --cluster --timeout --json --ca-file --tls --cert-file --key-file --server-name --token-file --secret-file --help --version' ;;
+        'put') candidates='--addr --ca-file --cert-file --cluster --help --if-version --json --keep-ttl --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
+        'get') candidates='--addr --ca-file --cert-file --cluster --consistency --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'delete') candidates='--addr --all --ca-file --cert-file --cluster --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'touch') candidates='--addr --ca-file --cert-file --cluster --help --if-version --json --key-base64 --key-file --no-ttl --secret-file --server-name --timeout --tls --token-file --ttl' ;;
+        'incr') candidates='--addr --ca-file --cert-file --cluster --help --json --key-base64 --key-file --secret-file --server-name --timeout --tls --token-file --ttl' ;;
+        'txn') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'scan') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --keys-only --limit --no-snapshot --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'count') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'export') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'import') candidates='--addr --ca-file --cert-file --cluster --dry-run --help --json --key-file --keyspace --lease-ttl --replace --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'watch') candidates='--addr --ca-file --cert-file --cluster --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
+        'lock') candidates='--addr --ca-file --cert-file --cluster --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --value --wait' ;;
+        'status') candidates='--addr --ca-file --cert-file --cluster --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
+        'nodes') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
+        'shards') candidates='--addr --by --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --sort --timeout --tls --token-file --watch' ;;
+        'top') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --limit --no-keys --secret-file --server-name --timeout --tls --token-file --watch' ;;
+        'ok-to-stop') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --retry-errors --secret-file --self --server-name --timeout --tls --token-file --wait' ;;
+        'transfer') candidates='--addr --ca-file --cert-file --cluster --from --help --json --key-file --secret-file --server-name --timeout --tls --to --token-file' ;;
+        'move') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'placement') candidates='--addr --all --ca-file --cert-file --cluster --for --help --json --key-file --no-wait --only-nodes --secret-file --server-name --timeout --tls --token-file --wait --yes' ;;
+        'idempotency') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --set-ttl --timeout --tls --token-file' ;;
+        'cluster-version') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'recover') candidates='--addr --after-version --ca-file --cert-file --cluster --confirm --discard-corrupt --help --json --key-file --lost --plan --secret-file --server-name --timeout --tls --token-file' ;;
+        'accept') candidates='--addr --ca-file --cert-file --cluster --from --help --json --key-file --secret-file --server-name --shards --timeout --tls --token-file --yes' ;;
+        'release-data') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'decommission') candidates='--addr --ca-file --cancel --cert-file --cluster --help --json --key-file --no-wait --secret-file --server-name --timeout --tls --token-file' ;;
+        'remove') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'flush') candidates='--addr --all --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'compact') candidates='--addr --all --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'compare') candidates='--addr --all --ca-file --cert-file --cluster --help --json --key-file --keys --last --secret-file --server-name --shards --timeout --tls --token-file' ;;
+        'snapshot') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'backup') candidates='--addr --allow-unauthenticated --ca-file --cert-file --cluster --help --json --key-file --no-wait --secret-file --server-name --shards --timeout --tls --token-file' ;;
+        'backup schedule') candidates='--addr --ca-file --cert-file --cluster --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --server-name --timeout --tls --token-file --verify' ;;
+        'restore') candidates='--addr --allow-unauthenticated --as --assume-anonymous-access --ca-file --cert-file --cluster --end --help --json --keep-existing --key-file --keyspace --no-wait --prefix --replace --restore-users --secret-file --server-name --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
+        'operations') candidates='--addr --ca-file --cancel --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
+        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --cluster --help --json --key-file --keyspace --lifetime --no-expiry --operator --overlap --quota --read --secret-file --server-name --timeout --tls --token-file --write' ;;
+        'keyspace') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'bench') candidates='--addr --batch --ca-file --callers --cert-file --cluster --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --server-name --timeout --tls --token-file --value-bytes --warmup' ;;
+        'debug-bundle') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --metrics-token-file --output --secret-file --server-name --timeout --tls --token-file' ;;
         'inspect') candidates='--check --entries --full-keys --help --values' ;;
         'version') candidates='--help --json' ;;
-        'del') candidates='--addr --all --ca-file --cert-file --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'del') candidates='--addr --all --ca-file --cert-file --cluster --dry-run --help --if-version --json --key-base64 --key-file --prefix --secret-file --server-name --timeout --tls --token-file --yes' ;;
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in

@@ -5,7 +5,7 @@ nk_program(norikvctl
   SOURCES
     admin_call.c guard.c import_input.c import_losses.c kv.c lines.c load_driver.c main.c options.c
     output.c placement_wait.c progress.c repair.c scanner.c tar.c view.c watcher.c
-    confirm.c
+    command_text.c confirm.c
     client/batcher.c client/clock.c client/credentials.c client/http.c client/interrupt.c
     client/retry_window.c client/grpc/attempt.c client/grpc/call.c client/grpc/connection.c
     client/grpc/pipeline.c client/grpc/pool.c client/grpc/stream.c

@@ -122,19 +122,18 @@ static void print_result(struct ctl_admin *command, const Norikv__V1__Operation 
         (void)puts(operation->message);
     } else if (!finished) {
         (void)printf("operation %" PRIu64 " is in progress; to wait for it, run " CTL_PROGRAM
-                     " operations %" PRIu64 "\n",
-                     operation->id, operation->id);
+                     " operations %" PRIu64 "%s\n",
+                     operation->id, operation->id, ctl_cluster_options(&command->common));
     }
     if (failed) {
-        char text[TEXT_BYTES_MAX];
-        (void)snprintf(text, sizeof text, "%s%s",
-                       command->is_cancellation ? "the operation has already finished: " : "",
-                       operation->message);
-        (void)ctl_fail(command->name, text);
+        (void)fprintf(stderr, CTL_PROGRAM " %s: %s", command->name,
+                      command->is_cancellation ? "the operation has already finished: " : "");
+        ctl_print_server_text(stderr, &command->common, operation->message);
         command->exit = CTL_BAD;
     }
     if (operation->warning[0] != '\0') {
-        (void)fprintf(stderr, "warning: %s\n", operation->warning);
+        (void)fputs("warning: ", stderr);
+        ctl_print_server_text(stderr, &command->common, operation->warning);
     }
 }
 
@@ -168,8 +167,8 @@ void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *op
     } else {
         (void)fprintf(stderr,
                       "the operation may still be running; see " CTL_PROGRAM " operations %" PRIu64
-                      "\n",
-                      request.id);
+                      "%s\n",
+                      request.id, ctl_cluster_options(&command->common));
     }
 }
 

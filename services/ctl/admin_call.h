@@ -4,6 +4,7 @@
 
 #include "proto/norikv/v1/admin.pb-c.h"
 
+#include "services/ctl/command_text.h"
 #include "services/ctl/confirm.h"
 #include "services/ctl/ctl.h"
 #include "services/ctl/options.h"

@@ -16,7 +16,8 @@ enum ctl_exit {
     CTL_FAILURE = 2,
 };
 
-/* Prints "norikvctl COMMAND: MESSAGE" to standard error and returns CTL_FAILURE. */
+/* Prints "norikvctl COMMAND: MESSAGE" to standard error and returns CTL_FAILURE. Control
+ * characters are escaped, because a message can quote the input. */
 enum ctl_exit ctl_fail(const char *command, const char *message);
 
 /* Reports that standard output failed with the errno value `error`, and returns CTL_FAILURE. */
@@ -33,10 +34,6 @@ enum ctl_exit ctl_fail_subcommand(const char *command, const char *word,
 /* Parses the common options that precede a command or subcommand, and advances the arguments past
  * them. Prints an error and returns false if an option is invalid. */
 bool ctl_skip_leading_options(const char *command, int *argc, char ***argv);
-
-/* Returns the program's arguments after its name, followed by NULL. Parsing moves the positional
- * arguments of a command, so the result is exact only for a command that has no such arguments. */
-char **ctl_command_line(void);
 
 enum ctl_exit ctl_put(int argc, char **argv);
 enum ctl_exit ctl_get(int argc, char **argv);

@@ -7,6 +7,7 @@
 
 #include "services/ctl/ctl.h"
 #include "services/ctl/options.h"
+#include "services/ctl/output.h"
 
 #define SUMMARY_COLUMN 39
 #define TEXT_BYTES_MAX 1024
@@ -105,6 +106,8 @@ static const char help_after_commands[] =
     "\n"
     "  --addr LIST          comma-separated gRPC addresses of nodes, each as HOST:PORT\n"
     "                       (NORIKV_ADDR); default " CTL_ADDRESS_DEFAULT "\n"
+    "  --cluster ID         fail unless the nodes belong to the cluster with this ID, which the\n"
+    "                       status command shows\n"
     "  --timeout TIME       time limit, such as 500ms, 30s or 5m; the default depends on the\n"
     "                       command\n"
     "  --json               print the result as JSON\n"
@@ -124,6 +127,9 @@ static const char help_after_commands[] =
     "limited to half of the remaining time, so a slow write may need a longer --timeout.\n"
     "\n"
     "A command that asks for confirmation requires --yes if standard input is not a terminal.\n"
+    "\n"
+    "A command that norikvctl recommends includes --cluster, the addresses and the credentials.\n"
+    "It therefore acts on the cluster for which it was printed, or fails.\n"
     "\n"
     "Exit status: 0 on success; 1 if the key does not exist, its version does not match, data\n"
     "is corrupt or the cluster is unhealthy; 2 on any other error.\n"
@@ -211,23 +217,19 @@ static enum ctl_exit dispatch_command(int argc, char **argv)
     return run_command(strcmp(argv[0], "--version") == 0 ? "version" : argv[0], argc - 1, argv + 1);
 }
 
-static char **command_line;
-
-char **ctl_command_line(void)
-{
-    return command_line;
-}
-
 int main(int argc, char **argv)
 {
-    command_line = argv + 1;
     return flush_output(dispatch_command(argc > 0 ? argc - 1 : 0, argv + 1));
 }
 
 enum ctl_exit ctl_fail(const char *command, const char *message)
 {
-    (void)fprintf(stderr, CTL_PROGRAM "%s%s: %s\n", command[0] != '\0' ? " " : "", command,
-                  message);
+    struct nk_buf line = {0};
+    nk_buf_printf(&line, CTL_PROGRAM "%s%s: ", command[0] != '\0' ? " " : "", command);
+    ctl_append_printable_lines(&line, nk_bytes_of_string(message));
+    nk_buf_append_u8(&line, '\n');
+    (void)fwrite(line.data, 1, line.size, stderr);
+    nk_buf_deinit(&line);
     return CTL_FAILURE;
 }
 

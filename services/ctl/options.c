@@ -252,6 +252,13 @@ static struct client_nodes *shared_nodes(const char *addresses)
     return &nodes;
 }
 
+const char *ctl_cluster_id(const struct ctl_common *common)
+{
+    const struct client_nodes *nodes = shared_nodes(common->addresses);
+    return common->files.cluster != NULL ? common->files.cluster
+                                         : nodes->items[nodes->current].cluster_id;
+}
+
 void ctl_client_add_node(const struct ctl_common *common, const char *address)
 {
     struct client_nodes *nodes = shared_nodes(common->addresses);

@@ -75,6 +75,7 @@ struct ctl_common {
 
 #define CTL_COMMON_OPTIONS(common)                                                                 \
     {"--addr", CTL_OPTION_TEXT, &(common)->addresses},                                             \
+        {NK_CLUSTER_OPTION, CTL_OPTION_TEXT, &(common)->files.cluster},                            \
         {"--timeout", CTL_OPTION_DURATION, &(common)->timeout_ms},                                 \
         {"--ca-file", CTL_OPTION_TEXT, &(common)->files.ca},                                       \
         {"--cert-file", CTL_OPTION_TEXT, &(common)->files.cert},                                   \
@@ -116,6 +117,9 @@ bool ctl_common_parse_leading(int argc, char **argv, int *out_count, struct nk_t
 /* Returns a client for the addresses of `common`. All clients of the process share one list of
  * nodes, so that a command continues with the node that responded last. */
 struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena);
+
+/* Returns the short ID of the cluster that responded last, or "" if it is unknown. */
+const char *ctl_cluster_id(const struct ctl_common *common);
 
 /* Appends a node to the shared list. `address` must remain valid while clients are in use. */
 void ctl_client_add_node(const struct ctl_common *common, const char *address);

@@ -121,19 +121,31 @@ static bool is_c1_control(struct nk_bytes text, size_t i)
     return text.data[first] == 0xc2 && text.data[first + 1] <= 0x9f;
 }
 
-void ctl_append_printable(struct nk_buf *out, struct nk_bytes bytes)
+/* Escapes control characters and invalid UTF-8. `keeps_layout` exempts the characters that are
+ * harmless in a text of several lines. */
+static void append_escaped(struct nk_buf *out, struct nk_bytes bytes, bool keeps_layout)
 {
     bool is_text = nk_utf8_valid(bytes);
     for (size_t i = 0; i < bytes.size; i++) {
         uint8_t byte = bytes.data[i];
         bool is_printable = byte < 0x80 ? byte >= 0x20 && byte != 0x7f && byte != '\\'
                                         : is_text && !is_c1_control(bytes, i);
-        if (is_printable) {
+        if (is_printable || (keeps_layout && (byte == '\n' || byte == '\t' || byte == '\\'))) {
             nk_buf_append_u8(out, byte);
         } else {
             nk_buf_printf(out, "\\x%02x", byte);
         }
     }
+}
+
+void ctl_append_printable(struct nk_buf *out, struct nk_bytes bytes)
+{
+    append_escaped(out, bytes, false);
+}
+
+void ctl_append_printable_lines(struct nk_buf *out, struct nk_bytes bytes)
+{
+    append_escaped(out, bytes, true);
 }
 
 const char *ctl_bytes(uint64_t bytes, char out[CTL_CELL_SIZE])

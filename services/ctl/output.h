@@ -26,6 +26,9 @@ void ctl_json_message(const ProtobufCMessage *message);
  * UTF-8. */
 void ctl_append_printable(struct nk_buf *out, struct nk_bytes bytes);
 
+/* Like ctl_append_printable, but does not escape newlines, tabs and backslashes. */
+void ctl_append_printable_lines(struct nk_buf *out, struct nk_bytes bytes);
+
 /* Writes to standard output and flushes it. Returns 0 or an errno value. */
 int ctl_write_output(struct nk_bytes bytes);
 

@@ -13,9 +13,10 @@
 /* Shards are blocked briefly during every move, so only a longer stall is reported. */
 #define STALL_US         (3 * NK_US_PER_SEC)
 
-#define SEE_STATUS       "; for the remedies, run " CTL_PROGRAM " status"
+#define SEE_STATUS       "; the status command lists the remedies"
 
 struct wait_progress {
+    const struct ctl_common *common;
     bool on_terminal;
     uint64_t started_us;
 
@@ -81,8 +82,7 @@ static void explain_stall(struct wait_progress *progress, const Norikv__V1__Plac
     char stall[sizeof progress->stall] = "";
     char cell[CTL_CELL_SIZE];
     if (placement->paused) {
-        (void)snprintf(stall, sizeof stall,
-                       "placement is paused; run " CTL_PROGRAM " placement resume");
+        (void)snprintf(stall, sizeof stall, "placement is paused");
     } else if (work->first_blocked != NULL) {
         (void)snprintf(stall, sizeof stall, "shard %s is blocked (%" PRIu32 " in total): %s",
                        ctl_placement_shard(placement, work->first_blocked->shard, cell),
@@ -92,7 +92,9 @@ static void explain_stall(struct wait_progress *progress, const Norikv__V1__Plac
     }
     if (stall[0] != '\0' && strcmp(stall, progress->stall) != 0) {
         clear_progress(progress);
-        (void)fprintf(stderr, "waiting: %s\n", stall);
+        (void)fprintf(stderr, "waiting: %s%s%s\n", stall,
+                      placement->paused ? "; run " CTL_PROGRAM " placement resume" : "",
+                      placement->paused ? ctl_cluster_options(progress->common) : "");
         memcpy(progress->stall, stall, sizeof stall);
     }
 }
@@ -125,6 +127,7 @@ const Norikv__V1__Placement *ctl_placement_wait(struct ctl_admin *command,
                                                 ctl_placement_measure *measure, const void *ctx)
 {
     struct wait_progress progress = {
+        .common = &command->common,
         .on_terminal = isatty(STDERR_FILENO) != 0,
         .started_us = ctl_now_us(),
         .changed_us = ctl_now_us(),

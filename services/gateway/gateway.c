@@ -11,6 +11,7 @@
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "common/bus/bus.h"
+#include "common/service/cluster_id.h"
 #include "common/view/gossip_client.h"
 #include "common/service/shared_bytes.h"
 #include "proto/frame.h"
@@ -101,6 +102,9 @@ struct gateway {
 
     /* A copy of `authorized_generation` at the end of the last tick. */
     _Atomic uint64_t permissions_generation;
+
+    /* A copy for other threads. It does not change once it is nonzero. */
+    _Atomic uint64_t short_cluster_id;
 
     /* The remaining fields belong to the event loop thread unless noted otherwise. */
     uint64_t released_count;
@@ -436,6 +440,11 @@ bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller)
     return caller->account == NULL || nk_account_assign(caller->account, caller->user);
 }
 
+uint64_t gateway_short_cluster_id(const struct gateway *gateway)
+{
+    return atomic_load(&gateway->short_cluster_id);
+}
+
 uint64_t gateway_permissions_generation(const struct gateway *gateway)
 {
     return atomic_load(&gateway->permissions_generation);
@@ -719,6 +728,10 @@ static uint64_t gateway_tick(void *role)
     uint64_t next_us = nk_gossip_client_tick(gateway->gossip_client);
     if (nk_gossip_client_generation(gateway->gossip_client) != gateway->generation) {
         apply_cluster_state(gateway);
+    }
+    if (gateway_short_cluster_id(gateway) == 0) {
+        atomic_store(&gateway->short_cluster_id,
+                     nk_short_id_of(nk_bus_cluster_id(gateway->context.bus)));
     }
     resume_waiters(gateway);
     drain_request_queues(gateway);

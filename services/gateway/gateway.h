@@ -26,6 +26,9 @@ void gateway_record_port_heartbeat(struct gateway *gateway);
  * until deinit. Thread-safe. */
 const char *gateway_http_address(const struct gateway *gateway);
 
+/* Returns the short ID of the cluster, or 0 before the gateway has joined one. Thread-safe. */
+uint64_t gateway_short_cluster_id(const struct gateway *gateway);
+
 /* Returns whether the cluster can have users, which requires a cluster secret. Thread-safe. */
 bool gateway_has_users(const struct gateway *gateway);
 

@@ -9,6 +9,7 @@
 
 #include "common/base/arena.h"
 #include "common/base/text.h"
+#include "common/service/cluster_id.h"
 
 #include "services/ctl/client/credentials.h"
 
@@ -28,6 +29,9 @@ struct client_node {
 
     /* The gateway's HTTP port, or 0 until a response has reported it. */
     uint16_t http_port;
+
+    /* The short ID of the gateway's cluster, or empty until a response has reported it. */
+    char cluster_id[NK_SHORT_ID_SIZE];
 };
 
 /* The nodes that a client may contact. The list is never empty. */

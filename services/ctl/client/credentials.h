@@ -21,6 +21,9 @@ struct credential_files {
      * address. */
     const char *server_name;
 
+    /* The short ID of the cluster to which the node must belong, or NULL for any cluster. */
+    const char *cluster;
+
     /* Enables TLS. Without `ca`, the system's trusted certificates are used. */
     bool tls;
 };

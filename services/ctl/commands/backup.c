@@ -177,11 +177,12 @@ static void list_backups(struct ctl_admin *command)
         print_list(found);
     }
     if (found != NULL && found->deletion_suspended && !command->common.json) {
-        (void)fputs(
+        (void)fprintf(
+            stderr,
             "warning: deletion is suspended because a copy of this cluster has used the same "
             "backup directory,\nor because of a recovery or salvage.\nSee \"Resume "
-            "deletion\" in the manual, then run " CTL_PROGRAM " backup resume-deletion.\n",
-            stderr);
+            "deletion\" in the manual, then run " CTL_PROGRAM " backup resume-deletion%s\n",
+            ctl_cluster_options(&command->common));
     }
 }
 

@@ -15,8 +15,9 @@
 static const char help[] =
     "Usage: norikvctl get [OPTION...] KEY...\n"
     "\n"
-    "Print the value of a key. A trailing newline is added only if standard output is a\n"
-    "terminal.\n"
+    "Print the value of a key. A file or a pipe receives exactly the value. On a terminal, a\n"
+    "newline is added, and control characters other than newlines and tabs are shown as \\xNN,\n"
+    "as are the non-ASCII bytes of a value that is not valid UTF-8.\n"
     "\n"
     "With --json, the output contains the key's value and version. If the key has a TTL, the\n"
     "field ttl_ms contains the remaining time. A value that is not valid UTF-8 is\n"
@@ -54,12 +55,16 @@ static enum ctl_exit get_key(struct ctl_kv *command, const Norikv__V1__GetReques
         ctl_kv_print_json(&response->base);
         return CTL_OK;
     }
+    struct nk_buf text = {0};
+    if (isatty(STDOUT_FILENO)) {
+        ctl_append_printable_lines(&text, value);
+        nk_buf_append_u8(&text, '\n');
+        value = nk_buf_bytes(&text);
+    }
     if (value.size > 0) {
         (void)fwrite(value.data, 1, value.size, stdout);
     }
-    if (isatty(STDOUT_FILENO)) {
-        (void)fputc('\n', stdout);
-    }
+    nk_buf_deinit(&text);
     return CTL_OK;
 }
 

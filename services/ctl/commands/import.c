@@ -127,8 +127,11 @@ static void add_line(struct line_set *set, uint64_t line, uint64_t previous_line
 static void report_line(struct import *import, uint64_t line, const char *message)
 {
     ctl_progress_clear(&import->progress);
-    (void)fprintf(stderr, CTL_PROGRAM " %s: %s %" PRIu64 ": %s\n", import->name,
+    struct nk_buf text = {0};
+    nk_buf_printf(&text, "%s %" PRIu64 ": %s",
                   import->input.format == CTL_IMPORT_LINES ? "line" : "entry", line, message);
+    (void)ctl_fail(import->name, (const char *)text.data);
+    nk_buf_deinit(&text);
 }
 
 static void count_imported_line(struct import *import)

@@ -353,8 +353,9 @@ static enum ctl_exit run_maintenance(const struct maintenance *maintenance, int 
     }
     if (command.exit == CTL_BAD) {
         (void)fprintf(stderr,
-                      "The command requires all replicas of a shard. Run norikvctl status to check "
-                      "whether a node is down.\n");
+                      "The command requires all replicas of a shard. To check whether a node is "
+                      "down, run " CTL_PROGRAM " status%s\n",
+                      ctl_cluster_options(&command.common));
     }
     return ctl_admin_end(&command);
 }

@@ -181,12 +181,15 @@ static void reject_unlisted_members(struct ctl_admin *command,
     for (size_t i = 0; i < placement->n_nodes; i++) {
         const Norikv__V1__PlacementNode *node = placement->nodes[i];
         if (!is_listed(list, node->node_id)) {
-            char message[256];
-            (void)snprintf(message, sizeof message,
-                           "%s is still a member and has %" PRIu32
-                           " replicas; run \"norikvctl decommission %s\" first",
-                           node->node_id, node->replica_count, node->node_id);
-            (void)ctl_fail(command->name, message);
+            struct nk_buf message = {0};
+            nk_buf_printf(&message,
+                          "%s is still a member and has %" PRIu32
+                          " replicas; first run " CTL_PROGRAM " decommission",
+                          node->node_id, node->replica_count);
+            ctl_append_argument(&message, node->node_id);
+            nk_buf_printf(&message, "%s", ctl_cluster_options(&command->common));
+            (void)ctl_fail(command->name, (const char *)message.data);
+            nk_buf_deinit(&message);
             command->exit = CTL_BAD;
         }
     }

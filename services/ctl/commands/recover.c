@@ -314,7 +314,7 @@ static bool has_same_command(const closed_shard *a, const closed_shard *b)
                          : lacks_backup(a) == lacks_backup(b));
 }
 
-static void print_remedy(const closed_shard *shard, const char *list)
+static void print_remedy(const closed_shard *shard, const char *list, const char *options)
 {
     if (shard->corrupt_backup_id[0] != '\0') {
         (void)printf("Warning: Backup %s has newer data for shards %s, but that data is corrupt.\n"
@@ -324,13 +324,13 @@ static void print_remedy(const closed_shard *shard, const char *list)
     switch (shard->remedy) {
     case REMEDY(RESTORE):
         (void)printf("To refill the empty shards from their newest backup, run:\n"
-                     "  norikvctl restore %s --shards %s\n",
-                     shard->backup_id, list);
+                     "  norikvctl restore %s --shards %s%s\n",
+                     shard->backup_id, list, options);
         break;
     case REMEDY(REPLACE):
         (void)printf("To replace the shards whose newest backup is ahead of their data, run:\n"
-                     "  norikvctl restore %s --shards %s --replace\n",
-                     shard->backup_id, list);
+                     "  norikvctl restore %s --shards %s --replace%s\n",
+                     shard->backup_id, list, options);
         break;
     case REMEDY(ACCEPT):
         if (lacks_backup(shard)) {
@@ -344,7 +344,7 @@ static void print_remedy(const closed_shard *shard, const char *list)
         } else {
             (void)puts("To reopen the shards for which this cluster has no newer backup, run:");
         }
-        (void)printf("  norikvctl accept --shards %s\n", list);
+        (void)printf("  norikvctl accept --shards %s%s\n", list, options);
         break;
     case REMEDY(REPEAT_RESTORE):
         (void)printf(
@@ -361,7 +361,7 @@ static void print_remedy(const closed_shard *shard, const char *list)
     }
 }
 
-static void print_remedies(const recover_response *result)
+static void print_remedies(const recover_response *result, const char *options)
 {
     bool *printed = nk_alloc_zero(result->n_closed_shards + 1, sizeof *printed);
     uint32_t *shards = nk_alloc_zero(result->n_closed_shards + 1, sizeof *shards);
@@ -373,7 +373,7 @@ static void print_remedies(const recover_response *result)
             struct nk_buf list = {0};
             nk_shard_list_format(&list, shards, count);
             (void)putchar('\n');
-            print_remedy(result->closed_shards[first], (const char *)list.data);
+            print_remedy(result->closed_shards[first], (const char *)list.data, options);
             nk_buf_deinit(&list);
         }
     }
@@ -404,33 +404,38 @@ struct precautions {
 
 /* Prints the warnings of the plan that are not yet in *printed, and adds them. */
 static void print_precautions(const recover_response *plan, struct precautions *printed,
-                              FILE *stream)
+                              const struct ctl_common *common)
 {
+    FILE *stream = common->json ? stderr : stdout;
+    const char *options = ctl_cluster_options(common);
     if (!has_changes(plan) && !plan->banned) {
         return;
     }
     if (plan->version_held && !is_complete(plan) && !printed->holds_version) {
         printed->holds_version = true;
-        (void)fputs(
+        (void)fprintf(
+            stream,
             "Warning: The cluster version is held after the recovery, so no upgrade becomes\n"
-            "final until you run \"norikvctl cluster-version release\".\n",
-            stream);
+            "final until you run: norikvctl cluster-version release%s\n",
+            options);
     }
     if (plan->suspends_deletion && !printed->suspends_deletion) {
         printed->suspends_deletion = true;
-        (void)fputs(
+        (void)fprintf(
+            stream,
             "Warning: No backups are deleted after the recovery. Review the schedules, and\n"
-            "then run \"norikvctl backup resume-deletion\".\n",
-            stream);
+            "then run: norikvctl backup resume-deletion%s\n",
+            options);
     }
     if (plan->denies_anonymous && !printed->denies_anonymous) {
         printed->denies_anonymous = true;
-        (void)fputs(
+        (void)fprintf(
+            stream,
             "Warning: Restarting the system shard of a cluster with a secret denies all\n"
             "anonymous access, so norikvctl needs --secret-file or --token-file. To grant the\n"
-            "access again, run \"norikvctl user set anonymous --admin\". First add any missing\n"
-            "tenants again. If etcd clients have no credentials, add \"--keyspace default\".\n",
-            stream);
+            "access again, first add any missing tenants. If etcd clients have no credentials,\n"
+            "add \"--keyspace default\" to this command: norikvctl user set anonymous --admin%s\n",
+            options);
     }
     (void)fflush(stream);
 }
@@ -537,7 +542,7 @@ static void print_plan(const recover_response *plan, bool is_reviewed)
         }
     } else if (count_action(plan, ACTION(SKIP_CORRUPT)) == 0) {
         (void)puts(
-            "No shard has lost its quorum. Use \"norikvctl remove\" to remove the lost nodes.");
+            "No shard has lost its quorum. Use the remove command to remove the lost nodes.");
     }
     if (plan->backup_error[0] != '\0' && plan->n_closed_shards > 0) {
         (void)printf("Warning: The backups cannot be read: %s\n", plan->backup_error);
@@ -546,7 +551,7 @@ static void print_plan(const recover_response *plan, bool is_reviewed)
 }
 
 static void print_outcome(const recover_response *result, const Norikv__V1__RecoverRequest *request,
-                          bool was_complete)
+                          bool was_complete, const char *options)
 {
     if (!result->banned) {
         return;
@@ -563,40 +568,44 @@ static void print_outcome(const recover_response *result, const Norikv__V1__Reco
             }
         }
     }
-    print_remedies(result);
+    print_remedies(result, options);
 }
 
-/* Prints a space and an argument, which is quoted if a shell would interpret it. */
-static void print_argument(const char *word)
-{
-    static const char plain[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
-                                "0123456789-_.,:/=@+";
-    if (word[0] != '\0' && word[strspn(word, plain)] == '\0') {
-        (void)printf(" %s", word);
-        return;
-    }
-    (void)fputs(" '", stdout);
-    for (; *word != '\0'; word++) {
-        (void)(*word == '\'' ? fputs("'\\''", stdout) : putchar(*word));
-    }
-    (void)putchar('\'');
-}
-
-/* Repeats the command line, so that the printed command also has the options for the connection. */
-static void print_confirmation(const recover_response *plan,
+/* Prints the command that carries out the plan. */
+static void print_confirmation(const struct ctl_common *common, const recover_response *plan,
                                const Norikv__V1__RecoverRequest *request)
 {
-    (void)printf("\nNothing was changed. To carry out this plan%s, run:\n  " CTL_PROGRAM,
-                 plan->n_set_aside > 0 ? " and lose the writes named above" : "");
-    for (char **word = ctl_command_line(); *word != NULL; word++) {
-        if (strcmp(*word, "--") != 0) {
-            print_argument(*word);
+    struct nk_buf line = {0};
+    nk_buf_printf(&line, CTL_PROGRAM " recover");
+    if (request->n_lost_nodes > 0) {
+        struct nk_buf nodes = {0};
+        for (size_t i = 0; i < request->n_lost_nodes; i++) {
+            nk_buf_printf(&nodes, "%s%s", i > 0 ? "," : "", request->lost_nodes[i]);
         }
+        nk_buf_printf(&line, " --lost");
+        ctl_append_argument(&line, (const char *)nodes.data);
+        nk_buf_deinit(&nodes);
     }
-    if (plan->plan_id[0] != '\0' && request->plan_id[0] == '\0') {
-        (void)printf(" --plan %s", plan->plan_id);
+    if (request->discard_corrupt) {
+        nk_buf_printf(&line, " --discard-corrupt");
     }
-    (void)puts(" --confirm");
+
+    /* Only the term of the version matters. */
+    if (request->after_term != 0) {
+        nk_buf_printf(&line, " --after-version %" PRIu64 ".0", request->after_term);
+    }
+    const char *plan_id = request->plan_id[0] != '\0' ? request->plan_id : plan->plan_id;
+    if (plan_id[0] != '\0') {
+        nk_buf_printf(&line, " --plan");
+        ctl_append_argument(&line, plan_id);
+    }
+    if (common->timeout_ms != 0) {
+        nk_buf_printf(&line, " --timeout %" PRIu64 "ms", common->timeout_ms);
+    }
+    (void)printf("\nNothing was changed. To carry out this plan%s, run:\n  %s%s --confirm\n",
+                 plan->n_set_aside > 0 ? " and lose the writes named above" : "",
+                 (const char *)line.data, ctl_cluster_options(common));
+    nk_buf_deinit(&line);
 }
 
 /* ---- Requests ---- */
@@ -623,7 +632,7 @@ static const recover_response *run_recovery(struct ctl_admin *command,
     uint64_t idle_rounds = 0;
     const recover_response *response;
     while ((response = call_recover(command, request)) != NULL) {
-        print_precautions(response, precautions, command->common.json ? stderr : stdout);
+        print_precautions(response, precautions, &command->common);
         if (response->n_unavailable < fewest) {
             fewest = response->n_unavailable;
             idle_rounds = 0;
@@ -656,7 +665,7 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
         print_plan(response, confirm && request->plan_id[0] != '\0');
     }
     struct precautions precautions = {0};
-    print_precautions(response, &precautions, command->common.json ? stderr : stdout);
+    print_precautions(response, &precautions, &command->common);
     if (confirm && !was_complete) {
         response = run_recovery(command, request, &precautions);
     }
@@ -666,9 +675,9 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
     if (command->common.json) {
         ctl_json_message(&response->base);
     } else if (!confirm && has_changes(response)) {
-        print_confirmation(response, request);
+        print_confirmation(&command->common, response, request);
     } else {
-        print_outcome(response, request, was_complete);
+        print_outcome(response, request, was_complete, ctl_cluster_options(&command->common));
     }
     if (confirm && response->n_unavailable > 0) {
         (void)fflush(stdout);
@@ -677,7 +686,7 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
                            ? "all up-to-date replicas of some shards are corrupt; add "
                              "--discard-corrupt to delete those replicas"
                            : "some shards are still unavailable; resolve any divergence that "
-                             "\"norikvctl status\" reports, check the disks of the surviving "
+                             "the status command reports, check the disks of the surviving "
                              "nodes and the network between them, and repeat the command");
         command->exit = CTL_BAD;
     }

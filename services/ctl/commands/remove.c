@@ -97,9 +97,9 @@ static void print_removal(const struct ctl_common *common, const struct removal 
         ctl_json_number(&json, "shards_replicating", removal->replicating);
         ctl_json_end(&json);
     } else if (removal->replicating > 0) {
-        (void)printf("%s was removed; %zu shards are being re-replicated (see " CTL_PROGRAM
-                     " status)\n",
-                     removal->node_id, removal->replicating);
+        (void)printf(
+            "%s was removed; %zu shards are being re-replicated (see the status command)\n",
+            removal->node_id, removal->replicating);
     } else {
         (void)printf("%s was removed\n", removal->node_id);
     }

@@ -13,6 +13,7 @@
 #include "common/registry/problem_list.h"
 #include "common/service/node_list.h"
 
+#include "services/ctl/command_text.h"
 #include "services/ctl/json/json.h"
 #include "services/ctl/output.h"
 #include "services/ctl/repair.h"
@@ -54,6 +55,7 @@ static const char help[] =
 #define LISTED_NODES_MAX ((size_t)12)
 
 struct status {
+    const struct ctl_common *common;
     const Norikv__V1__ClusterView *view;
     const struct ctl_health *health;
     const char *http_error;
@@ -138,6 +140,7 @@ static struct status collect_status(const struct ctl_common *common, const struc
     };
     nk_arena_init(out_arena, 4 * NK_KIB, 64 * NK_MIB);
     struct status status = {
+        .common = common,
         .view = &view->cluster,
         .health = view->health,
         .http_error = view->http_error,
@@ -225,15 +228,20 @@ static void print_node_list(const char *label, struct nk_node_list *list, const 
     }
 }
 
-static void print_problem(const Norikv__V1__Problem *problem)
+static void print_problem(const struct ctl_common *common, const Norikv__V1__Problem *problem)
 {
     (void)printf("%-7s %s\n", problem->category, problem->summary);
     for (size_t i = 0; i < problem->n_remedies; i++) {
         const Norikv__V1__Remedy *remedy = problem->remedies[i];
         (void)printf("        %s\n", remedy->description);
-        for (size_t k = 0; k < remedy->n_command; k++) {
-            (void)printf("%s%s%s", k == 0 ? "          " : " ", remedy->command[k],
-                         k + 1 == remedy->n_command ? "\n" : "");
+        if (remedy->n_command > 0) {
+            struct nk_buf line = {0};
+            for (size_t k = 0; k < remedy->n_command; k++) {
+                ctl_append_argument(&line, remedy->command[k]);
+            }
+            ctl_append_connection_options(&line, common);
+            (void)printf("         %s\n", (const char *)line.data);
+            nk_buf_deinit(&line);
         }
     }
 }
@@ -245,7 +253,7 @@ static void print_problems(const struct status *status)
         return;
     }
     for (size_t i = 0; i < status->problems->n_problems; i++) {
-        print_problem(status->problems->problems[i]);
+        print_problem(status->common, status->problems->problems[i]);
     }
 }
 
@@ -341,7 +349,7 @@ static void print_placement(const struct status *status)
     }
     print_node_list("moves", &leaving, "is being decommissioned", "are being decommissioned");
     if (placement->paused || placement->step_count > 0) {
-        (void)printf("moves   %" PRIu32 " pending%s (see " CTL_PROGRAM " placement plan)\n",
+        (void)printf("moves   %" PRIu32 " pending%s (see the placement plan command)\n",
                      placement->step_count, placement->paused ? "; placement is paused" : "");
     }
 }
@@ -487,7 +495,7 @@ static void print_nodes(const struct status *status)
         [NODE_DOWN] = "are down",
         [NODE_SUSPECT] = "are suspect",
         [NODE_UNDESCRIBED] = "are up, but their details are unknown",
-        [NODE_DEGRADED] = "are degraded (see " CTL_PROGRAM " nodes)",
+        [NODE_DEGRADED] = "are degraded (see the nodes command)",
     };
     const Norikv__V1__ClusterView *view = status->view;
     struct nk_node_list lists[NODE_UP + 1] = {0};
@@ -506,7 +514,7 @@ static void print_nodes(const struct status *status)
         }
     }
     if (lists[NODE_UP].count > 0) {
-        (void)printf("nodes   %zu of %zu are up and not degraded (see " CTL_PROGRAM " nodes)\n",
+        (void)printf("nodes   %zu of %zu are up and not degraded (see the nodes command)\n",
                      lists[NODE_UP].count, view->n_nodes);
     }
 }
@@ -524,6 +532,9 @@ static void print_text(const struct status *status)
     }
     if (status->health->detail[0] != '\0') {
         (void)printf("        %s\n", status->health->detail);
+    }
+    if (ctl_cluster_id(status->common)[0] != '\0') {
+        (void)printf("cluster %s\n", ctl_cluster_id(status->common));
     }
     if (status->health->cluster_version[0] != '\0') {
         (void)printf("version %s%s\n", status->health->cluster_version,
@@ -599,6 +610,9 @@ static void write_json(const struct status *status, const struct ctl_view *view,
     ctl_json_text(&json, "reason", status->reason);
     if (status->health->detail[0] != '\0') {
         ctl_json_text(&json, "detail", status->health->detail);
+    }
+    if (ctl_cluster_id(status->common)[0] != '\0') {
+        ctl_json_text(&json, "cluster", ctl_cluster_id(status->common));
     }
     ctl_json_text(&json, "version", status->health->cluster_version);
     nk_json_name(&json, "version_held");

@@ -94,6 +94,8 @@ static struct http2_connection *read_metadata(struct frontend_call *call, uint32
             nk_token_of_text(nk_bytes_of(value.data, is_first ? value.size : 0), caller->token);
         } else if (call->method->is_etcd && nk_bytes_equal(key, nk_bytes_of_string("hasleader"))) {
             call->requires_leader = nk_bytes_equal(value, nk_bytes_of_string("true"));
+        } else if (nk_bytes_equal(key, nk_bytes_of_string(NK_CLUSTER_METADATA_KEY))) {
+            call->names_cluster = true;
         } else if (nk_bytes_equal(key, nk_bytes_of_string(FRAMES_ID_HEADER))) {
             /* Our own header is the last one, so it overrides any that the client sent. */
             has_id = frames_parse_id(value, &call->connection_id, out_stream_id);
@@ -251,6 +253,8 @@ static void call_arrived(struct frontend_tag *tag, bool ok)
             "this is an HTTP port, which serves only the etcd API over gRPC; use the gRPC port");
     } else if (err != NK_OK) {
         frontend_call_reply(call, NULL, err, "the connection or stream of the call is unknown");
+    } else if (!frontend_call_check_cluster(call)) {
+        return;
     } else if (!call->method->handler->has_payload) {
         start_call(call);
     } else if (!reject_unauthenticated_call(call)) {

@@ -8,6 +8,7 @@
 #include <pthread.h>
 
 #include "common/bridge/listener.h"
+#include "common/service/cluster_id.h"
 #include "services/gateway/grpc/grpc.h"
 #include "services/gateway/grpc/transport/connections.h"
 
@@ -185,6 +186,10 @@ struct frontend_worker {
     struct nk_list calls;
     uint64_t permissions_generation;
 
+    /* The short cluster ID, which is empty until it is needed, and metadata that refers to it. */
+    char cluster_id[NK_SHORT_ID_SIZE];
+    grpc_metadata cluster_metadata;
+
     /* The serving status that was last sent to the health watches. */
     bool reported_serving;
 };
@@ -267,6 +272,9 @@ struct frontend_call {
 
     /* Set if a call of the etcd API has the metadata "hasleader". */
     bool requires_leader;
+
+    /* Set if the call has the metadata NK_CLUSTER_METADATA_KEY. */
+    bool names_cluster;
 
     /* Set once the call may have changed data, after which it must not fail as an overload. */
     bool may_have_effect;
@@ -395,3 +403,12 @@ void frontend_health_poll(struct frontend_worker *worker);
  * borrowed. May be called on any thread. */
 void frontend_log_init(const struct gateway_grpc_options *options);
 void frontend_log_deinit(void);
+
+/* ---- cluster_check.c ---- */
+
+/* Rejects a call that names a cluster other than the gateway's, and then returns false. */
+bool frontend_call_check_cluster(struct frontend_call *call);
+
+/* Returns the initial metadata of a unary response, or NULL. It contains the short cluster ID if
+ * the call is administrative or names a cluster. */
+grpc_metadata *frontend_call_cluster_metadata(const struct frontend_call *call);

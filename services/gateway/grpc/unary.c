@@ -97,7 +97,7 @@ static void send_response(struct unary_call *call)
 {
     const struct gateway_request *request = &call->request;
     struct frontend_batch batch = {0};
-    frontend_batch_send_metadata(&batch, NULL);
+    frontend_batch_send_metadata(&batch, frontend_call_cluster_metadata(&call->base));
     grpc_slice text = grpc_empty_slice();
     enum nk_err err = request->err;
     if (err == NK_OK) {

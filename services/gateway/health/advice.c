@@ -17,6 +17,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/service/cluster_id.h"
 #include "common/service/node_list.h"
 #include "common/service/shard_list.h"
 #include "common/service/size_text.h"
@@ -37,6 +38,7 @@ struct subject {
     const struct nk_problem_list *list;
     uint32_t total_shards;
     bool was_recovered;
+    uint64_t short_id;
 };
 
 struct remedy_row {
@@ -140,7 +142,7 @@ static bool are_shards_intact(const struct subject *subject)
 #define REOPENING_REMEDIES \
     {"To restore a new cluster, including its users and schedules, run", \
      RUN("norikvctl restore BACKUP"), .applies = may_be_new_cluster}, \
-    {"To restore the keys from a backup in \"norikvctl backup list\", run", \
+    {"To restore the keys from a backup that the backup list command shows, run", \
      RUN("norikvctl restore BACKUP --shards {shards} --replace")}, \
     {"To reopen the shards with their current contents instead, run", \
      RUN("norikvctl accept --shards {shards}")}
@@ -480,11 +482,16 @@ static Norikv__V1__Remedy *build_remedy(struct nk_problem_list *list, const stru
     remedy->description =
         expand_template(list, subject, row->description, strlen(row->description), false);
     const char *word = row->command != NULL ? row->command : "";
-    remedy->command = nk_arena_alloc(&list->arena, (strlen(word) + 1) * sizeof(char *));
+    remedy->command = nk_arena_alloc(&list->arena, (strlen(word) + 2) * sizeof(char *));
     while (*word != '\0') {
         size_t size = strcspn(word, " ");
         remedy->command[remedy->n_command++] = expand_template(list, subject, word, size, true);
         word += size + strspn(word + size, " ");
+    }
+    if (row->command != NULL && subject->short_id != 0) {
+        remedy->command[remedy->n_command++] = (char *)NK_CLUSTER_OPTION;
+        remedy->command[remedy->n_command++] =
+            nk_short_id_format(subject->short_id, nk_arena_alloc(&list->arena, NK_SHORT_ID_SIZE));
     }
     return remedy;
 }
@@ -512,13 +519,14 @@ static void sort_problems(struct nk_problem_list *list)
     }
 }
 
-void advice_add(struct nk_problem_list *list, uint32_t total_shards, bool was_recovered)
+void advice_add(struct nk_problem_list *list, uint32_t total_shards, bool was_recovered,
+                uint64_t short_id)
 {
     sort_problems(list);
     for (size_t i = 0; i < list->count; i++) {
         Norikv__V1__Problem *problem = list->items[i];
         const struct advice_row *row = &rows[find_row(problem)];
-        const struct subject subject = {problem, list, total_shards, was_recovered};
+        const struct subject subject = {problem, list, total_shards, was_recovered, short_id};
         problem->code = row->code;
         problem->severity = row->severity;
         problem->reason = problem->reason[0] != '\0' ? problem->reason : (char *)row->reason;

@@ -4,7 +4,9 @@
 
 #include "common/base/alloc.h"
 #include "common/base/utf8.h"
+#include "common/bus/bus.h"
 #include "common/observe/observe.h"
+#include "common/service/cluster_id.h"
 #include "proto/frame.h"
 #include "services/gateway/health/cluster_health.h"
 #include "services/gateway/health/health_events.h"
@@ -689,6 +691,7 @@ void health_monitor_find_problems(struct health_monitor *monitor,
         evaluate_health(monitor, now_us);
     }
     struct problem_facts facts = monitor->facts;
+    facts.short_cluster_id = nk_short_id_of(nk_bus_cluster_id(monitor->context->bus));
     facts.placement = placement;
     facts.backup = backup;
     problems_find(&facts, list);

@@ -448,5 +448,6 @@ void problems_find(const struct problem_facts *facts, struct nk_problem_list *li
     find_blocked_shards(facts, list);
     find_placement_risks(facts, list);
     find_admin_problems(facts, list);
-    advice_add(list, facts->reports->total_shards, facts->reports->registry.recovery_term != 0);
+    advice_add(list, facts->reports->total_shards, facts->reports->registry.recovery_term != 0,
+               facts->short_cluster_id);
 }

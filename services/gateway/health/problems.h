@@ -37,6 +37,9 @@ struct problem_facts {
     bool isolated;
     bool has_gossip;
 
+    /* See common/service/cluster_id.h. */
+    uint64_t short_cluster_id;
+
     /* Set once gossip has listed a shardhost that belongs to a cluster. */
     bool bootstrapped;
 

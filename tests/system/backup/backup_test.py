@@ -161,7 +161,7 @@ class Restores(backups.Test):
                          "the restoring status")
         self.expect_error(new.ctl("restore", backup, "--prefix", "key1"), 1,
                           "cannot restore a key range")
-        harness.wait_for(lambda: "norikvctl restore BACKUP\n" in new.ctl("status").stdout,
+        harness.wait_for(lambda: "norikvctl restore BACKUP --cluster" in new.ctl("status").stdout,
                          "the advice to restore the whole cluster")
         self.expect_error(new.ctl("get", "key1"), 2, "RESTORING: backup.await_restore is set")
         self.expect_error(new.ctl("put", "key1", "x"), 2, "RESTORING")

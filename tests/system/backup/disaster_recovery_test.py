@@ -57,13 +57,14 @@ class DisasterRecovery(unittest.TestCase):
         return tuple(map(int, tag.strip('"').split(".")))
 
     def follow_advice(self, lost=None):
-        """Runs the commands that `recover` prints, and returns them."""
+        """Runs the commands that `recover` prints, and returns them without the options that
+        select the cluster."""
         options = ("--lost", lost, "--confirm") if lost else ()
         output = self.text_output(self.cluster.running()[0], "recover", *options)
         commands = re.findall(r"(?m)^  norikvctl (.*)", output)
         for command in commands:
-            self.cluster.json(*command.split(), "--yes")
-        return commands
+            self.cluster.json(*shlex.split(command), "--yes")
+        return [command.split(" --cluster ")[0] for command in commands]
 
     def printed_command(self, lost):
         """Returns the arguments of the command that the preview prints."""
@@ -302,7 +303,7 @@ class DisasterRecovery(unittest.TestCase):
                          [0, "restore", intact, corrupt])
         self.expect_rejected("n1,n2", "is a replacement")
         self.cluster.json(*self.printed_command("n1,n2"))
-        harness.wait_for(lambda: "  norikvctl recover\n" in self.text_output(nodes[0], "status"),
+        harness.wait_for(lambda: " recover --cluster " in self.text_output(nodes[0], "status"),
                          "the advice")
         self.assertIn(f"Backup {corrupt} has newer data", self.text_output(nodes[0], "recover"))
         self.assertIn(f"restore {intact} --shards 0", self.follow_advice())

@@ -40,7 +40,7 @@ class SingleNodeStatus(CtlBytesTest):
         self.assertGreater(status["data_bytes"], 0)
         code, out, _ = self.ctl("status")
         self.assertEqual(code, 0)
-        self.assertRegex(out.decode(), r"\Ahealth  healthy\nversion [\d.]+\n"
+        self.assertRegex(out.decode(), r"\Ahealth  healthy\ncluster \w{16}\nversion [\d.]+\n"
                                        r"node    node0  \S+  up  sync [\d.]+ ms(: .+)?\n"
                                        r"shards  \d+ in use of 1024\n"
                                        r"(leaders node0 is degraded: .+\n.+\n.+\n)?"
@@ -97,8 +97,8 @@ class Status(CliTest):
                          ("START_NODES", False))
         nodes[1].kill()
         outage = wait_for_problem("SHARDS_UNAVAILABLE", ["n1", "n2"])
-        self.assertEqual(outage["remedies"][1]["command"],
-                         ["norikvctl", "recover", "--lost", "n1,n2"])
+        self.assertEqual(outage["remedies"][1]["command"][:-1],
+                         ["norikvctl", "recover", "--lost", "n1,n2", "--cluster"])
         self.assertTrue(outage["remedies"][1]["only_if_lost"])
         harness.wait_for(lambda: wait_for_problem("SHARDS_UNAVAILABLE", ["n1", "n2"])["shards"]
                          == [0, 1, 2, 3, 4], "every shard to be listed")

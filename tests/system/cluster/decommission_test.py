@@ -69,7 +69,7 @@ class NodeRemoval(members.Test):
             self.cluster.wait_too_few_nodes()
             self.assertEqual(others[0].metric("cluster_missing_nodes", role="gateway"), 1)
             advice = re.search(r"norikvctl (placement .*)", self.run_ctl("status")[1])[1]
-            self.assertEqual(advice, f"placement set-replication-factor {replicas}")
+            self.assertIn(f"placement set-replication-factor {replicas} --cluster ", advice)
             self.cluster.json(*advice.split(), "--yes")
         harness.wait_for(lambda: self.run_ctl("status")[0] == 0, "the cluster to be healthy")
         for words in (("status",), ("nodes",), ("shards",)):

@@ -267,7 +267,7 @@ Test(ctl_status, summarizes_a_failed_zone)
     expect_output("nodes   17 nodes (n1, n4, n7, n10, n13, ...) are down\n");
     expect_output("repair  17 nodes (n1, n4, n7, n10, n13, ...) are not reporting");
     expect_output("repair  33 nodes (n0, n2, n3, n5, n6, ...) are receiving replicas: 33 in");
-    expect_output(" run\n          norikvctl remove NODE\n");
+    expect_output(" run\n          norikvctl remove NODE --addr host:7000\n");
     expect_output("zones   17 of the 17 nodes in zone b are down\n");
 }
 

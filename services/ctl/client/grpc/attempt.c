@@ -93,20 +93,22 @@ grpc_channel *attempt_open_channel(const char *address, const struct credentials
     return channel;
 }
 
-uint16_t attempt_find_http_port(const struct attempt *attempt)
+void attempt_read_metadata(struct attempt *attempt)
 {
     const grpc_metadata_array *metadata = &attempt->initial_metadata;
     for (size_t i = 0; i < metadata->count; i++) {
-        const grpc_slice *value = &metadata->metadata[i].value;
+        const grpc_metadata *entry = &metadata->metadata[i];
+        struct nk_bytes value =
+            nk_bytes_of(GRPC_SLICE_START_PTR(entry->value), GRPC_SLICE_LENGTH(entry->value));
         uint64_t port = 0;
-        if (grpc_slice_str_cmp(metadata->metadata[i].key, HTTP_PORT_KEY) == 0 &&
-            nk_text_parse_u64(nk_bytes_of(GRPC_SLICE_START_PTR(*value), GRPC_SLICE_LENGTH(*value)),
-                              &port) &&
+        if (grpc_slice_str_cmp(entry->key, HTTP_PORT_KEY) == 0 && nk_text_parse_u64(value, &port) &&
             port <= UINT16_MAX) {
-            return (uint16_t)port;
+            attempt->http_port = (uint16_t)port;
+        } else if (grpc_slice_str_cmp(entry->key, NK_CLUSTER_METADATA_KEY) == 0 &&
+                   value.size == NK_SHORT_ID_SIZE - 1) {
+            memcpy(attempt->cluster_id, value.data, value.size);
         }
     }
-    return 0;
 }
 
 grpc_slice attempt_pack(const ProtobufCMessage *message)
@@ -116,16 +118,20 @@ grpc_slice attempt_pack(const ProtobufCMessage *message)
     return bytes;
 }
 
-void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, grpc_slice request,
-                             grpc_op out_ops[ATTEMPT_REQUEST_OPS])
+void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, const char *cluster,
+                             grpc_slice request, grpc_op out_ops[ATTEMPT_REQUEST_OPS])
 {
     attempt->request = grpc_raw_byte_buffer_create(&request, 1);
-    attempt->authorization.key = grpc_slice_from_static_string("authorization");
-    attempt->authorization.value = authorization;
+    attempt->metadata[0].key = grpc_slice_from_static_string(NK_CLUSTER_METADATA_KEY);
+    attempt->metadata[0].value = grpc_slice_from_static_string(cluster != NULL ? cluster : "");
+    attempt->metadata[1].key = grpc_slice_from_static_string("authorization");
+    attempt->metadata[1].value = authorization;
+    size_t first = cluster != NULL ? 0 : 1;
+    size_t end = GRPC_SLICE_IS_EMPTY(authorization) ? 1 : 2;
     const grpc_op ops[ATTEMPT_REQUEST_OPS] = {
         {.op = GRPC_OP_SEND_INITIAL_METADATA,
-         .data.send_initial_metadata = {.count = !GRPC_SLICE_IS_EMPTY(authorization),
-                                        .metadata = &attempt->authorization}},
+         .data.send_initial_metadata = {.count = end - first,
+                                        .metadata = &attempt->metadata[first]}},
         {.op = GRPC_OP_SEND_MESSAGE, .data.send_message.send_message = attempt->request},
         {.op = GRPC_OP_SEND_CLOSE_FROM_CLIENT},
         {.op = GRPC_OP_RECV_INITIAL_METADATA,
@@ -150,7 +156,7 @@ void attempt_destroy_call(struct attempt *attempt)
     grpc_metadata_array_destroy(&attempt->initial_metadata);
     grpc_metadata_array_destroy(&attempt->trailing_metadata);
     grpc_call_unref(attempt->call);
-    grpc_slice_unref(attempt->authorization.value);
+    grpc_slice_unref(attempt->metadata[1].value);
 }
 
 void attempt_release(struct attempt *attempt)

@@ -38,6 +38,9 @@ struct attempt {
 
     /* The HTTP port that the gateway reported, or 0. */
     uint16_t http_port;
+
+    /* The short cluster ID that the gateway reported, or an empty string. */
+    char cluster_id[NK_SHORT_ID_SIZE];
     grpc_status_code status;
     grpc_slice details;
 
@@ -48,7 +51,9 @@ struct attempt {
     struct connection *connection;
     grpc_call *call;
     grpc_byte_buffer *request;
-    grpc_metadata authorization;
+
+    /* The cluster and the authorization, each of which is sent only if it is not empty. */
+    grpc_metadata metadata[2];
     grpc_metadata_array initial_metadata;
     grpc_metadata_array trailing_metadata;
     struct attempt_batch message_batch;
@@ -79,6 +84,10 @@ void attempt_init_grpc(void);
 /* Returns false and appends to `reason` if an address is malformed. */
 bool attempt_validate_addresses(const struct client_nodes *nodes, struct nk_text *reason);
 
+/* Returns false and appends to `reason` if an address is malformed, or if the client names a
+ * cluster to which the nodes are not known to belong. May call a node. */
+bool client_check_nodes(const struct client *client, struct nk_text *reason);
+
 gpr_timespec attempt_deadline_after(uint64_t timeout_ms);
 grpc_channel *attempt_open_channel(const char *address, const struct credentials *credentials);
 
@@ -89,9 +98,9 @@ grpc_slice attempt_pack(const ProtobufCMessage *message);
 
 /* Prepares the operations that send a request and receive the response into `attempt`. The
  * last operation receives the response. Takes ownership of `authorization`, which is the value of
- * the header or empty. */
-void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, grpc_slice request,
-                             grpc_op out_ops[ATTEMPT_REQUEST_OPS]);
+ * the header or empty. `cluster` is NULL, or remains valid during the call. */
+void attempt_prepare_request(struct attempt *attempt, grpc_slice authorization, const char *cluster,
+                             grpc_slice request, grpc_op out_ops[ATTEMPT_REQUEST_OPS]);
 
 /* Returns the operation that receives the status into `attempt`. */
 grpc_op attempt_status_op(struct attempt *attempt);
@@ -101,8 +110,8 @@ void attempt_destroy_call(struct attempt *attempt);
 
 void attempt_release(struct attempt *attempt);
 
-/* Returns the HTTP port in the initial metadata, or 0. */
-uint16_t attempt_find_http_port(const struct attempt *attempt);
+/* Sets `http_port` and `cluster_id` from the initial metadata. */
+void attempt_read_metadata(struct attempt *attempt);
 
 enum failure attempt_classify(const struct attempt *attempt);
 

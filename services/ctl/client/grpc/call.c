@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/units.h"
+#include "proto/norikv/v1/kv.pb-c.h"
 #include "services/ctl/client/clock.h"
 
 #include "connection.h"
@@ -93,6 +94,9 @@ static enum client_result call_with_retries(const struct client *client,
         (void)attempt_wait(&attempt, UINT64_MAX);
         attempt_finish(&attempt, method->streams && attempt.message != NULL);
         node->http_port = attempt.http_port != 0 ? attempt.http_port : node->http_port;
+        if (attempt.cluster_id[0] != '\0') {
+            memcpy(node->cluster_id, attempt.cluster_id, sizeof node->cluster_id);
+        }
         if (attempt.message != NULL) {
             client->nodes->silent_count = 0;
             result = attempt_decode(client, node, method, &attempt, out_response, reason);
@@ -128,14 +132,12 @@ static enum client_result call_with_retries(const struct client *client,
     return result;
 }
 
-enum client_result client_call(const struct client *client, const struct client_method *method,
-                               const ProtobufCMessage *request, ProtobufCMessage **out_response,
-                               struct nk_text *reason)
+static enum client_result call_with_credentials(const struct client *client,
+                                                const struct client_method *method,
+                                                const ProtobufCMessage *request,
+                                                ProtobufCMessage **out_response,
+                                                struct nk_text *reason)
 {
-    nk_text_init(reason, reason->data, reason->capacity);
-    if (!attempt_validate_addresses(client->nodes, reason)) {
-        return CLIENT_REJECTED;
-    }
     struct credentials credentials;
     if (!credentials_read(&client->files, &credentials, reason)) {
         credentials_deinit(&credentials);
@@ -155,4 +157,69 @@ enum client_result client_call(const struct client *client, const struct client_
     grpc_slice_unref(bytes);
     grpc_shutdown_blocking();
     return result;
+}
+
+static bool has_reported_cluster(const struct client_nodes *nodes)
+{
+    bool found = false;
+    for (size_t i = 0; i < nodes->count; i++) {
+        found |= nodes->items[i].cluster_id[0] != '\0';
+    }
+    return found;
+}
+
+/* A gateway checks the cluster of every request, but a gateway of 0.12.0 ignores it. The client
+ * therefore first sends harmless requests, until a node has reported its cluster. */
+static bool verify_cluster(const struct client *client, struct nk_text *reason)
+{
+    static const struct client_method method = {
+        .path = DATA_SERVICE "GetTime", .response = &norikv__v1__get_time_response__descriptor};
+    const char *id = client->files.cluster;
+    if (strlen(id) != NK_SHORT_ID_SIZE - 1 || id[strspn(id, "0123456789abcdef")] != '\0') {
+        nk_text_add(reason, NK_CLUSTER_OPTION
+                    " requires the 16 hexadecimal digits that the status command shows");
+        return false;
+    }
+    const Norikv__V1__GetTimeRequest request = NORIKV__V1__GET_TIME_REQUEST__INIT;
+    struct nk_arena arena;
+    nk_arena_init(&arena, NK_KIB, NK_MIB);
+    struct client probe = *client;
+    probe.arena = &arena;
+    enum client_result result = CLIENT_OK;
+    for (size_t i = 0;
+         i < client->nodes->count && result == CLIENT_OK && !has_reported_cluster(client->nodes);
+         i++) {
+        if (i > 0) {
+            client_select_next_node(client);
+        }
+        ProtobufCMessage *response;
+        result = call_with_credentials(&probe, &method, &request.base, &response, reason);
+    }
+    nk_arena_deinit(&arena);
+    if (has_reported_cluster(client->nodes)) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        return true;
+    }
+    if (result == CLIENT_OK) {
+        nk_text_add(reason, "cannot check " NK_CLUSTER_OPTION
+                            ", because the node runs a release before 0.13.0");
+    }
+    return false;
+}
+
+bool client_check_nodes(const struct client *client, struct nk_text *reason)
+{
+    return attempt_validate_addresses(client->nodes, reason) &&
+           (client->files.cluster == NULL || has_reported_cluster(client->nodes) ||
+            verify_cluster(client, reason));
+}
+
+enum client_result client_call(const struct client *client, const struct client_method *method,
+                               const ProtobufCMessage *request, ProtobufCMessage **out_response,
+                               struct nk_text *reason)
+{
+    nk_text_init(reason, reason->data, reason->capacity);
+    return client_check_nodes(client, reason)
+               ? call_with_credentials(client, method, request, out_response, reason)
+               : CLIENT_REJECTED;
 }

@@ -47,6 +47,9 @@ struct connection {
 
     /* The authorization header of the latest attempt. */
     grpc_slice authorization;
+
+    /* See struct credential_files. */
+    const char *cluster;
 };
 
 /* The connection for new attempts, or NULL. This pointer does not count as a reference. */
@@ -88,7 +91,8 @@ static void start_call(struct attempt *attempt, struct connection *connection, c
                                  : gpr_inf_future(GPR_CLOCK_REALTIME),
         NULL);
     grpc_op ops[ATTEMPT_REQUEST_OPS];
-    attempt_prepare_request(attempt, grpc_slice_ref(connection->authorization), request, ops);
+    attempt_prepare_request(attempt, grpc_slice_ref(connection->authorization), connection->cluster,
+                            request, ops);
 
     /* The batch receives the status instead of a response, so it completes when the call ends. */
     ops[ATTEMPT_REQUEST_OPS - 1] = attempt_status_op(attempt);
@@ -129,7 +133,7 @@ static void destroy_call(struct attempt *attempt)
     while (attempt->status_batch.is_pending || attempt->message_batch.is_pending) {
         poll_connection(attempt, POLL_US);
     }
-    attempt->http_port = attempt_find_http_port(attempt);
+    attempt_read_metadata(attempt);
     attempt_destroy_call(attempt);
     attempt->call = NULL;
 }
@@ -197,6 +201,7 @@ void connection_acquire(struct connection **connection, const struct client *cli
     if (current_connection == NULL || current_connection->address != address ||
         current_connection->is_silent) {
         current_connection = open_connection(address, credentials);
+        current_connection->cluster = client->files.cluster;
     }
     replace_reference(connection, current_connection);
     if (keeps_connection) {

@@ -51,7 +51,7 @@ void client_pipeline_send(struct client_pipeline *pipeline, const ProtobufCMessa
     /* The credentials are read for each call, because a token that is derived from the cluster
      * secret expires after a few minutes. */
     struct credentials credentials = {0};
-    if (attempt_validate_addresses(client->nodes, &error) &&
+    if (client_check_nodes(client, &error) &&
         credentials_read(&client->files, &credentials, &error)) {
         call->attempt.timeout_ms = client_attempt_timeout_ms(client, client->timeout_ms);
         attempt_limit_silence(&call->attempt, client);

@@ -96,7 +96,8 @@ void client_pool_send(struct client_pool *pool, const char *path, struct nk_byte
                                              attempt_deadline_after(pool->client.timeout_ms), NULL);
     grpc_slice bytes = grpc_slice_from_copied_buffer((const char *)request.data, request.size);
     grpc_op ops[ATTEMPT_REQUEST_OPS + 1];
-    attempt_prepare_request(attempt, grpc_slice_ref(pool->authorization), bytes, ops);
+    attempt_prepare_request(attempt, grpc_slice_ref(pool->authorization),
+                            pool->client.files.cluster, bytes, ops);
     ops[ATTEMPT_REQUEST_OPS] = attempt_status_op(attempt);
     grpc_call_error error = grpc_call_start_batch(attempt->call, ops, NK_COUNT_OF(ops), call, NULL);
     NK_ASSERT(error == GRPC_CALL_OK);

@@ -46,7 +46,7 @@ static bool start_stream_call(struct client_stream *stream, struct nk_text *reas
     struct nk_text error;
     nk_text_init(&error, memory, sizeof memory);
     struct credentials credentials = {0};
-    bool is_valid = attempt_validate_addresses(client->nodes, &error) &&
+    bool is_valid = client_check_nodes(client, &error) &&
                     credentials_read(&client->files, &credentials, &error);
     if (is_valid) {
         stream->attempt = (struct attempt){.has_heartbeats = true};

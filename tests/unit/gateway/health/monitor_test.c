@@ -737,7 +737,7 @@ Test(health_monitor, has_advice_for_every_code)
             nk_problem_add_node(&list, problem, "n1");
             nk_problem_add_shard(&list, problem, id);
         }
-        advice_add(&list, SHARDS, false);
+        advice_add(&list, SHARDS, false, 0);
         cr_expect_eq((int)problem->code, code->value, "%s has no advice", code->name);
         cr_expect(problem->severity == NK_SEVERITY(WARNING) ? problem->reason[0] == '\0'
                                                             : spells_a_code(problem->reason),
@@ -765,7 +765,7 @@ static bool advises(Norikv__V1__Problem__Code code, bool has_outage, bool was_re
     if (has_outage) {
         (void)nk_problem_add(&list, NK_PROBLEM(SHARDS_UNAVAILABLE), "");
     }
-    advice_add(&list, SHARDS, was_recovered);
+    advice_add(&list, SHARDS, was_recovered, 0);
     bool found = false;
     for (size_t i = 0; i < problem->n_remedies; i++) {
         found |= strstr(problem->remedies[i]->description, text) != NULL;
