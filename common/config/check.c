@@ -52,8 +52,28 @@ static bool key_and_value_fit_request(const struct nk_config *config)
 
 static bool s3_has_credentials(const struct nk_config *config)
 {
-    return strncmp(config->backup.target, "s3://", 5) != 0 ||
-           config->backup.s3.credentials_file[0] != '\0';
+    int sources = (config->backup.s3.credentials_file[0] != '\0') +
+                  (config->backup.s3.web_identity_token_file[0] != '\0') +
+                  (config->backup.s3.container_credentials_url[0] != '\0');
+    return strncmp(config->backup.target, "s3://", 5) != 0 || sources == 1;
+}
+
+static bool web_identity_has_role(const struct nk_config *config)
+{
+    return (config->backup.s3.web_identity_token_file[0] == '\0') ==
+           (config->backup.s3.role_arn[0] == '\0');
+}
+
+static bool web_identity_has_endpoint(const struct nk_config *config)
+{
+    return (config->backup.s3.web_identity_token_file[0] == '\0') ==
+           (config->backup.s3.sts_endpoint[0] == '\0');
+}
+
+static bool container_token_has_url(const struct nk_config *config)
+{
+    return config->backup.s3.container_token_file[0] == '\0' ||
+           config->backup.s3.container_credentials_url[0] != '\0';
 }
 
 static bool certificate_has_key(const struct nk_config *config)
@@ -86,7 +106,14 @@ static const struct rule rules[] = {
     {"auth.required", "cluster.secret_file", required_auth_has_secret, users_need_secret},
     {"auth.admin_token_file", "cluster.secret_file", admin_token_has_secret, users_need_secret},
     {"backup.target", "backup.s3.credentials_file", s3_has_credentials,
-     "an S3 target requires credentials"},
+     "an S3 target requires credentials from exactly one of backup.s3.credentials_file, "
+     "backup.s3.web_identity_token_file and backup.s3.container_credentials_url"},
+    {"backup.s3.web_identity_token_file", "backup.s3.role_arn", web_identity_has_role,
+     "a web identity requires both a token and a role"},
+    {"backup.s3.web_identity_token_file", "backup.s3.sts_endpoint", web_identity_has_endpoint,
+     "a web identity requires both a token and the endpoint that accepts it"},
+    {"backup.s3.container_token_file", "backup.s3.container_credentials_url",
+     container_token_has_url, "the token requires the URL that accepts it"},
     {"raft.election_timeout_max_ms", "raft.election_timeout_min_ms", election_max_exceeds_min,
      "the maximum must be greater than the minimum"},
     {"raft.heartbeat_ms", "raft.lease_ms", lease_covers_three_heartbeats,

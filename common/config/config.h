@@ -207,7 +207,13 @@ struct nk_config {
         struct {
             const char *endpoint;
             const char *region;
+            const char *ca_file;
             const char *credentials_file;
+            const char *web_identity_token_file;
+            const char *role_arn;
+            const char *sts_endpoint;
+            const char *container_credentials_url;
+            const char *container_token_file;
         } s3;
     } backup;
     struct {

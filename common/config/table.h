@@ -13,6 +13,7 @@ enum config_type {
     CONFIG_PATH,
     CONFIG_URL,
     CONFIG_PATH_OR_URL,
+    CONFIG_ARN,
     /* A host:port address whose port is between `min` and `max`. */
     CONFIG_ADDRESS,
     /* A host name or IP address, without brackets or a port. */

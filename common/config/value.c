@@ -87,7 +87,8 @@ void config_value_default(const struct config_key *key, struct nk_config *config
 static bool type_is_text(enum config_type type)
 {
     return type == CONFIG_NODE_ID || type == CONFIG_PATH || type == CONFIG_URL ||
-           type == CONFIG_PATH_OR_URL || type == CONFIG_ADDRESS || type == CONFIG_HOST;
+           type == CONFIG_PATH_OR_URL || type == CONFIG_ARN || type == CONFIG_ADDRESS ||
+           type == CONFIG_HOST;
 }
 
 static bool parse_number(const struct config_key *key, struct nk_bytes text,
@@ -253,6 +254,7 @@ static bool text_valid(const struct config_key *key, struct nk_bytes text)
     case CONFIG_PATH:
     case CONFIG_URL:
     case CONFIG_PATH_OR_URL:
+    case CONFIG_ARN:
         return text.size >= key->min && text.size <= key->max && is_printable(text);
     case CONFIG_HOST:
         return config_host_valid(text);
@@ -365,6 +367,9 @@ void config_value_expected(const struct config_key *key, struct nk_text *out)
         break;
     case CONFIG_URL:
         add_range(out, "a URL, ", key->min, key->max, printable_bytes);
+        break;
+    case CONFIG_ARN:
+        add_range(out, "an Amazon Resource Name, ", key->min, key->max, printable_bytes);
         break;
     case CONFIG_PATH_OR_URL:
         add_range(out, "a path or a URL, ", key->min, key->max, printable_bytes);

@@ -20,7 +20,24 @@
  * distinguish a slow target from one that hangs. The caller owns it and initializes it to zero. */
 struct nk_target_progress {
     _Atomic size_t bytes;
+
+    /* The wall clock time at which a lifecycle rule of the target deletes the object, or 0. It is
+     * valid only after the call has returned NK_OK or NK_TOO_LARGE. */
+    uint64_t expires_ms;
 };
+
+/* One name in a listing. */
+struct nk_target_entry {
+    const char *name;
+
+    /* The size of the object in bytes, or 0 if the listing does not report it. */
+    uint64_t size;
+
+    /* Set if a get may return NK_AWAITING_RESTORE, now or in the future. */
+    bool may_be_archived;
+};
+
+typedef void nk_target_visit(void *visitor, const struct nk_target_entry *entry);
 
 /* Records that `bytes` have been transferred in total. `progress` may be NULL. */
 static inline void nk_target_progress_set(struct nk_target_progress *progress, size_t bytes)
@@ -39,19 +56,19 @@ struct nk_target_ops {
                        struct nk_target_progress *progress, struct nk_text *reason);
 
     /* Reads an object into *out_data, replacing its contents. Returns NK_NOT_FOUND if the object
-     * does not exist, NK_TOO_LARGE if it exceeds `size_max` bytes, or NK_CORRUPT if the disk cannot
-     * read it. */
+     * does not exist, NK_TOO_LARGE if it exceeds `size_max` bytes, NK_CORRUPT if the disk cannot
+     * read it, or NK_AWAITING_RESTORE if it must first be retrieved from an archive. */
     enum nk_err (*get)(void *ctx, const char *name, size_t size_max, struct nk_buf *out_data,
                        struct nk_target_progress *progress, struct nk_text *reason);
 
-    /* Durably removes an object. Returns NK_OK if the object does not exist. */
+    /* Durably removes an object. Returns NK_OK if the object does not exist, and NK_CONFLICT if
+     * the target protects it from deletion. */
     enum nk_err (*remove)(void *ctx, const char *name, struct nk_text *reason);
 
     /* Calls `visit` once for each direct child of `directory`, in unspecified order. The empty
      * string names the root. Unlike a get, a listing may not reflect recent puts and removes.
      * `visit` must not call the target. */
-    enum nk_err (*list)(void *ctx, const char *directory,
-                        void (*visit)(void *visitor, const char *name), void *visitor,
+    enum nk_err (*list)(void *ctx, const char *directory, nk_target_visit *visit, void *visitor,
                         struct nk_text *reason);
 
     /* Interrupts all calls that are waiting for the server, and makes later calls fail promptly. It

@@ -46,8 +46,8 @@ static enum nk_err open_target(const struct nk_config *config, struct nk_env *en
     }
     enum nk_err err = env_posix_fs_open("/", &root, reason);
     if (err == NK_OK) {
-        target_system =
-            (struct admin_target_system){env_posix_fs(root), env_posix_read_file, env->random_seed};
+        target_system = (struct admin_target_system){env_posix_fs(root), env_posix_read_file,
+                                                     env->random_seed, env->clock};
         err = admin_target_open(config, &target_system, &target, reason);
     }
     if (err == NK_OK) {

@@ -1,10 +1,12 @@
 /* Parses the input as a backup manifest with a valid hash and as a cron expression. A manifest that
  * decodes must round-trip through the encoder, and each object name must identify the operation
- * that the object belongs to. A valid cron expression must have a next occurrence in the future. */
+ * that the object belongs to. A valid cron expression must have a next occurrence in the future.
+ * The input is also parsed as an S3 credentials file, whose values must be safe in a header. */
 
 #include "common/base/assert.h"
 #include "services/admin/backup/archive/archive.h"
 #include "services/admin/backup/cron.h"
+#include "services/admin/backup/target/credentials_file.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
@@ -37,6 +39,19 @@ static void try_manifest(struct nk_bytes message)
     nk_buf_deinit(&bytes);
 }
 
+static void try_credentials(struct nk_bytes bytes)
+{
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct credentials credentials = {0};
+    if (credentials_file_parse(bytes, &credentials, &reason) == NK_OK) {
+        NK_ASSERT(strpbrk(credentials.access_key, "\r\n ,/=") == NULL);
+        NK_ASSERT(strpbrk(credentials.session_token, "\r\n ") == NULL);
+    }
+    credentials_deinit(&credentials);
+}
+
 static void try_cron(struct nk_bytes bytes)
 {
     const uint64_t now_ms = UINT64_C(1798252200000);
@@ -56,6 +71,7 @@ static void try_cron(struct nk_bytes bytes)
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     try_manifest(nk_bytes_of(data, size));
+    try_credentials(nk_bytes_of(data, size));
     try_cron(nk_bytes_of(data, size));
     return 0;
 }

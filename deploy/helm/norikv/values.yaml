@@ -128,9 +128,19 @@ backup:
     # If empty, the AWS endpoint of the region is used.
     endpoint: ""
     region: us-east-1
-    # A Secret whose key "credentials" has the access key ID and the secret key on separate lines.
-    # Temporary credentials have the session token on a third line.
+    # A Secret whose key "ca.crt" has the certificate authorities of a private S3 server.
+    existingCaSecret: ""
+    # Set one of existingSecret, roleArn and containerCredentialsUrl.
+    #
+    # A Secret whose key "credentials" is an AWS credentials file, or has the access key ID, the secret
+    # key and an optional session token on separate lines.
     existingSecret: ""
+    # The IAM role that the admin pod's service account assumes, and the Security Token Service that
+    # grants it, such as https://sts.us-east-1.amazonaws.com.
+    roleArn: ""
+    stsEndpoint: ""
+    # The URL of the EKS Pod Identity Agent.
+    containerCredentialsUrl: ""
   # A Secret whose key "keys" has the keys that encrypt the backups, one per line. Store a copy
   # outside Kubernetes, because the backups cannot be restored without it. If empty, backups are not
   # encrypted.

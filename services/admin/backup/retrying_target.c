@@ -41,7 +41,8 @@ struct attempt {
     enum method method;
     size_t size_max;
 
-    /* The object for a put or a get. For a list, the names, each followed by a NUL. */
+    /* The object for a put or a get. For a list, each struct nk_target_entry, followed by its
+     * name and a NUL. */
     struct nk_buf data;
 
     /* The bytes of the object or of the names that have been transferred so far. */
@@ -67,6 +68,9 @@ struct call {
     const char *name;
     struct nk_bytes data;
     size_t size_max;
+
+    /* Receives the expiration time of the object. May be NULL. */
+    struct nk_target_progress *result;
 
     /* The maximum number of bytes that any attempt has transferred. Only exceeding this number
      * counts as progress, so that a call still times out if its attempts keep failing at the same
@@ -129,10 +133,11 @@ static void copy_reason(char out[REASON_SIZE], const char *reason)
 
 /* ---- Attempts ---- */
 
-static void collect_name(void *visitor, const char *name)
+static void collect_entry(void *visitor, const struct nk_target_entry *entry)
 {
     struct attempt *attempt = visitor;
-    nk_buf_append(&attempt->data, nk_bytes_of(name, strlen(name) + 1));
+    nk_buf_append(&attempt->data, nk_bytes_of(entry, sizeof *entry));
+    nk_buf_append(&attempt->data, nk_bytes_of(entry->name, strlen(entry->name) + 1));
     nk_target_progress_set(&attempt->progress, attempt->data.size);
 }
 
@@ -156,7 +161,7 @@ static void run_attempt(struct nk_detached_call *detached)
         attempt->err = ops->remove(ctx, attempt->name, &reason);
         break;
     case METHOD_LIST:
-        attempt->err = ops->list(ctx, attempt->name, collect_name, attempt, &reason);
+        attempt->err = ops->list(ctx, attempt->name, collect_entry, attempt, &reason);
         break;
     }
 }
@@ -353,6 +358,9 @@ static enum nk_err retry_call(struct call *call, struct nk_buf *out_data)
         if (attempt != NULL) {
             err = attempt->err;
             record_error(call, attempt->reason, false);
+            if (call->result != NULL) {
+                call->result->expires_ms = attempt->progress.expires_ms;
+            }
             if (err == NK_OK && out_data != NULL) {
                 nk_buf_deinit(out_data);
                 *out_data = attempt->data;
@@ -412,8 +420,8 @@ static enum nk_err run_call(struct call *call, struct nk_buf *out_data, struct n
 static enum nk_err wrapped_put(void *ctx, const char *name, struct nk_bytes data,
                                struct nk_target_progress *progress, struct nk_text *reason)
 {
-    NK_ASSERT(progress == NULL);
-    struct call call = {.caller = ctx, .method = METHOD_PUT, .name = name, .data = data};
+    struct call call = {
+        .caller = ctx, .method = METHOD_PUT, .name = name, .data = data, .result = progress};
     return run_call(&call, NULL, reason);
 }
 
@@ -421,8 +429,11 @@ static enum nk_err wrapped_get(void *ctx, const char *name, size_t size_max,
                                struct nk_buf *out_data, struct nk_target_progress *progress,
                                struct nk_text *reason)
 {
-    NK_ASSERT(progress == NULL);
-    struct call call = {.caller = ctx, .method = METHOD_GET, .name = name, .size_max = size_max};
+    struct call call = {.caller = ctx,
+                        .method = METHOD_GET,
+                        .name = name,
+                        .size_max = size_max,
+                        .result = progress};
     nk_buf_clear(out_data);
     return run_call(&call, out_data, reason);
 }
@@ -433,17 +444,18 @@ static enum nk_err wrapped_remove(void *ctx, const char *name, struct nk_text *r
     return run_call(&call, NULL, reason);
 }
 
-static enum nk_err wrapped_list(void *ctx, const char *directory,
-                                void (*visit)(void *visitor, const char *name), void *visitor,
-                                struct nk_text *reason)
+static enum nk_err wrapped_list(void *ctx, const char *directory, nk_target_visit *visit,
+                                void *visitor, struct nk_text *reason)
 {
     struct call call = {.caller = ctx, .method = METHOD_LIST, .name = directory};
     struct nk_buf names = {0};
     enum nk_err err = run_call(&call, &names, reason);
     for (size_t offset = 0; offset < names.size;) {
-        const char *name = (const char *)names.data + offset;
-        visit(visitor, name);
-        offset += strlen(name) + 1;
+        struct nk_target_entry entry;
+        memcpy(&entry, names.data + offset, sizeof entry);
+        entry.name = (const char *)names.data + offset + sizeof entry;
+        visit(visitor, &entry);
+        offset += sizeof entry + strlen(entry.name) + 1;
     }
     nk_buf_deinit(&names);
     return err;

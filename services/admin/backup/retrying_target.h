@@ -9,7 +9,7 @@
  *
  * A retrying target never returns NK_DENIED. It returns NK_IO for both a permanent error and an
  * expired timeout, and `reason` explains which. The wrapper monitors the progress itself, so
- * callers must pass NULL as `progress`.
+ * it sets only the `expires_ms` field of a caller's `progress`.
  *
  * The retrying targets may be used on any worker thread. The functions in this file must be called
  * on the event loop thread. */

@@ -429,7 +429,7 @@ static void delete_backup(struct backup_scenario *scenario)
 
 /* ---- The first cluster ---- */
 
-static void count_name(void *visitor, const char *)
+static void count_name(void *visitor, const struct nk_target_entry *)
 {
     ++*(size_t *)visitor;
 }

@@ -24,6 +24,10 @@ VARIANTS = {
     "backup volume": ("--set", "backup.volume.enabled=true,backup.schedule=@daily"),
     "s3": ("--set", "backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=own-s3",
            "--set", "backup.s3.endpoint=https://s3.example.com,backup.existingKeySecret=own-key"),
+    "s3-role": ("--set", "backup.s3.url=s3://bucket,backup.s3.roleArn=arn:aws:iam::1:role/backup",
+                "--set", "backup.s3.stsEndpoint=https://sts.example.com"),
+    "s3-agent": ("--set", "backup.s3.url=s3://bucket,backup.s3.existingCaSecret=own-ca",
+                 "--set", "backup.s3.containerCredentialsUrl=http://agent.example.com/v1"),
 }
 
 
@@ -64,7 +68,13 @@ def mounted_secrets(pod_spec):
     """Returns the name of the Secret that provides each mounted file."""
     volume, = (each for each in pod_spec["volumes"] if each["name"] == "secrets")
     return {item["path"]: source["secret"]["name"] for source in volume["projected"]["sources"]
-            for item in source["secret"]["items"]}
+            if "secret" in source for item in source["secret"]["items"]}
+
+
+def mounted_tokens(pod):
+    volume, = [volume for volume in pod["volumes"] if volume["name"] == "secrets"]
+    return {source["serviceAccountToken"]["path"] for source in volume["projected"]["sources"]
+            if "serviceAccountToken" in source}
 
 
 def value_of(variable, flags):
@@ -174,7 +184,8 @@ class Chart(unittest.TestCase):
                     self.assertLessEqual({each for each in variables if each.startswith("NORIKV_")},
                                          set(re.findall(r"NORIKV_\w+", config)))
                     files = re.findall(r"/etc/norikv/secrets/([\w.-]+)", json.dumps(container))
-                    self.assertEqual(set(files), set(mounted_secrets(pod["spec"])))
+                    self.assertEqual(set(files), {*mounted_secrets(pod["spec"]),
+                                                  *mounted_tokens(pod["spec"])})
 
     def test_the_settings_of_a_role_take_precedence_and_affect_only_its_pods(self):
         values = harness.make_directory("values") / "values.yaml"

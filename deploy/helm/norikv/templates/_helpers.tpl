@@ -137,10 +137,24 @@ component is a role or "client".
             {{- end }}
       {{- end }}
       {{- if and (eq $component "admin") $.Values.backup.s3.url }}
+      {{- with $.Values.backup.s3 }}
+      {{- if .existingSecret }}
       - secret:
-          name: {{ required "backup.s3.url requires backup.s3.existingSecret" $.Values.backup.s3.existingSecret }}
+          name: {{ .existingSecret }}
           items:
             - {key: credentials, path: s3.credentials}
+      {{- else }}
+      - serviceAccountToken:
+          audience: {{ empty .roleArn | ternary "pods.eks.amazonaws.com" "sts.amazonaws.com" }}
+          path: s3.token
+      {{- end }}
+      {{- with .existingCaSecret }}
+      - secret:
+          name: {{ . }}
+          items:
+            - {key: ca.crt, path: s3-ca.crt}
+      {{- end }}
+      {{- end }}
       {{- end }}
       {{- if and (eq $component "admin") $.Values.backup.existingKeySecret }}
       - secret:

@@ -19,6 +19,9 @@ metadata:
   annotations: {{ toJson $values.podAnnotations }}
 spec:
   {{- include "norikv.podDefaults" $ | nindent 2 }}
+  {{- if and (eq $role "admin") $.Values.backup.s3.url (not $.Values.backup.s3.existingSecret) }}
+  serviceAccountName: {{ include "norikv.name" $ }}-admin
+  {{- end }}
   {{- include "norikv.nodeConstraints" $values | nindent 2 }}
   terminationGracePeriodSeconds: {{ add $shutdownSeconds ($values.stopTimeoutSeconds | default 0) }}
   {{- if $values.requireSeparateMachines }}
@@ -166,7 +169,19 @@ would otherwise restart the pods. */}}
 {{- else if .s3.url }}
 - {name: NORIKV_BACKUP_TARGET, value: {{ quote .s3.url }}}
 - {name: NORIKV_BACKUP_S3_REGION, value: {{ quote .s3.region }}}
+{{- if .s3.existingSecret }}
 - {name: NORIKV_BACKUP_S3_CREDENTIALS_FILE, value: /etc/norikv/secrets/s3.credentials}
+{{- else if .s3.roleArn }}
+- {name: NORIKV_BACKUP_S3_WEB_IDENTITY_TOKEN_FILE, value: /etc/norikv/secrets/s3.token}
+- {name: NORIKV_BACKUP_S3_ROLE_ARN, value: {{ quote .s3.roleArn }}}
+- {name: NORIKV_BACKUP_S3_STS_ENDPOINT, value: {{ required "backup.s3.roleArn requires backup.s3.stsEndpoint" .s3.stsEndpoint | quote }}}
+{{- else }}
+- {name: NORIKV_BACKUP_S3_CONTAINER_CREDENTIALS_URL, value: {{ quote .s3.containerCredentialsUrl }}}
+- {name: NORIKV_BACKUP_S3_CONTAINER_TOKEN_FILE, value: /etc/norikv/secrets/s3.token}
+{{- end }}
+{{- if .s3.existingCaSecret }}
+- {name: NORIKV_BACKUP_S3_CA_FILE, value: /etc/norikv/secrets/s3-ca.crt}
+{{- end }}
 {{- with .s3.endpoint }}
 - {name: NORIKV_BACKUP_S3_ENDPOINT, value: {{ quote . }}}
 {{- end }}

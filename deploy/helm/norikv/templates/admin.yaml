@@ -12,3 +12,13 @@ spec:
       {{- include "norikv.componentSelector" (list . "admin") | nindent 6 }}
   template:
     {{- include "norikv.serverPod" (list . "admin") | nindent 4 }}
+{{- if and .Values.backup.s3.url (not .Values.backup.s3.existingSecret) }}
+---
+# The admin pod exchanges a token of this account for S3 credentials. The account has no permissions
+# in Kubernetes.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "norikv.metadata" (list . "-admin") | nindent 2 }}
+automountServiceAccountToken: false
+{{- end }}

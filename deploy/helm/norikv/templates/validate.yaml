@@ -29,6 +29,10 @@
 {{- if and .backup.volume.enabled .backup.s3.url -}}
 {{- fail "backup.volume.enabled and backup.s3.url are mutually exclusive" -}}
 {{- end -}}
+{{- $s3Sources := list .backup.s3.existingSecret .backup.s3.roleArn .backup.s3.containerCredentialsUrl -}}
+{{- if and .backup.s3.url (ne (len (compact $s3Sources)) 1) -}}
+{{- fail "backup.s3.url requires backup.s3.existingSecret, backup.s3.roleArn or backup.s3.containerCredentialsUrl, and only one of them" -}}
+{{- end -}}
 {{- if and .backup.schedule (not (or .backup.volume.enabled .backup.s3.url)) -}}
 {{- fail "backup.schedule requires backup.volume.enabled or backup.s3.url" -}}
 {{- end -}}

@@ -28,6 +28,11 @@ static void add_name(void *visitor, const char *name)
     }
 }
 
+static void add_entry_name(void *visitor, const struct nk_target_entry *entry)
+{
+    add_name(visitor, entry->name);
+}
+
 static int compare_by_operation(const void *a, const void *b)
 {
     const char *left = *(char *const *)a;
@@ -41,7 +46,7 @@ static enum nk_err list_names(const struct nk_target *target, const char *direct
                               struct names *out_names, struct nk_text *reason)
 {
     *out_names = (struct names){0};
-    enum nk_err err = target->ops->list(target->ctx, directory, add_name, out_names, reason);
+    enum nk_err err = target->ops->list(target->ctx, directory, add_entry_name, out_names, reason);
     if (out_names->count > 0) {
         qsort(out_names->list, out_names->count, sizeof *out_names->list, compare_by_operation);
     }
@@ -95,10 +100,10 @@ enum nk_err archive_list(const struct nk_target *target, struct archive **out_ar
     return err;
 }
 
-static void append_backup_id(void *ids, const char *name)
+static void append_backup_id(void *ids, const struct nk_target_entry *entry)
 {
-    if (archive_backup_id_valid(name)) {
-        nk_buf_append(ids, nk_bytes_of(name, strlen(name) + 1));
+    if (archive_backup_id_valid(entry->name)) {
+        nk_buf_append(ids, nk_bytes_of(entry->name, strlen(entry->name) + 1));
     }
 }
 
@@ -329,10 +334,10 @@ struct existence_check {
     struct nk_text *reason;
 };
 
-static void add_present_object(void *visitor, const char *name)
+static void add_present_object(void *visitor, const struct nk_target_entry *entry)
 {
     struct existence_check *check = visitor;
-    (void)nk_map_put(&check->present, nk_bytes_of_string(name), check);
+    (void)nk_map_put(&check->present, nk_bytes_of_string(entry->name), check);
 }
 
 static void check_object_exists(void *visitor, uint32_t, const struct archive_object *object)
@@ -355,7 +360,7 @@ static void check_object_exists(void *visitor, uint32_t, const struct archive_ob
     nk_buf_deinit(&data);
     if (err == NK_OK || err == NK_TOO_LARGE) {
         nk_text_init(reason, reason->data, reason->capacity);
-        add_present_object(check, name);
+        add_present_object(check, &(struct nk_target_entry){.name = name});
         return;
     }
     if (err == NK_NOT_FOUND) {

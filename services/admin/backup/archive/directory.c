@@ -219,14 +219,25 @@ static enum nk_err directory_remove(void *ctx, const char *name, struct nk_text 
                : describe_failure(directory, err, "written", reason);
 }
 
-static enum nk_err directory_list(void *ctx, const char *name,
-                                  void (*visit)(void *visitor, const char *name), void *visitor,
-                                  struct nk_text *reason)
+struct listing {
+    nk_target_visit *visit;
+    void *visitor;
+};
+
+static void visit_file(void *visitor, const char *name)
+{
+    const struct listing *listing = visitor;
+    listing->visit(listing->visitor, &(struct nk_target_entry){.name = name});
+}
+
+static enum nk_err directory_list(void *ctx, const char *name, nk_target_visit *visit,
+                                  void *visitor, struct nk_text *reason)
 {
     const struct archive_directory *directory = ctx;
     char path[PATH_SIZE];
     path_of(directory, name, path);
-    enum nk_err err = nk_fs_list(&directory->fs, path, visit, visitor);
+    enum nk_err err =
+        nk_fs_list(&directory->fs, path, visit_file, &(struct listing){visit, visitor});
     return err == NK_OK || is_missing_object(directory, err)
                ? NK_OK
                : describe_failure(directory, err, "read", reason);

@@ -1,8 +1,4 @@
-/* Requests use path-style URLs and are signed by libcurl with AWS Signature Version 4. libcurl 7.88
- * signs the path and the query exactly as given, so parameters must be escaped and sorted by name.
- * It also does not add the x-amz-content-sha256 header.
- *
- * Objects are small, so multipart uploads are not needed. */
+/* Requests use path-style URLs. Objects are small, so multipart uploads are not needed. */
 
 #include "s3.h"
 
@@ -10,352 +6,331 @@
 #include <stdatomic.h>
 #include <stdio.h>
 
-#include <curl/curl.h>
-#include <expat.h>
-
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/units.h"
-#include "services/admin/backup/archive/archive.h"
-#include "common/secret/secret.h"
 #include "common/base/backoff.h"
+#include "common/base/limits.h"
 
-/* The number of idle handles that are cached, together with their connections. */
-#define HANDLES_MAX           8
-#define CONNECT_TIMEOUT_S     10L
-#define STALL_TIMEOUT_S       30L
+#include "credentials.h"
+#include "signature.h"
+#include "xml.h"
 
 /* A listing fails after this many consecutive pages without a new name. */
-#define IDLE_PAGES_MAX        100
-#define PAGE_BYTES_MAX        ((size_t)(4 * NK_MIB))
-#define NAME_CHARACTERS       "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
+#define IDLE_PAGES_MAX      100
+#define NAME_CHARACTERS     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
+
+/* The buffer size for a key, which has at most 1,024 bytes in S3. */
+#define KEY_SIZE            ((size_t)1025)
 
 /* The caller restarts a failed listing from the first page, so a long listing might never complete
  * on a server with occasional errors. Pages after the first are therefore attempted up to this many
  * times before the listing fails. */
-#define PAGE_ATTEMPTS_MAX     5
-#define PAGE_BACKOFF_MIN_MS   100
-#define PAGE_BACKOFF_MAX_MS   800
+#define PAGE_ATTEMPTS_MAX   5
+#define PAGE_BACKOFF_MIN_MS 100
+#define PAGE_BACKOFF_MAX_MS 800
 
-/* A session token can have several kilobytes. */
-#define CREDENTIALS_BYTES_MAX ((size_t)(16 * NK_KIB))
-
-/* The lines of the credentials file. */
-struct credentials {
-    const char *access_key;
-    const char *secret;
-
-    /* Empty unless the credentials are temporary. */
-    const char *session_token;
-};
+/* S3 Intelligent-Tiering archives an object after no less than 90 days without access. A listing
+ * does not show whether it has done so. */
+#define TIERING_AGE_MIN_MS  (UINT64_C(90) * 24 * 3600 * NK_MS_PER_SEC)
 
 struct s3 {
     const struct nk_config *config;
     const struct admin_target_system *system;
-    char bucket_url[1024];
+    struct http_client client;
+    struct credentials_source *credentials;
+
+    /* The parts of the bucket's URL. `host` includes the port. */
+    const char *scheme;
+    char host[NK_ADDRESS_BYTES_MAX + 1];
+    char bucket_path[NK_ADDRESS_BYTES_MAX + KEY_SIZE];
 
     /* Either empty or terminated by a slash. */
-    char prefix[1024];
-    char signing[128];
-
-    /* The idle handles. Empty slots are NULL. */
-    _Atomic(CURL *) handles[HANDLES_MAX];
-    _Atomic bool interrupted;
+    char prefix[KEY_SIZE];
 };
-
-struct request {
-    struct s3 *s3;
-    const char *method;
-    char url[4096];
-    struct nk_bytes body;
-    struct nk_buf *response;
-    size_t response_max;
-    struct nk_target_progress *progress;
-    long status;
-};
-
-/* ---- XML parsing ---- */
-
-struct xml {
-    void (*visit)(void *visitor, const char *parent, const char *name, const char *text);
-    void *visitor;
-    char names[4][32];
-    size_t depth;
-    struct nk_buf text;
-};
-
-static void xml_start(void *ctx, const XML_Char *name, const XML_Char **)
-{
-    struct xml *xml = ctx;
-    if (++xml->depth < NK_COUNT_OF(xml->names)) {
-        (void)snprintf(xml->names[xml->depth], sizeof xml->names[0], "%s", name);
-    }
-    nk_buf_clear(&xml->text);
-}
-
-static void xml_text(void *ctx, const XML_Char *text, int size)
-{
-    nk_buf_append(&((struct xml *)ctx)->text, nk_bytes_of(text, (size_t)size));
-}
-
-static void xml_end(void *ctx, const XML_Char *name)
-{
-    struct xml *xml = ctx;
-    if (--xml->depth < NK_COUNT_OF(xml->names)) {
-        nk_buf_append_u8(&xml->text, 0);
-        xml->visit(xml->visitor, xml->names[xml->depth], name, (const char *)xml->text.data);
-    }
-    nk_buf_clear(&xml->text);
-}
-
-static bool xml_parse(const struct nk_buf *document,
-                      void (*visit)(void *visitor, const char *parent, const char *name,
-                                    const char *text),
-                      void *visitor)
-{
-    struct xml xml = {.visit = visit, .visitor = visitor};
-    XML_Parser parser = XML_ParserCreate(NULL);
-    NK_ASSERT(parser != NULL);
-    XML_SetUserData(parser, &xml);
-    XML_SetElementHandler(parser, xml_start, xml_end);
-    XML_SetCharacterDataHandler(parser, xml_text);
-    bool parsed =
-        XML_Parse(parser, (const char *)document->data, (int)document->size, 1) == XML_STATUS_OK;
-    XML_ParserFree(parser);
-    nk_buf_deinit(&xml.text);
-    return parsed;
-}
 
 /* ---- One request ---- */
 
-static size_t append_response_data(char *data, size_t size, size_t count, void *ctx)
+static bool equals(const char *text, const char *expected)
 {
-    struct request *request = ctx;
-    if (request->response->size + size * count >
-        nk_max_size(request->response_max, PAGE_BYTES_MAX)) {
-        return 0;
+    return strcmp(text, expected) == 0;
+}
+
+/* AWS hides a locked object behind a delete marker. Other servers reject the deletion with one of
+ * these codes, and so does AWS if a policy forbids deletions. */
+static bool is_protected_object(const struct http_request *request, const char *code)
+{
+    return strcmp(request->method, "DELETE") == 0 &&
+           (equals(code, "AccessDenied") || equals(code, "InvalidRequest") ||
+            equals(code, "MethodNotAllowed") || strstr(code, "Lock") != NULL ||
+            strstr(code, "Retention") != NULL);
+}
+
+static enum nk_err classify_response(struct s3 *s3, const struct http_request *request,
+                                     const char *name, struct nk_text *reason)
+{
+    if (request->status / 100 == 2) {
+        return request->too_large ? NK_TOO_LARGE : NK_OK;
     }
-    nk_buf_append(request->response, nk_bytes_of(data, size * count));
-    return size * count;
-}
-
-static int report_progress(void *ctx, curl_off_t download_size, curl_off_t downloaded,
-                           curl_off_t upload_size, curl_off_t uploaded)
-{
-    (void)download_size, (void)upload_size;
-    struct request *request = ctx;
-    nk_target_progress_set(request->progress, (size_t)(downloaded + uploaded));
-    return atomic_load(&request->s3->interrupted);
-}
-
-static CURL *acquire_handle(struct s3 *s3)
-{
-    CURL *curl = NULL;
-    for (size_t i = 0; i < HANDLES_MAX && curl == NULL; i++) {
-        curl = atomic_exchange(&s3->handles[i], NULL);
-    }
-    curl = curl != NULL ? curl : curl_easy_init();
-    NK_ASSERT(curl != NULL);
-    return curl;
-}
-
-static void release_handle(struct s3 *s3, CURL *curl)
-{
-    curl_easy_reset(curl);
-    for (size_t i = 0; i < HANDLES_MAX && curl != NULL; i++) {
-        curl = atomic_exchange(&s3->handles[i], curl);
-    }
-    curl_easy_cleanup(curl);
-}
-
-static struct curl_slist *headers_of(struct nk_bytes body, const char *session_token)
-{
-    uint8_t sha256[ARCHIVE_HASH_BYTES];
-    archive_hash(body, sha256);
-    char memory[128];
-    char hex[2 * ARCHIVE_HASH_BYTES + 1];
-    nk_hex_encode(nk_bytes_of(sha256, sizeof sha256), hex);
-    (void)snprintf(memory, sizeof memory, "x-amz-content-sha256: %s", hex);
-    struct curl_slist *headers = curl_slist_append(curl_slist_append(NULL, memory),
-                                                   "Content-Type: application/octet-stream");
-    if (session_token[0] != '\0') {
-        struct nk_buf header = {0};
-        nk_buf_append_string(&header, "x-amz-security-token: ");
-        nk_buf_append_string(&header, session_token);
-        nk_buf_append_u8(&header, 0);
-        headers = curl_slist_append(headers, (const char *)header.data);
-        nk_buf_deinit(&header);
-    }
-    return headers;
-}
-
-static CURLcode perform_request(struct request *request, const struct credentials *credentials)
-{
-    struct s3 *s3 = request->s3;
-    CURL *curl = acquire_handle(s3);
-    struct curl_slist *headers = headers_of(request->body, credentials->session_token);
-    nk_buf_clear(request->response);
-    (void)curl_easy_setopt(curl, CURLOPT_URL, request->url);
-    (void)curl_easy_setopt(curl, CURLOPT_CUSTOMREQUEST, request->method);
-    (void)curl_easy_setopt(curl, CURLOPT_HTTPHEADER, headers);
-    (void)curl_easy_setopt(curl, CURLOPT_AWS_SIGV4, s3->signing);
-    (void)curl_easy_setopt(curl, CURLOPT_USERNAME, credentials->access_key);
-    (void)curl_easy_setopt(curl, CURLOPT_PASSWORD, credentials->secret);
-    (void)curl_easy_setopt(curl, CURLOPT_WRITEFUNCTION, append_response_data);
-    (void)curl_easy_setopt(curl, CURLOPT_WRITEDATA, request);
-    (void)curl_easy_setopt(curl, CURLOPT_XFERINFOFUNCTION, report_progress);
-    (void)curl_easy_setopt(curl, CURLOPT_XFERINFODATA, request);
-    (void)curl_easy_setopt(curl, CURLOPT_NOPROGRESS, 0L);
-    (void)curl_easy_setopt(curl, CURLOPT_NOSIGNAL, 1L);
-    (void)curl_easy_setopt(curl, CURLOPT_CONNECTTIMEOUT, CONNECT_TIMEOUT_S);
-    (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_LIMIT, 1L);
-    (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_TIME, STALL_TIMEOUT_S);
-    if (strcmp(request->method, "PUT") == 0) {
-        (void)curl_easy_setopt(curl, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t)request->body.size);
-        (void)curl_easy_setopt(curl, CURLOPT_POSTFIELDS,
-                               request->body.size > 0 ? (const char *)request->body.data : "");
-    }
-    CURLcode code = curl_easy_perform(curl);
-    (void)curl_easy_getinfo(curl, CURLINFO_RESPONSE_CODE, &request->status);
-    release_handle(s3, curl);
-    curl_slist_free_all(headers);
-    return code;
-}
-
-/* Terminates the line at *cursor and returns it. Advances *cursor to the next line. */
-static const char *take_line(char **cursor)
-{
-    char *line = *cursor;
-    char *end = line + strcspn(line, "\r\n");
-    *cursor = end + strspn(end, "\r\n");
-    *end = '\0';
-    return line;
-}
-
-/* Reads the credentials file into `file`, and splits it in place. */
-static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file,
-                                    struct credentials *out_credentials, struct nk_text *reason)
-{
-    const char *path = s3->config->backup.s3.credentials_file;
-    if (s3->system->read_file(path, CREDENTIALS_BYTES_MAX, file, reason) != NK_OK) {
-        return NK_DENIED;
-    }
-    nk_buf_append_u8(file, 0);
-    char *cursor = (char *)file->data;
-    struct credentials credentials;
-    credentials.access_key = take_line(&cursor);
-    credentials.secret = take_line(&cursor);
-    credentials.session_token = take_line(&cursor);
-    if (credentials.access_key[0] == '\0' || credentials.secret[0] == '\0') {
-        nk_text_printf(reason,
-                       "%s must have two lines: the access key and the secret key; temporary "
-                       "credentials have the session token on a third line",
-                       path);
-        return NK_DENIED;
-    }
-    *out_credentials = credentials;
-    return NK_OK;
-}
-
-static void collect_error_code(void *visitor, const char *parent, const char *name,
-                               const char *text)
-{
-    if (strcmp(parent, "Error") == 0 && strcmp(name, "Code") == 0) {
-        nk_text_add_escaped(visitor, nk_bytes_of_string(text));
-    }
-}
-
-/* Returns whether a transfer failed because of the configuration. All other failures, including
- * DNS errors, refused or reset connections and timeouts, may be transient. */
-static bool is_permanent_transfer_error(CURLcode code)
-{
-    return code == CURLE_UNSUPPORTED_PROTOCOL || code == CURLE_URL_MALFORMAT ||
-           code == CURLE_PEER_FAILED_VERIFICATION || code == CURLE_SSL_CACERT_BADFILE;
-}
-
-/* S3 reports an upload that stalled or was corrupted in transit with status 400, and a concurrent
- * operation with status 409. */
-static bool is_transient_response(long status, const char *error_code)
-{
-    static const char *const transient_codes[] = {
-        "BadDigest",      "IncompleteBody", "OperationAborted",
-        "RequestTimeout", "SlowDown",       "XAmzContentSHA256Mismatch",
-    };
-    for (size_t i = 0; i < NK_COUNT_OF(transient_codes); i++) {
-        if (strcmp(error_code, transient_codes[i]) == 0) {
-            return true;
-        }
-    }
-    return status == 408 || status == 429 || (status >= 500 && status != 501);
-}
-
-static enum nk_err classify_response(const struct request *request, CURLcode code,
-                                     struct nk_text *reason)
-{
-    bool succeeded = request->status / 100 == 2;
-    if (succeeded && (code == CURLE_OK || code == CURLE_WRITE_ERROR)) {
-        return code == CURLE_OK && request->response->size <= request->response_max ? NK_OK
-                                                                                    : NK_TOO_LARGE;
-    }
-    char memory[64];
-    struct nk_text error;
-    nk_text_init(&error, memory, sizeof memory);
-    (void)xml_parse(request->response, collect_error_code, &error);
-    if (code == CURLE_OK && strcmp(memory, "NoSuchKey") == 0) {
+    char code[XML_ERROR_CODE_SIZE];
+    xml_error_code(request->response, code);
+    if (equals(code, "NoSuchKey")) {
         return NK_NOT_FOUND;
     }
-    nk_text_printf(reason, "the target %s", request->s3->config->backup.target);
 
-    /* A server may reject an upload and close the connection before it has read the body. */
-    bool denied = request->status == 401 || request->status == 403;
-    if (code != CURLE_OK && !denied) {
-        nk_text_printf(reason, " cannot be reached: %s", curl_easy_strerror(code));
-        return is_permanent_transfer_error(code) ? NK_DENIED : NK_IO;
+    /* An empty object has no first byte. See send_request. */
+    if (request->status == 416 && request->response_max == 0) {
+        nk_buf_clear(request->response);
+        return NK_OK;
     }
-    nk_text_printf(reason, " returned %ld%s%s", request->status, error.size > 0 ? " " : "", memory);
-    if (request->status == 507) {
+    nk_text_printf(reason, "the target %s returned %ld%s%s", s3->config->backup.target,
+                   request->status, code[0] != '\0' ? " " : "", code);
+    const char *setting = credentials_source_setting(s3->credentials);
+    if (request->status == 507 || equals(code, "QuotaExceeded")) {
         return NK_NO_SPACE;
     }
-    if (strcmp(memory, "ExpiredToken") == 0 || strcmp(memory, "TokenRefreshRequired") == 0) {
-        /* The next attempt reads the file again, which may have been renewed by then. */
-        nk_text_add(reason, "; renew the credentials in backup.s3.credentials_file");
+    if (equals(code, "InvalidObjectState")) {
+        nk_text_printf(reason, "; %s is in an archive storage class, and must be retrieved first",
+                       name);
+        return NK_AWAITING_RESTORE;
+    }
+    if (equals(code, "ExpiredToken") || equals(code, "TokenRefreshRequired")) {
+        credentials_source_expire(s3->credentials);
+        nk_text_printf(reason, "; renew the credentials in %s", setting);
         return NK_IO;
     }
-    if (is_transient_response(request->status, memory)) {
+    if (http_is_transient(request->status, code)) {
         return NK_IO;
     }
-    nk_text_add(
-        reason,
-        denied ? "; check backup.s3.credentials_file, the bucket's permissions and the node's clock"
-               : "; check the bucket, backup.s3.endpoint and backup.s3.region");
+    if (is_protected_object(request, code)) {
+        nk_text_printf(reason, " for the deletion of %s", name);
+        return NK_CONFLICT;
+    }
+    if (request->status == 401 || request->status == 403) {
+        nk_text_printf(reason, "; check %s, the bucket's permissions and the node's clock",
+                       setting);
+    } else {
+        nk_text_add(reason, "; check the bucket, backup.s3.endpoint and backup.s3.region");
+    }
     return NK_DENIED;
 }
 
-static enum nk_err send_request(struct request *request, struct nk_text *reason)
+/* Sends a request for the object `name`, or for the bucket if `name` is empty. `query` must be in
+ * canonical form. */
+static enum nk_err send_request(struct s3 *s3, struct http_request *request, const char *name,
+                                const char *query, struct nk_text *reason)
 {
-    struct nk_buf file = {0};
-    struct credentials credentials;
-    enum nk_err err = read_credentials(request->s3, &file, &credentials, reason);
-    if (err == NK_OK) {
-        err = classify_response(request, perform_request(request, &credentials), reason);
+    struct credentials credentials = {0};
+    enum nk_err err = credentials_source_get(s3->credentials, &credentials, reason);
+    if (err != NK_OK) {
+        return err;
     }
-    nk_buf_deinit(&file);
+    struct nk_buf path = {0};
+    nk_buf_append_string(&path, s3->bucket_path);
+    if (name[0] != '\0') {
+        nk_buf_printf(&path, "/%s%s", s3->prefix, name);
+    }
+    nk_buf_append_u8(&path, 0);
+    struct nk_buf url = {0};
+    nk_buf_printf(&url, "%s%s%s%s%s", s3->scheme, s3->host, (const char *)path.data,
+                  query[0] != '\0' ? "?" : "", query);
+    nk_buf_append_u8(&url, 0);
+    request->url = (const char *)url.data;
+    struct signature_input input = {.credentials = &credentials,
+                                    .region = s3->config->backup.s3.region,
+                                    .wall_ms = nk_wall_ms(&s3->system->clock),
+                                    .host = s3->host,
+                                    .path = (const char *)path.data,
+                                    .query = query};
+    signature_add_headers(&input, request);
+
+    /* A lookup needs only the first byte. */
+    if (request->response_max == 0) {
+        http_add_header(request, "Range", "bytes=0-0");
+    }
+    char memory[256];
+    struct nk_text cause;
+    nk_text_init(&cause, memory, sizeof memory);
+    err = http_send(&s3->client, request, &cause);
+    if (err == NK_OK) {
+        err = classify_response(s3, request, name, reason);
+    } else {
+        nk_text_printf(reason, "the target %s cannot be reached: %s", s3->config->backup.target,
+                       memory);
+    }
+    request->url = NULL;
+    nk_buf_deinit(&url);
+    nk_buf_deinit(&path);
+    credentials_deinit(&credentials);
     return err;
 }
 
-static enum nk_err request_object(struct s3 *s3, const char *method, const char *name,
-                                  struct nk_bytes body, size_t response_max,
-                                  struct nk_buf *response, struct nk_target_progress *progress,
-                                  struct nk_text *reason)
+/* ---- Listings ---- */
+
+struct listing {
+    /* The listing covers the keys that start with `prefix`, which is removed from the names. */
+    char prefix[2 * KEY_SIZE];
+    nk_target_visit *visit;
+    void *visitor;
+
+    /* The state of the current page. `next_token` is NULL if the page has no continuation token. */
+    uint64_t date_ms;
+    bool is_listing;
+    bool truncated;
+    char *next_token;
+
+    /* The members of the current entry. `key` is empty if the entry has no usable key. */
+    char key[KEY_SIZE];
+    char storage_class[32];
+    uint64_t size;
+    uint64_t modified_ms;
+
+    /* The greatest key so far, and the number of pages since it last changed. S3 lists keys in
+     * ascending order. */
+    char greatest[KEY_SIZE];
+    size_t idle_pages;
+};
+
+/* Keys are requested in URL encoding, because XML cannot express all characters of a key. */
+static void store_key(struct listing *listing, const char *text)
 {
-    struct request request = {.s3 = s3,
-                              .method = method,
-                              .body = body,
-                              .response = response,
-                              .response_max = response_max,
-                              .progress = progress};
-    (void)snprintf(request.url, sizeof request.url, "%s/%s%s", s3->bucket_url, s3->prefix, name);
-    return send_request(&request, reason);
+    int size;
+    char *key = curl_easy_unescape(NULL, text, 0, &size);
+    NK_ASSERT(key != NULL);
+    bool fits = (size_t)size < KEY_SIZE && strlen(key) == (size_t)size;
+    (void)snprintf(listing->key, sizeof listing->key, "%s", fits ? key : "");
+    curl_free(key);
+}
+
+static bool may_be_archived(const struct listing *listing)
+{
+    return equals(listing->storage_class, "GLACIER") ||
+           equals(listing->storage_class, "DEEP_ARCHIVE") ||
+           (equals(listing->storage_class, "INTELLIGENT_TIERING") &&
+            listing->date_ms >= listing->modified_ms + TIERING_AGE_MIN_MS);
+}
+
+static void finish_entry(struct listing *listing)
+{
+    char *key = listing->key;
+    if (strcmp(key, listing->greatest) > 0) {
+        memcpy(listing->greatest, key, KEY_SIZE);
+        listing->idle_pages = 0;
+    }
+    size_t offset = strlen(listing->prefix);
+    if (key[0] != '\0' && strncmp(key, listing->prefix, offset) == 0 &&
+        strspn(key, NAME_CHARACTERS) == strlen(key)) {
+        key[offset + strcspn(key + offset, "/")] = '\0';
+        struct nk_target_entry entry = {key + offset, listing->size, may_be_archived(listing)};
+        listing->visit(listing->visitor, &entry);
+    }
+    key[0] = '\0';
+    listing->storage_class[0] = '\0';
+    listing->size = 0;
+    listing->modified_ms = 0;
+}
+
+static void collect_listing_element(void *visitor, const char *parent, const char *name,
+                                    const char *text)
+{
+    struct listing *listing = visitor;
+    bool in_object = equals(parent, "Contents");
+    if ((in_object && equals(name, "Key")) ||
+        (equals(parent, "CommonPrefixes") && equals(name, "Prefix"))) {
+        store_key(listing, text);
+    } else if (in_object && equals(name, "Size")) {
+        (void)nk_text_parse_u64(nk_bytes_of_string(text), &listing->size);
+    } else if (in_object && equals(name, "LastModified")) {
+        listing->modified_ms = xml_parse_time_ms(text);
+    } else if (in_object && equals(name, "StorageClass")) {
+        (void)snprintf(listing->storage_class, sizeof listing->storage_class, "%s", text);
+    } else if (equals(name, "Contents") || equals(name, "CommonPrefixes")) {
+        finish_entry(listing);
+    } else if (equals(name, "NextContinuationToken") && text[0] != '\0') {
+        nk_free(listing->next_token);
+        listing->next_token = nk_strdup(text);
+    }
+    listing->truncated |= equals(name, "IsTruncated") && equals(text, "true");
+    listing->is_listing |= equals(name, "ListBucketResult");
+}
+
+static enum nk_err list_page(struct s3 *s3, struct listing *listing, struct nk_text *reason)
+{
+    struct nk_buf query = {0};
+    int attempts = listing->next_token != NULL ? PAGE_ATTEMPTS_MAX : 1;
+    if (listing->next_token != NULL) {
+        nk_buf_append_string(&query, "continuation-token=");
+        http_append_escaped(&query, listing->next_token);
+        nk_buf_append_u8(&query, '&');
+    }
+    nk_buf_append_string(&query, "delimiter=%2F&encoding-type=url&list-type=2&prefix=");
+    http_append_escaped(&query, listing->prefix);
+    nk_buf_append_u8(&query, 0);
+    nk_free(listing->next_token);
+    listing->next_token = NULL;
+    listing->is_listing = false;
+    listing->truncated = false;
+    struct nk_buf response = {0};
+    struct http_request request = {
+        .method = "GET", .response = &response, .response_max = HTTP_DOCUMENT_BYTES_MAX};
+    enum nk_err err = send_request(s3, &request, "", (const char *)query.data, reason);
+    for (int i = 1; i < attempts && err == NK_IO && !atomic_load(&s3->client.interrupted); i++) {
+        (void)poll(NULL, 0,
+                   (int)nk_backoff(PAGE_BACKOFF_MIN_MS, PAGE_BACKOFF_MAX_MS, (uint64_t)i - 1));
+        nk_text_init(reason, reason->data, reason->capacity);
+        err = send_request(s3, &request, "", (const char *)query.data, reason);
+    }
+    listing->date_ms = request.date_ms;
+
+    /* Reject any malformed response, because a sweep would delete live objects if a partial listing
+     * were mistaken for a complete one. */
+    if (err == NK_NOT_FOUND) {
+        nk_text_printf(reason, "the target %s returned NoSuchKey for a listing",
+                       s3->config->backup.target);
+        err = NK_IO;
+    } else if (err == NK_TOO_LARGE ||
+               (err == NK_OK &&
+                (!xml_parse(&response, collect_listing_element, listing) || !listing->is_listing ||
+                 (listing->truncated && listing->next_token == NULL) ||
+                 ++listing->idle_pages > IDLE_PAGES_MAX))) {
+        nk_text_add(reason, "the target returned an invalid ListObjectsV2 response");
+        err = NK_DENIED;
+    }
+    nk_buf_deinit(&response);
+    nk_buf_deinit(&query);
+    return err;
+}
+
+/* Lists the names that start with `start` and `separator`. */
+static enum nk_err list_keys(struct s3 *s3, const char *start, const char *separator,
+                             nk_target_visit *visit, void *visitor, struct nk_text *reason)
+{
+    struct listing listing = {.visit = visit, .visitor = visitor};
+    (void)snprintf(listing.prefix, sizeof listing.prefix, "%s%s%s", s3->prefix, start, separator);
+    enum nk_err err;
+    do {
+        err = list_page(s3, &listing, reason);
+    } while (err == NK_OK && listing.truncated);
+    nk_free(listing.next_token);
+    return err;
+}
+
+static void match_whole_name(void *listed, const struct nk_target_entry *entry)
+{
+    *(bool *)listed |= entry->name[0] == '\0';
+}
+
+/* Returns NK_NOT_FOUND only if a listing agrees that the object does not exist, because some
+ * servers return NoSuchKey for every object during an outage. */
+static enum nk_err confirm_absence(struct s3 *s3, const char *name, struct nk_text *reason)
+{
+    bool listed = false;
+    enum nk_err err = list_keys(s3, name, "", match_whole_name, &listed, reason);
+    if (err == NK_OK && listed) {
+        nk_text_printf(reason, "the target %s lists %s, but returned NoSuchKey for it",
+                       s3->config->backup.target, name);
+        return NK_IO;
+    }
+    return err == NK_OK ? NK_NOT_FOUND : err;
 }
 
 /* ---- The target ---- */
@@ -363,124 +338,52 @@ static enum nk_err request_object(struct s3 *s3, const char *method, const char 
 static enum nk_err s3_put(void *ctx, const char *name, struct nk_bytes data,
                           struct nk_target_progress *progress, struct nk_text *reason)
 {
+    struct s3 *s3 = ctx;
     struct nk_buf response = {0};
-    enum nk_err err =
-        request_object(ctx, "PUT", name, data, PAGE_BYTES_MAX, &response, progress, reason);
+    struct http_request request = {.method = "PUT",
+                                   .body = data,
+                                   .response = &response,
+                                   .response_max = HTTP_DOCUMENT_BYTES_MAX,
+                                   .progress = progress};
+    enum nk_err err = send_request(s3, &request, name, "", reason);
     nk_buf_deinit(&response);
+    if (err == NK_NOT_FOUND) {
+        nk_text_printf(reason, "the target %s returned NoSuchKey for an upload",
+                       s3->config->backup.target);
+        return NK_IO;
+    }
     return err;
 }
 
 static enum nk_err s3_get(void *ctx, const char *name, size_t size_max, struct nk_buf *out_data,
                           struct nk_target_progress *progress, struct nk_text *reason)
 {
-    return request_object(ctx, "GET", name, (struct nk_bytes){0}, size_max, out_data, progress,
-                          reason);
+    struct http_request request = {
+        .method = "GET", .response = out_data, .response_max = size_max, .progress = progress};
+    enum nk_err err = send_request(ctx, &request, name, "", reason);
+    return err == NK_NOT_FOUND ? confirm_absence(ctx, name, reason) : err;
 }
 
 static enum nk_err s3_remove(void *ctx, const char *name, struct nk_text *reason)
 {
     struct nk_buf response = {0};
-    enum nk_err err = request_object(ctx, "DELETE", name, (struct nk_bytes){0}, PAGE_BYTES_MAX,
-                                     &response, NULL, reason);
+    struct http_request request = {
+        .method = "DELETE", .response = &response, .response_max = HTTP_DOCUMENT_BYTES_MAX};
+    enum nk_err err = send_request(ctx, &request, name, "", reason);
     nk_buf_deinit(&response);
+    err = err == NK_NOT_FOUND ? confirm_absence(ctx, name, reason) : err;
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-struct page {
-    const char *prefix;
-    void (*visit)(void *visitor, const char *name);
-    void *visitor;
-    bool is_listing;
-    bool truncated;
-
-    /* The continuation token for the next page. */
-    char token[1024];
-
-    /* The greatest name so far. S3 lists names in ascending order. */
-    char greatest[256];
-
-    /* The number of pages since `greatest` last changed. */
-    size_t idle_pages;
-};
-
-static void collect_listing_entry(void *visitor, const char *parent, const char *name,
-                                  const char *text)
-{
-    struct page *page = visitor;
-    bool is_entry = (strcmp(parent, "Contents") == 0 && strcmp(name, "Key") == 0) ||
-                    (strcmp(parent, "CommonPrefixes") == 0 && strcmp(name, "Prefix") == 0);
-    size_t size = strlen(page->prefix);
-    if (is_entry && strncmp(text, page->prefix, size) == 0 &&
-        strspn(text, NAME_CHARACTERS) == strlen(text)) {
-        char part[256];
-        (void)snprintf(part, sizeof part, "%.*s", (int)strcspn(text + size, "/"), text + size);
-        page->visit(page->visitor, part);
-        if (strcmp(part, page->greatest) > 0) {
-            memcpy(page->greatest, part, sizeof part);
-            page->idle_pages = 0;
-        }
-    } else if (strcmp(name, "NextContinuationToken") == 0) {
-        (void)snprintf(page->token, sizeof page->token, "%s", text);
-    }
-    page->truncated |= strcmp(name, "IsTruncated") == 0 && strcmp(text, "true") == 0;
-    page->is_listing |= strcmp(name, "ListBucketResult") == 0;
-}
-
-static enum nk_err list_page(struct s3 *s3, struct page *page, struct nk_text *reason)
-{
-    struct nk_buf response = {0};
-    struct request request = {
-        .s3 = s3, .method = "GET", .response = &response, .response_max = PAGE_BYTES_MAX};
-    char *token = curl_easy_escape(NULL, page->token, 0);
-    char *prefix = curl_easy_escape(NULL, page->prefix, 0);
-    (void)snprintf(request.url, sizeof request.url, "%s?%s%s%sdelimiter=%%2F&list-type=2&prefix=%s",
-                   s3->bucket_url, token[0] != '\0' ? "continuation-token=" : "", token,
-                   token[0] != '\0' ? "&" : "", prefix);
-    curl_free(token);
-    curl_free(prefix);
-    int attempts = page->token[0] != '\0' ? PAGE_ATTEMPTS_MAX : 1;
-    page->token[0] = '\0';
-    page->is_listing = false;
-    page->truncated = false;
-    enum nk_err err = send_request(&request, reason);
-    for (int i = 1; i < attempts && err == NK_IO && !atomic_load(&s3->interrupted); i++) {
-        (void)poll(NULL, 0,
-                   (int)nk_backoff(PAGE_BACKOFF_MIN_MS, PAGE_BACKOFF_MAX_MS, (uint64_t)i - 1));
-        nk_text_init(reason, reason->data, reason->capacity);
-        err = send_request(&request, reason);
-    }
-    /* Reject any malformed response, because a sweep would delete live objects if a partial listing
-     * were mistaken for a complete one. */
-    if (err == NK_NOT_FOUND || err == NK_TOO_LARGE ||
-        (err == NK_OK &&
-         (!xml_parse(&response, collect_listing_entry, page) || !page->is_listing ||
-          (page->truncated && page->token[0] == '\0') || ++page->idle_pages > IDLE_PAGES_MAX))) {
-        nk_text_add(reason, "the target returned an invalid ListObjectsV2 response");
-        err = NK_DENIED;
-    }
-    nk_buf_deinit(&response);
-    return err;
-}
-
-static enum nk_err s3_list(void *ctx, const char *directory,
-                           void (*visit)(void *visitor, const char *name), void *visitor,
+static enum nk_err s3_list(void *ctx, const char *directory, nk_target_visit *visit, void *visitor,
                            struct nk_text *reason)
 {
-    struct s3 *s3 = ctx;
-    char prefix[sizeof s3->prefix + 256];
-    (void)snprintf(prefix, sizeof prefix, "%s%s%s", s3->prefix, directory,
-                   directory[0] != '\0' ? "/" : "");
-    struct page page = {.prefix = prefix, .visit = visit, .visitor = visitor};
-    enum nk_err err;
-    do {
-        err = list_page(s3, &page, reason);
-    } while (err == NK_OK && page.truncated);
-    return err;
+    return list_keys(ctx, directory, directory[0] != '\0' ? "/" : "", visit, visitor, reason);
 }
 
 static void s3_interrupt(void *ctx)
 {
-    atomic_store(&((struct s3 *)ctx)->interrupted, true);
+    atomic_store(&((struct s3 *)ctx)->client.interrupted, true);
 }
 
 struct nk_target s3_target(struct s3 *s3)
@@ -491,11 +394,42 @@ struct nk_target s3_target(struct s3 *s3)
 
 /* ---- Open and close ---- */
 
+static bool check_url(const char *setting, const char *url, struct nk_text *reason)
+{
+    if (url[0] == '\0' || strncmp(url, "http://", 7) == 0 || strncmp(url, "https://", 8) == 0) {
+        return true;
+    }
+    nk_text_printf(reason, "%s: must start with https:// or http://", setting);
+    return false;
+}
+
+static void set_bucket_url(struct s3 *s3, const char *bucket, int bucket_size)
+{
+    const char *endpoint = s3->config->backup.s3.endpoint;
+    const char *region = s3->config->backup.s3.region;
+    const char *path = "";
+    s3->scheme = strncmp(endpoint, "http://", 7) == 0 ? "http://" : "https://";
+    if (endpoint[0] == '\0') {
+        (void)snprintf(s3->host, sizeof s3->host, "s3.%s.amazonaws.com%s", region,
+                       strncmp(region, "cn-", 3) == 0 ? ".cn" : "");
+    } else {
+        const char *host = endpoint + strlen(s3->scheme);
+        path = host + strcspn(host, "/");
+
+        /* The signature takes the place of any user information in the URL. */
+        const char *at = memrchr(host, '@', (size_t)(path - host));
+        host = at != NULL ? at + 1 : host;
+        (void)snprintf(s3->host, sizeof s3->host, "%.*s", (int)(path - host), host);
+    }
+    int path_size = (int)strlen(path) - (path[0] != '\0' && path[strlen(path) - 1] == '/');
+    (void)snprintf(s3->bucket_path, sizeof s3->bucket_path, "%.*s/%.*s", path_size, path,
+                   bucket_size, bucket);
+}
+
 enum nk_err s3_open(const struct nk_config *config, const struct admin_target_system *system,
                     struct s3 **out_s3, struct nk_text *reason)
 {
     const char *bucket = config->backup.target + strlen("s3://");
-    const char *endpoint = config->backup.s3.endpoint;
     int bucket_size = (int)strcspn(bucket, "/");
     if (bucket_size == 0 || strspn(bucket, NAME_CHARACTERS) != strlen(bucket) ||
         strstr(bucket, "//") != NULL || strstr(bucket, "/.") != NULL) {
@@ -505,28 +439,21 @@ enum nk_err s3_open(const struct nk_config *config, const struct admin_target_sy
             "underscores and hyphens, and no path component may be empty or start with a dot");
         return NK_INVALID;
     }
-    if (endpoint[0] != '\0' && strncmp(endpoint, "http://", 7) != 0 &&
-        strncmp(endpoint, "https://", 8) != 0) {
-        nk_text_add(reason, "backup.s3.endpoint: must start with https:// or http://");
+    if (!check_url("backup.s3.endpoint", config->backup.s3.endpoint, reason) ||
+        !check_url("backup.s3.sts_endpoint", config->backup.s3.sts_endpoint, reason) ||
+        !check_url("backup.s3.container_credentials_url",
+                   config->backup.s3.container_credentials_url, reason)) {
         return NK_INVALID;
     }
-    CURLcode result = curl_global_init(CURL_GLOBAL_DEFAULT);
-    NK_ASSERT(result == CURLE_OK);
     struct s3 *s3 = nk_alloc_zero(1, sizeof *s3);
     s3->config = config;
     s3->system = system;
-    if (endpoint[0] != '\0') {
-        int size = (int)strlen(endpoint) - (endpoint[strlen(endpoint) - 1] == '/');
-        (void)snprintf(s3->bucket_url, sizeof s3->bucket_url, "%.*s/%.*s", size, endpoint,
-                       bucket_size, bucket);
-    } else {
-        (void)snprintf(s3->bucket_url, sizeof s3->bucket_url, "https://s3.%s.amazonaws.com/%.*s",
-                       config->backup.s3.region, bucket_size, bucket);
-    }
+    http_client_init(&s3->client, config->backup.s3.ca_file);
+    s3->credentials = credentials_source_new(config, system, &s3->client);
+    set_bucket_url(s3, bucket, bucket_size);
     const char *prefix = bucket + bucket_size + (bucket[bucket_size] == '/');
     bool lacks_slash = prefix[0] != '\0' && prefix[strlen(prefix) - 1] != '/';
     (void)snprintf(s3->prefix, sizeof s3->prefix, "%s%s", prefix, lacks_slash ? "/" : "");
-    (void)snprintf(s3->signing, sizeof s3->signing, "aws:amz:%s:s3", config->backup.s3.region);
     *out_s3 = s3;
     return NK_OK;
 }
@@ -536,10 +463,8 @@ void s3_close(struct s3 **s3)
     if (*s3 == NULL) {
         return;
     }
-    for (size_t i = 0; i < HANDLES_MAX; i++) {
-        curl_easy_cleanup((*s3)->handles[i]);
-    }
-    curl_global_cleanup();
+    credentials_source_free(&(*s3)->credentials);
+    http_client_deinit(&(*s3)->client);
     nk_free(*s3);
     *s3 = NULL;
 }

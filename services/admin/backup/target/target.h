@@ -3,6 +3,7 @@
 /* Opens the directory or S3 target that backup.target specifies. */
 
 #include "common/config/config.h"
+#include "common/env/clock.h"
 #include "common/env/fs.h"
 #include "common/env/target.h"
 
@@ -13,6 +14,7 @@ struct admin_target_system {
     enum nk_err (*read_file)(const char *path, size_t bytes_max, struct nk_buf *out,
                              struct nk_text *reason);
     uint64_t random_seed;
+    struct nk_clock clock;
 };
 
 struct admin_target;

@@ -70,13 +70,12 @@ static enum nk_err scripted_remove(void *ctx, const char *name, struct nk_text *
     return scripted_result(reason);
 }
 
-static enum nk_err scripted_list(void *ctx, const char *directory,
-                                 void (*visit)(void *visitor, const char *name), void *visitor,
-                                 struct nk_text *reason)
+static enum nk_err scripted_list(void *ctx, const char *directory, nk_target_visit *visit,
+                                 void *visitor, struct nk_text *reason)
 {
     (void)ctx, (void)directory;
     for (size_t i = 0; i <= (fixture.listings_grow ? fixture.attempt_count : 0); i++) {
-        visit(visitor, "name");
+        visit(visitor, &(struct nk_target_entry){.name = "name", .size = 7});
     }
     return scripted_result(reason);
 }
@@ -157,9 +156,10 @@ static enum nk_err remove_object(const char *name)
     return fixture.target.ops->remove(fixture.target.ctx, name, empty_reason());
 }
 
-static void count_name(void *visitor, const char *name)
+static void count_name(void *visitor, const struct nk_target_entry *entry)
 {
-    cr_assert_str_eq(name, "name");
+    cr_assert_str_eq(entry->name, "name");
+    cr_assert_eq(entry->size, 7);
     ++*(size_t *)visitor;
 }
 

@@ -185,8 +185,8 @@ Test(admin_archive, a_delayed_sweep_keeps_objects_of_later_operations)
     sim_fs_free(&fixture.fs);
 }
 
-static enum nk_err list_nothing(void *, const char *, void (*)(void *visitor, const char *name),
-                                void *visitor, struct nk_text *)
+static enum nk_err list_nothing(void *, const char *, nk_target_visit *, void *visitor,
+                                struct nk_text *)
 {
     (void)visitor;
     return NK_OK;
@@ -218,8 +218,7 @@ Test(admin_archive, an_object_that_is_not_listed_yet_is_not_reported_as_missing)
     sim_fs_free(&fixture.fs);
 }
 
-static enum nk_err list_without_backups(void *ctx, const char *directory,
-                                        void (*visit)(void *visitor, const char *name),
+static enum nk_err list_without_backups(void *ctx, const char *directory, nk_target_visit *visit,
                                         void *visitor, struct nk_text *reason)
 {
     return strstr(directory, "/backups") != NULL
