@@ -6,7 +6,6 @@
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/registry/users.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 
@@ -66,17 +65,17 @@ static void encode_admin_state(const struct nk_system_restart *restart, struct n
 /* Appends a user list that only denies anonymous access. Every restart of the system shard writes
  * this list, because no survivor can show that it has not missed the removal of that access.
  *
- * The addition of a tenant may have been lost in the same way. That tenant's certificate is then
- * anonymous, so granting anonymous access again must not include the default keyspace. Before
- * cluster version 0.12.0, that keyspace cannot be granted separately. */
-static void encode_anonymous_denial(const struct nk_system_restart *restart, struct nk_buf *out)
+ * The addition of a tenant or of a certificate user may have been lost in the same way. Granting
+ * anonymous access again must not expose that tenant's keyspace or admit that certificate. */
+static void encode_anonymous_denial(struct nk_buf *out)
 {
     Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
     anonymous.name = (char *)NK_USER_ANONYMOUS;
     Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
     list.users = (Norikv__V1__User *[]){&anonymous};
     list.n_users = 1;
-    list.has_had_tenants = restart->registry->cluster_version >= NK_VERSION_0_12;
+    list.has_had_tenants = true;
+    list.has_had_certificates = true;
     nk_pack(&list.base, out);
 }
 
@@ -104,7 +103,7 @@ nk_recovery_system_command_init(struct nk_recovery_system_command *first,
         add_system_record(first, NK_ADMIN_STATE_KEY);
     }
     if (restart->has_secret) {
-        encode_anonymous_denial(restart, &first->values[first->command.n_records]);
+        encode_anonymous_denial(&first->values[first->command.n_records]);
         add_system_record(first, NK_USERS_KEY);
     }
     if (restart->last_index > 0) {

@@ -20,7 +20,6 @@
 #include "services/admin/placement/loop.h"
 #include "services/admin/state/stability.h"
 #include "services/admin/state/users.h"
-#include "services/admin/state/users_upgrade.h"
 
 /* The maximum interval between ticks, which update the health and check the schedules. */
 #define TICK_INTERVAL_US      (500 * NK_US_PER_MS)
@@ -41,7 +40,6 @@ struct role {
     struct admin admin;
     struct nk_bus *bus;
     struct stability stability;
-    struct users_upgrade users_upgrade;
 
     /* Whether the process had a gossip lease at the last tick. */
     bool had_lease;
@@ -321,7 +319,6 @@ static uint64_t admin_tick(void *ctx)
     if (admin_state(admin) != NULL && !role->stopping && now_us >= role->next_schedule_check_us) {
         role->next_schedule_check_us = now_us + TICK_INTERVAL_US / 2;
         schedules_enqueue_due(admin);
-        users_upgrade_tick(&role->users_upgrade, admin);
     }
 
     next_us = nk_min_u64(next_us, placement_loop_tick(admin->placement));

@@ -97,7 +97,8 @@ static void try_users(struct nk_bytes bytes)
         struct nk_buf table = {0};
         gateway_users_build(list, true, &table);
         const struct gateway_user *user = gateway_users_find(nk_buf_bytes(&table), &caller);
-        NK_ASSERT(!gateway_user_has_permission(user, GATEWAY_PERMISSION_READ, key) ||
+        NK_ASSERT(user == NULL ||
+                  !gateway_user_has_permission(user, GATEWAY_PERMISSION_READ, key) ||
                   any_may_read(list, "a", key));
         nk_buf_deinit(&table);
     }

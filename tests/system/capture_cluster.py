@@ -202,6 +202,7 @@ class Capture(unittest.TestCase):
 
     def add_users(self):
         """Returns the tokens by user name, including two tokens that are no longer valid."""
+        self.ctl("user", "set", "anonymous", "--admin")
         tokens = {name: self.ctl("user", "add", name, *permissions)["token"]
                   for name, *permissions in (("operator", "--admin"), ("reader", "--read", "app/"),
                                              ("writer", "--write", "scratch/"),

@@ -906,6 +906,8 @@ static void encode_manifest(struct task *task)
     manifest.n_users = users_stored(admin)->n_users;
     Norikv__V1__User anonymous = users_effective_anonymous(admin);
     manifest.anonymous = &anonymous;
+    manifest.has_had_tenants = users_stored(admin)->has_had_tenants;
+    manifest.has_had_certificates = users_stored(admin)->has_had_certificates;
     manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
     manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
     for (size_t i = 0; i < backup->source_count; i++) {

@@ -25,6 +25,7 @@
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
+#include "common/registry/user_list.h"
 #include "common/registry/users.h"
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/admin/backup/exposure.h"
@@ -486,7 +487,8 @@ static bool exposes_keys(const struct job *job)
     const struct admin *admin = job->admin;
 
     /* In this case, add_restored_users restricts anonymous clients before any key is imported. */
-    if (is_full_restore(job) && admin->context->secret != NULL && !users_have_anonymous(admin)) {
+    if (is_full_restore(job) && admin->context->secret != NULL &&
+        nk_user_list_is_new(users_stored(admin))) {
         return false;
     }
     struct restored_keys keys = {
@@ -528,14 +530,21 @@ static void report_exposure(struct job *job)
 }
 
 /* Returns whether anonymous clients could read a restored keyspace that they could not read before.
- * An administrator can read any keyspace, by restoring it under another name. Whether a backup has
- * keyspaces is known only once it is read, so send_batch makes this check. */
+ * An anonymous administrator can read any keyspace, unless its cluster has a secret and has had
+ * tenants. Whether a backup has keyspaces is known only once it is read, so send_batch makes this
+ * check. */
 static bool exposes_keyspaces(const struct job *job)
 {
     Norikv__V1__User source = source_permissions(job);
     Norikv__V1__User target = users_effective_anonymous(job->admin);
-    if (source.admin || target.admin || target.keyspace == NULL) {
-        return target.admin && !source.admin;
+    const struct restore *restore = job->state;
+    bool has_secret = job->admin->context->secret != NULL;
+    bool source_reads_all =
+        source.admin && !(has_secret && users_backup_has_had_tenants(restore->manifest));
+    bool target_reads_all =
+        target.admin && !(has_secret && nk_user_list_has_had_tenants(users_stored(job->admin)));
+    if (source_reads_all || target_reads_all || target.keyspace == NULL) {
+        return target_reads_all && !source_reads_all;
     }
     const char *name = source_keyspace(job);
     if (name != NULL && strcmp(target_keyspace(job), target.keyspace->name) != 0) {
@@ -1202,7 +1211,10 @@ static bool trusts_users(const struct job *job)
  * changed them in the manifest, so they require the same trust as the other users. */
 static Norikv__V1__User restored_permissions(const struct job *job)
 {
-    return trusts_users(job) ? source_permissions(job) : users_denied_anonymous();
+    const struct restore *restore = job->state;
+    return trusts_users(job) && knows_source_permissions(job)
+               ? users_anonymous_to_restore(restore->manifest)
+               : users_denied_anonymous();
 }
 
 static size_t count_user_restores(struct job *job)
@@ -1251,31 +1263,33 @@ static void add_restored_users(struct task *task)
                        "anonymous lost its default permissions because the backup does not record "
                        "whether auth.required was set; to grant access, run norikvctl user set "
                        "anonymous");
+    } else if (source_permissions(job).admin && !restored_permissions(job).admin) {
+        append_warning(job, "anonymous is not an administrator, because the backup has users and "
+                            "does not grant that role; to grant access, run norikvctl user set "
+                            "anonymous with --secret-file");
     }
 
-    /* An admin process of version 0.10.0 may have restored the users without this entry. */
-    Norikv__V1__User anonymous = restored_permissions(job);
-    bool adds_anonymous =
-        (!anonymous.admin || anonymous.keyspace != NULL) && !users_have_anonymous(job->admin);
-    bool adds_users = list->restored_through < job->operation->id;
-    if (!adds_anonymous && !adds_users) {
+    if (list->restored_through >= job->operation->id) {
         return;
     }
-    for (size_t i = 0; i < restore->manifest->n_users && adds_users && trusts_users(job); i++) {
+    bool has_default_permissions = nk_user_list_is_new(list);
+    for (size_t i = 0; i < restore->manifest->n_users && trusts_users(job); i++) {
         if (strcmp(restore->manifest->users[i]->name, NK_USER_ANONYMOUS) != 0) {
             users_restore(job->admin, restore->manifest->users[i]);
         }
     }
 
-    /* This entry comes last, so that it cannot displace a user from a full list. */
-    if (adds_anonymous) {
-        users_restore(job->admin, &anonymous);
+    /* This entry comes last, so that it cannot displace a user from a full list. If it cannot be
+     * stored, the denial remains. */
+    if (has_default_permissions) {
+        Norikv__V1__User denied = users_denied_anonymous();
+        Norikv__V1__User restored = restored_permissions(job);
+        users_restore(job->admin, &denied);
+        users_restore(job->admin, &restored);
     }
 
-    /* Even if the tenants have not been restored, their clients must not get another keyspace. */
-    if (backup_has_tenants(job)) {
-        users_record_tenants(job->admin);
-    }
+    /* Even if the users have not been restored, their clients must not become anonymous. */
+    users_restore_history(job->admin, restore->manifest);
 
     /* A write conflict discards the changes, so this function runs again after the save to
      * check whether it succeeded. */

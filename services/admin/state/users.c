@@ -3,8 +3,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/secret/secret.h"
+#include "common/registry/user_list.h"
 #include "common/registry/users.h"
-#include "common/service/version.h"
 
 /* The list is limited because every gateway reads it twice a second. */
 #define USERS_MAX           ((size_t)1024)
@@ -193,24 +193,55 @@ static enum nk_err validate_user(const user_message *user, struct nk_text *reaso
     return NK_OK;
 }
 
-static bool has_tenants(const user_list *list)
+/* Replaces the entry of the same name with a copy of `user`, or appends that copy. `user` may point
+ * into the replaced entry. */
+static void put_entry(user_list *list, const user_message *user)
 {
-    bool found = false;
-    for (size_t i = 0; i < list->n_users && !found; i++) {
-        found = list->users[i]->keyspace != NULL;
+    size_t at = find_user_index(list, user->name);
+    user_message *copy = message_copy(&user->base);
+    if (at < list->n_users) {
+        message_free(list->users[at]);
+        list->users[at] = copy;
+    } else {
+        message_append(&list->users, &list->n_users, copy);
     }
-    return found;
 }
 
-/* Returns whether all gateways know UserList.has_had_tenants. */
-static bool records_tenants(const struct admin *admin)
+/* Stores the restrictions that the current users imply, so that they outlast those users. */
+static void record_restrictions(user_list *list)
 {
-    return nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)) >= NK_VERSION_0_12;
+    list->has_had_tenants = nk_user_list_has_had_tenants(list);
+    list->has_had_certificates = nk_user_list_has_had_certificates(list);
+    if (!nk_user_list_is_new(list)) {
+        /* Version 0.12.0 makes anonymous an administrator if it has no entry. */
+        user_message user = nk_user_list_anonymous(list);
+        put_entry(list, &user);
+    }
 }
 
-void users_record_tenants(struct admin *admin)
+/* Rejects a change that would give anonymous and another user the same keyspace. */
+static enum nk_err check_keyspace_is_private(const user_list *list, const user_message *user,
+                                             struct nk_text *reason)
 {
-    users_stored(admin)->has_had_tenants |= records_tenants(admin);
+    if (user->keyspace == NULL) {
+        return NK_OK;
+    }
+    const char *name = user->keyspace->name;
+    const user_message *tenant = nk_user_list_find_tenant(list, name);
+    if (is_anonymous(user) && tenant != NULL) {
+        nk_text_printf(reason, "anonymous cannot share the keyspace %s with the user %s", name,
+                       tenant->name);
+        return NK_CONFLICT;
+    }
+    const Norikv__V1__KeyspaceAccess *granted = nk_user_list_anonymous(list).keyspace;
+    if (!is_anonymous(user) && granted != NULL && strcmp(granted->name, name) == 0) {
+        nk_text_printf(reason,
+                       "anonymous has the keyspace %s, and cannot share it with a user; first "
+                       "revoke that grant with \"user set\" or \"user remove\"",
+                       name);
+        return NK_CONFLICT;
+    }
+    return NK_OK;
 }
 
 /* Adds a user or replaces the user of the same name. `user` may point into the replaced entry. */
@@ -221,13 +252,11 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     user.base.n_unknown_fields = 0;
     enum nk_err err = validate_user(&user, reason);
     err = err == NK_OK && user.keyspace != NULL ? validate_keyspace(&user, reason) : err;
-    if (err == NK_OK && user.keyspace != NULL && is_anonymous(&user) && !records_tenants(admin)) {
-        err = reject_request(reason, NK_CONFLICT,
-                             "a keyspace for anonymous requires cluster version 0.12.0");
-    }
     size_t at = find_user_index(list, user.name);
     size_t bytes = protobuf_c_message_get_packed_size(&user.base);
+    size_t count = is_anonymous(&user) ? 0 : 1;
     for (size_t i = 0; i < list->n_users && err == NK_OK; i++) {
+        count += i != at && !is_anonymous(list->users[i]);
         bytes += i != at ? protobuf_c_message_get_packed_size(&list->users[i]->base) : 0;
         if (i != at && share_a_token(&user, list->users[i])) {
             err = reject_request(reason, NK_EXISTS, "another user already has this token");
@@ -236,8 +265,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
 
     /* Disabling anonymous access must succeed even if the list is full. */
     bool disables_anonymous = is_anonymous(&user) && user.n_read + user.n_write == 0;
-    if (err == NK_OK && !disables_anonymous &&
-        (bytes > USERS_BYTES_MAX || (at == list->n_users && at >= USERS_MAX))) {
+    if (err == NK_OK && !disables_anonymous && (bytes > USERS_BYTES_MAX || count > USERS_MAX)) {
         err = reject_request(reason, NK_CONFLICT,
                              "a cluster can have at most 1024 users with a total size of 256 KiB");
     }
@@ -245,19 +273,15 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
         return err;
     }
 
-    /* If version 0.11.0 has added the earlier tenants, users_upgrade sets the field. */
-    if (user.keyspace != NULL && (is_anonymous(&user) || !has_tenants(list))) {
-        users_record_tenants(admin);
-    }
+    /* `user` may point into the entry for anonymous, which record_restrictions replaces. */
     user_message *copy = message_copy(&user.base);
-    if (at < list->n_users) {
-        message_free(list->users[at]);
-        list->users[at] = copy;
-    } else {
-        message_append(&list->users, &list->n_users, copy);
-    }
+    record_restrictions(list);
+    put_entry(list, copy);
+    record_restrictions(list);
     (void)system_record_save(admin->users);
-    return encode_user(copy, response);
+    err = encode_user(copy, response);
+    message_free(copy);
+    return err;
 }
 
 static enum nk_err no_such_user(const char *name, struct nk_text *reason)
@@ -317,7 +341,8 @@ enum nk_err users_add(struct admin *admin, const user_message *parameters, struc
                               "user already exists; use \"user set\" to change its permissions or "
                               "\"user rotate\" to replace its token");
     }
-    return store_user(admin, user, response, reason);
+    enum nk_err err = check_keyspace_is_private(users_stored(admin), &user, reason);
+    return err == NK_OK ? store_user(admin, user, response, reason) : err;
 }
 
 enum nk_err users_set(struct admin *admin, const user_message *parameters, struct nk_buf *response,
@@ -347,7 +372,8 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     user.keyspace = NULL;
     Norikv__V1__KeyspaceAccess access;
     set_keyspace(&user, parameters, existing, &access);
-    return store_user(admin, user, response, reason);
+    enum nk_err err = check_keyspace_is_private(users_stored(admin), &user, reason);
+    return err == NK_OK ? store_user(admin, user, response, reason) : err;
 }
 
 /* The storage for the previous tokens of a user during a rotation. The extra element lets
@@ -428,6 +454,7 @@ enum nk_err users_remove(struct admin *admin, const user_message *parameters,
         return no_such_user(parameters->name, reason);
     }
     (void)encode_user(list->users[at], response);
+    record_restrictions(list);
     message_remove(&list->users, &list->n_users, at);
     (void)system_record_save(admin->users);
     return NK_OK;
@@ -436,9 +463,8 @@ enum nk_err users_remove(struct admin *admin, const user_message *parameters,
 void users_list(const struct admin *admin, struct nk_buf *response)
 {
     user_list *list = users_stored(admin);
-    bool required = admin->config->auth.required;
-    const user_message *stored = required ? NULL : find_user(admin, NK_USER_ANONYMOUS);
-    user_message first = stored != NULL ? *stored : anonymous(!required);
+    user_message first =
+        admin->config->auth.required ? anonymous(false) : nk_user_list_anonymous(list);
     Norikv__V1__ListUsersResponse empty = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
     Norikv__V1__ListUsersResponse *listing = message_copy(&empty.base);
     message_append(&listing->users, &listing->n_users, users_copy_without_tokens(&first));
@@ -463,16 +489,8 @@ user_message users_effective_anonymous(const struct admin *admin)
         }
         return anonymous(!has_users);
     }
-    if (admin->config->auth.required) {
-        return anonymous(false);
-    }
-    const user_message *stored = find_user(admin, NK_USER_ANONYMOUS);
-    return stored != NULL ? *stored : anonymous(true);
-}
-
-bool users_have_anonymous(const struct admin *admin)
-{
-    return find_user(admin, NK_USER_ANONYMOUS) != NULL;
+    return admin->config->auth.required ? anonymous(false)
+                                        : nk_user_list_anonymous(users_stored(admin));
 }
 
 user_message users_anonymous_of_backup(const Norikv__Internal__V1__Manifest *manifest)
@@ -495,6 +513,33 @@ user_message users_anonymous_of_backup(const Norikv__Internal__V1__Manifest *man
     return all_prefixes_are_valid(&user) ? user : anonymous(false);
 }
 
+/* Returns the user list of the cluster that made a backup. It points into the manifest. */
+static user_list list_of_backup(const Norikv__Internal__V1__Manifest *manifest)
+{
+    user_list list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = manifest->users;
+    list.n_users = manifest->n_users;
+    list.has_had_tenants = manifest->has_had_tenants;
+    list.has_had_certificates = manifest->has_had_certificates;
+    return list;
+}
+
+user_message users_anonymous_to_restore(const Norikv__Internal__V1__Manifest *manifest)
+{
+    user_list list = list_of_backup(manifest);
+    user_message user = users_anonymous_of_backup(manifest);
+    if (user.keyspace != NULL && nk_user_list_find_tenant(&list, user.keyspace->name) != NULL) {
+        user.keyspace = nullptr;
+    }
+    return user.admin && !nk_user_list_anonymous(&list).admin ? anonymous(false) : user;
+}
+
+bool users_backup_has_had_tenants(const Norikv__Internal__V1__Manifest *manifest)
+{
+    user_list list = list_of_backup(manifest);
+    return nk_user_list_has_had_tenants(&list);
+}
+
 void users_restore(struct admin *admin, const user_message *user)
 {
     char memory[1];
@@ -506,42 +551,18 @@ void users_restore(struct admin *admin, const user_message *user)
      * credential to a genuine user. */
     user_message restored = *user;
     restored.n_previous_tokens = 0;
-    if (find_user(admin, user->name) == NULL &&
-        store_user(admin, restored, &response, &ignored) != NK_OK && is_anonymous(user)) {
-        /* Without an entry, anonymous clients would have full access. */
-        (void)!store_user(admin, anonymous(false), &response, &ignored);
+    if (is_anonymous(user) || find_user(admin, user->name) == NULL) {
+        (void)!store_user(admin, restored, &response, &ignored);
     }
     nk_buf_deinit(&response);
 }
 
-bool users_need_upgrade(const struct admin *admin)
+void users_restore_history(struct admin *admin, const Norikv__Internal__V1__Manifest *manifest)
 {
-    const user_list *list = users_stored(admin);
-    return !list->has_had_tenants && has_tenants(list) && records_tenants(admin);
-}
-
-bool users_upgrade(struct admin *admin, bool default_has_data)
-{
-    NK_ASSERT(users_need_upgrade(admin));
-    user_message user = users_effective_anonymous(admin);
-    bool is_granted = default_has_data && user.admin;
-    if (is_granted) {
-        Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
-        access.name = (char *)NK_DEFAULT_KEYSPACE;
-        access.read = access.write = &(ProtobufCBinaryData){0};
-        access.n_read = access.n_write = 1;
-        user = anonymous(true);
-        user.keyspace = &access;
-        char memory[1];
-        struct nk_text ignored;
-        nk_text_init(&ignored, memory, sizeof memory);
-        struct nk_buf response = {0};
-        is_granted = store_user(admin, user, &response, &ignored) == NK_OK;
-        nk_buf_deinit(&response);
-    }
-    users_stored(admin)->has_had_tenants = true;
-    (void)system_record_save(admin->users);
-    return is_granted;
+    user_list source = list_of_backup(manifest);
+    user_list *list = users_stored(admin);
+    list->has_had_tenants |= nk_user_list_has_had_tenants(&source);
+    list->has_had_certificates |= nk_user_list_has_had_certificates(&source);
 }
 
 user_message users_denied_anonymous(void)
@@ -567,7 +588,7 @@ static bool prepare_review(user_message *user)
 void users_list_for_review(Norikv__Internal__V1__Manifest *manifest, ProtobufCBinaryData digest,
                            struct nk_buf *response)
 {
-    user_message first = users_anonymous_of_backup(manifest);
+    user_message first = users_anonymous_to_restore(manifest);
     Norikv__V1__ListUsersResponse listing = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
     listing.users_digest = digest;
     listing.users = nk_alloc((manifest->n_users + 1) * sizeof *listing.users);

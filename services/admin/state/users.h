@@ -29,30 +29,26 @@ Norikv__V1__User *users_copy_without_tokens(const Norikv__V1__User *user);
  * The result points into the user list. */
 Norikv__V1__User users_effective_anonymous(const struct admin *admin);
 
-/* Returns whether the user list has an entry for anonymous, which overrides the default
- * permissions. */
-bool users_have_anonymous(const struct admin *admin);
-
 /* Returns the permissions that anonymous clients had in the cluster that made a backup. If the
  * manifest lacks the field `anonymous`, the result is only an upper bound, because auth.required
  * may have been set. The result points into the manifest. */
 Norikv__V1__User users_anonymous_of_backup(const Norikv__Internal__V1__Manifest *manifest);
 
-/* Adds a user from a backup, without its previous tokens, unless a user with the same name or token
- * exists. If the entry for anonymous cannot be stored, anonymous access is denied. */
+/* Returns the permissions that a full restore of a trusted backup gives to anonymous. They omit
+ * the access that only versions before 0.13.0 allowed, which is the role of an administrator
+ * without a grant beside other users, and another user's keyspace. */
+Norikv__V1__User users_anonymous_to_restore(const Norikv__Internal__V1__Manifest *manifest);
+
+/* Returns whether any user of the cluster that made a backup has had a keyspace. */
+bool users_backup_has_had_tenants(const Norikv__Internal__V1__Manifest *manifest);
+
+/* Adds a user from a backup, without its previous tokens, unless it is invalid or a user with the
+ * same name or token exists. The entry for anonymous replaces the existing entry. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);
 
-/* Records that the cluster has had tenants, so that anonymous clients get no keyspace without a
- * grant. Has no effect before cluster version 0.12.0. The caller must save the list. */
-void users_record_tenants(struct admin *admin);
-
-/* Returns whether the list has tenants that were added before cluster version 0.12.0, so that
- * anonymous clients may still get the default keyspace without a grant. */
-bool users_need_upgrade(const struct admin *admin);
-
-/* Ends that access. If they have it and the keyspace has data, replaces it with a grant and returns
- * true. */
-bool users_upgrade(struct admin *admin, bool default_has_data);
+/* Records whether the cluster that made a backup has had tenants or certificate users. The caller
+ * must save the list. */
+void users_restore_history(struct admin *admin, const Norikv__Internal__V1__Manifest *manifest);
 
 /* Returns the entry that denies all access to anonymous clients. */
 Norikv__V1__User users_denied_anonymous(void);

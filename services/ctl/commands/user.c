@@ -23,11 +23,11 @@ static const char help[] =
     "  rotate NAME   replace the user's token and print the new one\n"
     "  remove NAME   remove the user\n"
     "\n"
-    "Clients that present no credentials are treated as the user \"anonymous\". By default, this\n"
-    "user is allowed to do everything except manage users. To restrict anonymous access, change\n"
-    "the permissions of this user or remove it. Once any user has had a keyspace, anonymous\n"
-    "needs --keyspace to use the etcd API. To add the first administrator, authenticate with\n"
-    "the cluster secret by passing --secret-file.\n"
+    "Clients that present no credentials are treated as the user \"anonymous\", which may do\n"
+    "everything except manage users until the first user is added. It then has only the\n"
+    "permissions that \"user set anonymous\" grants, which never extend to another user's\n"
+    "keyspace. The cluster secret always authenticates an administrator, so pass --secret-file\n"
+    "to add the first user, or if no administrator can log in.\n"
     "\n"
     "  --read PREFIX     allow the user to read keys that start with PREFIX; an empty prefix\n"
     "                    matches all keys; may be repeated\n"
@@ -244,6 +244,32 @@ static void list_users(struct ctl_admin *command, const char *backup_id)
     }
 }
 
+/* Returns whether anonymous is the only user and an administrator. If the users cannot be listed,
+ * reports the error and sets command->exit. */
+static bool is_open_without_users(struct ctl_admin *command)
+{
+    Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
+    const Norikv__V1__ListUsersResponse *found = ctl_admin_call(
+        command, "ListUsers", &request.base, &norikv__v1__list_users_response__descriptor);
+    return found != NULL && found->n_users == 1 && found->users[0]->admin;
+}
+
+/* Reports that the first user has ended the role of anonymous, unless that role was granted. */
+static void report_end_of_anonymous_access(struct ctl_admin *command)
+{
+    Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
+    const Norikv__V1__ListUsersResponse *found = ctl_admin_call(
+        command, "ListUsers", &request.base, &norikv__v1__list_users_response__descriptor);
+
+    /* The user exists even if this call has failed. */
+    command->exit = CTL_OK;
+    if (found != NULL && found->n_users > 0 && !found->users[0]->admin) {
+        (void)fputs("note: clients without credentials no longer have access. Use a token or "
+                    "--secret-file, or grant access with \"user set anonymous\".\n",
+                    stderr);
+    }
+}
+
 /* Calls the method of `verb`. A new token is generated locally, and only its hash is sent to the
  * cluster. */
 static void change_user(struct ctl_admin *command, const struct verb *verb,
@@ -255,6 +281,11 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
         nk_token_new(token);
         nk_token_hash(nk_bytes_of_string(token), hash);
         request.token_sha256 = (ProtobufCBinaryData){sizeof hash, hash};
+    }
+
+    bool is_first_user = strcmp(verb->name, "add") == 0 && is_open_without_users(command);
+    if (command->exit != CTL_OK) {
+        return;
     }
 
     /* A repeated removal would report that the user does not exist. */
@@ -281,6 +312,10 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
         ctl_print_users(&user, 1, stdout);
     } else {
         (void)printf("%s no longer has any access\n", user->name);
+    }
+
+    if (is_first_user) {
+        report_end_of_anonymous_access(command);
     }
 
     /* A node with a client CA would have rejected this call, because it had no certificate. */

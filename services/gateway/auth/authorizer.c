@@ -20,6 +20,9 @@
 #define RESTORE_SHARDS_FIELD    7
 #define RESTORE_ASSUME_FIELD    10
 
+/* The field that names the keyspace in a DeleteKeyspace or ImportKeyspace request. */
+#define KEYSPACE_NAME_FIELD     1
+
 /* The interval at which the metrics of expiring tokens are updated. */
 #define TOKEN_COUNT_INTERVAL_US NK_US_PER_SEC
 
@@ -37,6 +40,7 @@ static const char *const actions[] = {
     [GATEWAY_PERMISSION_LEASE] = "change leases",
     [GATEWAY_PERMISSION_OPERATE] = "operate the cluster",
     [GATEWAY_PERMISSION_ADMIN] = "administer the cluster",
+    [GATEWAY_PERMISSION_ALL_KEYSPACES] = "administer the cluster's data",
     [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",
 };
 
@@ -468,11 +472,15 @@ static void add_denied_keys(struct nk_text *text, const struct access_check *che
 static void add_denial_advice(struct nk_text *text, const struct access_check *check,
                               const struct gateway_user *user)
 {
+    if (user->admin && check->permission == GATEWAY_PERMISSION_ALL_KEYSPACES) {
+        nk_text_add(text, ", which may include the keyspaces of tenants");
+    }
     if (user->anonymous && check->caller->certificate_name[0] != '\0') {
         nk_text_add(text, ", and no user has the certificate of ");
         nk_text_add_escaped(text, nk_bytes_of_string(check->caller->certificate_name));
     } else if (user->anonymous) {
-        nk_text_add(text, "; provide a token or a client certificate");
+        nk_text_add(text, "; provide a token or a client certificate, or run norikvctl with "
+                          "--secret-file");
     } else if (user->keyspace[0] != '\0' &&
                gateway_permission_is_for_native_keys(check->permission)) {
         nk_text_add(text, "; the user is bound to a keyspace and must use an etcd client");
@@ -599,6 +607,21 @@ void gateway_authorizer_audit_limit(struct gateway_authorizer *authorizer,
     nk_shared_bytes_release(block);
 }
 
+static enum nk_err deny_certificate(const struct gateway_authorizer *authorizer,
+                                    const struct access_check *check, struct nk_text *text)
+{
+    const char *name = check->caller->certificate_name;
+    char reason[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text message;
+    nk_text_init(&message, reason, sizeof reason);
+    nk_text_add(&message, "no user has the certificate of ");
+    nk_text_add_escaped(&message, nk_bytes_of_string(name[0] != '\0' ? name : "this client"));
+    enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, reason, text);
+    nk_text_add(text, "; provide a token, or add the user with norikvctl user add --certificate "
+                      "and --secret-file");
+    return err;
+}
+
 /* Identifies the caller. On success, the identity must be released. */
 static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct access_check *check,
                                 struct gateway_identity *out_identity, struct nk_text *text)
@@ -644,6 +667,10 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct ac
     struct nk_shared_bytes_block *block;
     struct nk_bytes table = nk_shared_bytes_ref(&authorizer->table, &block);
     const struct gateway_user *user = gateway_users_find(table, caller);
+    if (user == NULL && caller->token[0] == '\0') {
+        nk_shared_bytes_release(block);
+        return deny_certificate(authorizer, check, text);
+    }
     if (user == NULL) {
         nk_shared_bytes_release(block);
         enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
@@ -796,34 +823,82 @@ enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authori
 
 /* ---- Requests ---- */
 
-/* Returns the permission that an Admin call requires. Anonymous clients may neither start a full
- * restore, which replaces the users, nor declare that they could read the keys of a backup. */
-static enum gateway_permission required_permission(const struct gateway_authorizer *authorizer,
-                                                   const struct gateway_request *request)
+/* Returns the permission that a Restore call requires. Anonymous clients may neither start a full
+ * restore, which replaces the users, nor restore a keyspace, nor declare that they could read the
+ * keys of a backup. A restore of a range writes only native keys. */
+static enum gateway_permission restore_permission(struct nk_bytes message)
 {
-    bool is_checked = request->op == GATEWAY_OP_RESTORE && authorizer->context->secret != NULL;
-    bool restores_users = is_checked;
+    bool has_range = false;
+    bool has_shards = false;
     bool assumes_access = false;
     size_t position = 0;
     struct wire_field field;
-    while (is_checked && wire_next(request->message, &position, &field) == NK_OK) {
+    while (wire_next(message, &position, &field) == NK_OK) {
+        has_range |= field.number == RESTORE_RANGE_FIELD;
+
         /* A packed list of shards may be empty, in which case it selects nothing. */
-        bool selects_shards = field.number == RESTORE_SHARDS_FIELD &&
-                              (field.type != WIRE_BYTES || field.bytes.size > 0);
-        restores_users &= field.number != RESTORE_RANGE_FIELD && !selects_shards;
+        has_shards |= field.number == RESTORE_SHARDS_FIELD &&
+                      (field.type != WIRE_BYTES || field.bytes.size > 0);
         assumes_access |= field.number == RESTORE_ASSUME_FIELD;
     }
-    return restores_users || assumes_access ? GATEWAY_PERMISSION_MANAGE_USERS
-                                            : gateway_operation_of(request->op)->permission;
+    if (assumes_access || (!has_range && !has_shards)) {
+        return GATEWAY_PERMISSION_MANAGE_USERS;
+    }
+    return has_shards ? GATEWAY_PERMISSION_ALL_KEYSPACES : GATEWAY_PERMISSION_ADMIN;
+}
+
+/* Returns whether a well-formed request names `keyspace`. Like protobuf-c, it uses the last
+ * occurrence of the field. */
+static bool names_keyspace(struct nk_bytes message, const char *keyspace)
+{
+    bool matches = false;
+    size_t position = 0;
+    struct wire_field field;
+    enum nk_err err;
+    while ((err = wire_next(message, &position, &field)) == NK_OK) {
+        if (field.number == KEYSPACE_NAME_FIELD) {
+            matches = field.type == WIRE_BYTES && field.bytes.size > 0 &&
+                      nk_bytes_equal(field.bytes, nk_bytes_of_string(keyspace));
+        }
+    }
+    return matches && err == NK_NOT_FOUND;
+}
+
+/* Returns the permission that `user` needs for an Admin call. */
+static enum gateway_permission required_permission(const struct gateway_authorizer *authorizer,
+                                                   const struct gateway_request *request,
+                                                   const struct gateway_user *user)
+{
+    enum gateway_permission permission = gateway_operation_of(request->op)->permission;
+    if (permission != GATEWAY_PERMISSION_ALL_KEYSPACES) {
+        return permission;
+    }
+
+    /* Without a secret, no client can authenticate. */
+    if (authorizer->context->secret == NULL) {
+        return GATEWAY_PERMISSION_ADMIN;
+    }
+    if (request->op == GATEWAY_OP_RESTORE) {
+        return restore_permission(request->message);
+    }
+    bool affects_own_keyspace =
+        (request->op == GATEWAY_OP_DELETE_KEYSPACE || request->op == GATEWAY_OP_IMPORT_KEYSPACE) &&
+        names_keyspace(request->message, user->keyspace);
+    return affects_own_keyspace ? GATEWAY_PERMISSION_ADMIN : permission;
 }
 
 enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer,
                                            struct gateway_request *request, struct nk_text *text)
 {
     struct access_check check = {.caller = &request->caller,
-                                 .permission = required_permission(authorizer, request),
                                  .action = gateway_operation_of(request->op)->name};
-    enum nk_err err = authenticate_and_authorize(authorizer, &check, text);
+    struct gateway_identity identity = {0};
+    enum nk_err err = authenticate(authorizer, &check, &identity, text);
+    if (err == NK_OK) {
+        check.permission = required_permission(authorizer, request, identity.user);
+        err = authorize_user(authorizer, &check, identity.user, text);
+        gateway_identity_release(&identity);
+    }
     if (err != NK_OK) {
         return err;
     }

@@ -5,6 +5,7 @@
 
 #include "common/base/hash.h"
 #include "common/base/codec.h"
+#include "common/registry/user_list.h"
 #include "common/registry/users.h"
 #include "common/secret/secret.h"
 #include "common/service/json.h"
@@ -18,6 +19,7 @@
 struct table {
     size_t count;
     uint64_t default_quota_bytes;
+    bool has_had_certificates;
 
     /* The anonymous user comes first, and the others are sorted by credential. */
     struct gateway_user users[];
@@ -112,7 +114,8 @@ static void add_previous_tokens(struct table *table, const struct gateway_user *
 static void select_anonymous_keyspace(struct gateway_user *anonymous,
                                       const Norikv__Internal__V1__UserList *list)
 {
-    if (anonymous->admin && anonymous->keyspace[0] == '\0' && !list->has_had_tenants) {
+    anonymous->is_confined = nk_user_list_has_had_tenants(list);
+    if (anonymous->admin && !anonymous->is_confined) {
         memcpy(anonymous->keyspace, NK_DEFAULT_KEYSPACE, sizeof NK_DEFAULT_KEYSPACE);
     }
     anonymous->quota_bytes = find_quota_bytes(list->users, list->n_users, anonymous->keyspace);
@@ -131,20 +134,18 @@ void gateway_users_build(const Norikv__Internal__V1__UserList *list, bool requir
     struct table *table = memset(nk_buf_extend(out, size), 0, size);
     struct nk_buf grants = {0};
     table->default_quota_bytes = find_quota_bytes(users, count, NK_DEFAULT_KEYSPACE);
+    table->has_had_certificates = nk_user_list_has_had_certificates(list);
     table->users[table->count++] =
-        (struct gateway_user){.name = NK_USER_ANONYMOUS, .admin = !required, .anonymous = true};
-
-    /* Only the first entry for anonymous applies, because a recovery prepends its own entry. */
-    bool anonymous_is_final = required;
+        (struct gateway_user){.name = NK_USER_ANONYMOUS, .anonymous = true};
+    if (!required) {
+        Norikv__V1__User anonymous = nk_user_list_anonymous(list);
+        set_permissions(&table->users[0], &anonymous, &grants);
+    }
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__User *message = users[i];
-        if (strcmp(message->name, NK_USER_ANONYMOUS) == 0) {
-            if (!anonymous_is_final) {
-                set_permissions(&table->users[0], message, &grants);
-            }
-            anonymous_is_final = true;
-        } else if (message->name[0] != '\0' && strlen(message->name) <= NK_USER_NAME_BYTES_MAX &&
-                   (message->certificate || message->token_sha256.len == NK_TOKEN_HASH_BYTES)) {
+        if (message->name[0] != '\0' && strlen(message->name) <= NK_USER_NAME_BYTES_MAX &&
+            strcmp(message->name, NK_USER_ANONYMOUS) != 0 &&
+            (message->certificate || message->token_sha256.len == NK_TOKEN_HASH_BYTES)) {
             struct gateway_user *user = &table->users[table->count++];
             memcpy(user->name, message->name, strlen(message->name));
             if (message->certificate) {
@@ -194,12 +195,17 @@ const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
 {
     const struct table *table = (const void *)bytes.data;
     struct gateway_credential credential = credential_of(caller);
-    if (credential.kind != GATEWAY_CREDENTIAL_HASHED) {
-        return &table->users[0];
+    const struct gateway_user *user = nullptr;
+    if (credential.kind == GATEWAY_CREDENTIAL_HASHED) {
+        user = bsearch(credential.hash, table->users + 1, table->count - 1, sizeof *user,
+                       compare_credentials);
     }
-    const struct gateway_user *user = bsearch(credential.hash, table->users + 1, table->count - 1,
-                                              sizeof *user, compare_credentials);
-    return user == NULL && caller->token[0] == '\0' ? &table->users[0] : user;
+
+    /* A certificate can lack a usable name, but it always has an expiration time. */
+    bool has_certificate =
+        caller->certificate_name[0] != '\0' || caller->certificate_expires_ms != 0;
+    bool must_match = caller->token[0] != '\0' || (has_certificate && table->has_had_certificates);
+    return user != NULL || must_match ? user : &table->users[0];
 }
 
 struct gateway_token_counts gateway_users_count_tokens(struct nk_bytes bytes, uint64_t now_ms)
@@ -287,6 +293,8 @@ bool gateway_user_has_permission(const struct gateway_user *user,
         return user->admin || find_grant(user, GATEWAY_PERMISSION_KEYSPACE_WRITE, NULL, &prefix);
     case GATEWAY_PERMISSION_ADMIN:
         return user->admin;
+    case GATEWAY_PERMISSION_ALL_KEYSPACES:
+        return user->admin && !user->is_confined;
     case GATEWAY_PERMISSION_MANAGE_USERS:
         return user->admin && !user->anonymous;
     }

@@ -16,6 +16,9 @@ struct gateway_user {
     bool is_operator;
     bool anonymous;
 
+    /* Set for the anonymous user once the cluster has had a tenant. */
+    bool is_confined;
+
     /* The keyspace to which the user is bound or an empty string, and the quota of that
      * keyspace. */
     char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
@@ -42,8 +45,7 @@ nk_user_id gateway_user_id_of(const char *name, bool is_admin);
 bool gateway_user_id_is_admin(nk_user_id id);
 
 /* Writes the table to `out`, which must be empty. Invalid users are skipped. If `required` is set,
- * the anonymous user has no permissions. Otherwise, the anonymous user is an administrator unless
- * the list contains an entry for that user. */
+ * the anonymous user has no permissions. Otherwise, it has those of nk_user_list_anonymous. */
 void gateway_users_build(const Norikv__Internal__V1__UserList *list, bool required,
                          struct nk_buf *out);
 
@@ -52,7 +54,8 @@ void gateway_users_build(const Norikv__Internal__V1__UserList *list, bool requir
 void gateway_users_hash_credential(struct gateway_caller *caller);
 
 /* Returns the user that has the caller's token, or NULL if the token is unknown. Without a token,
- * returns the user named by the certificate, or else the anonymous user. The caller must check
+ * returns the user named by the certificate. A certificate without a user yields NULL if the list
+ * has had a certificate user. Other callers are the anonymous user. The caller must check
  * `expires_ms`. */
 const struct gateway_user *gateway_users_find(struct nk_bytes table,
                                               const struct gateway_caller *caller);

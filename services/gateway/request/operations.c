@@ -20,5 +20,6 @@ bool gateway_op_is_admin(enum gateway_op op)
 {
     enum gateway_permission permission = gateway_operation_of(op)->permission;
     return permission == GATEWAY_PERMISSION_OPERATE || permission == GATEWAY_PERMISSION_ADMIN ||
+           permission == GATEWAY_PERMISSION_ALL_KEYSPACES ||
            permission == GATEWAY_PERMISSION_MANAGE_USERS;
 }

@@ -31,6 +31,10 @@ enum gateway_permission {
     GATEWAY_PERMISSION_OPERATE,
     GATEWAY_PERMISSION_ADMIN,
 
+    /* For an operation that can reveal, change or discard any keyspace or its backups. Requires an
+     * administrator, who may be anonymous only if the cluster has never had a tenant. */
+    GATEWAY_PERMISSION_ALL_KEYSPACES,
+
     /* Requires an administrator other than the anonymous user. */
     GATEWAY_PERMISSION_MANAGE_USERS,
 };
@@ -263,9 +267,9 @@ struct gateway_operation {
     ROW(ETCD_OBSERVE, KEYSPACE, IDEMPOTENT, ELECTIONS, .routing = GATEWAY_ROUTE_NONE) \
     \
     ROW(LIST_KEYSPACES, OPERATE, IDEMPOTENT, KEYSPACES, GATEWAY_METHOD(Admin, ListKeyspaces)) \
-    ROW(DELETE_KEYSPACE, ADMIN, NEEDS_KEY, KEYSPACES, \
+    ROW(DELETE_KEYSPACE, ALL_KEYSPACES, NEEDS_KEY, KEYSPACES, \
         GATEWAY_METHOD(Admin, DeleteKeyspace), .audit_field = 1) \
-    ROW(IMPORT_KEYSPACE, ADMIN, IDEMPOTENT, KEYSPACES, \
+    ROW(IMPORT_KEYSPACE, ALL_KEYSPACES, IDEMPOTENT, KEYSPACES, \
         GATEWAY_METHOD(Admin, ImportKeyspace), .audit_field = 1) \
     \
     /* The etcd API submits these as internal requests (etcd/keyspace_client.h). */ \
@@ -291,7 +295,7 @@ struct gateway_operation {
     ROW(TRANSFER_NODE, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferNode), \
         .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
         GATEWAY_SHARD_OP(TRANSFER_NODE), .audit_field = 1) \
-    ROW(RELEASE_DATA, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, ReleaseData), \
+    ROW(RELEASE_DATA, ALL_KEYSPACES, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, ReleaseData), \
         .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
         GATEWAY_SHARD_OP(RELEASE_DATA), .audit_field = 1) \
     ROW(REMOVE_NODE, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, RemoveNode), \
@@ -318,14 +322,14 @@ struct gateway_operation {
         .routing = GATEWAY_ROUTE_ANY, GATEWAY_SHARD_OP(RELEASE_CLUSTER_VERSION)) \
     ROW(GET_PROBLEMS, VIEW, IDEMPOTENT, PROBLEMS, GATEWAY_METHOD(Admin, GetProblems)) \
     ROW(GET_PLACEMENT, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetPlacement)) \
-    ROW(RECOVER, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \
-    ROW(ACCEPT_SHARD, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, AcceptShard), \
+    ROW(RECOVER, ALL_KEYSPACES, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, Recover)) \
+    ROW(ACCEPT_SHARD, ALL_KEYSPACES, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, AcceptShard), \
         .validation = GATEWAY_VALIDATE_ACCEPT, .routing = GATEWAY_ROUTE_SHARD, \
         GATEWAY_SHARD_OP(ACCEPT), .audit_field = 1) \
     ROW(COMPARE_SHARD, OPERATE, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, CompareShard), \
         .validation = GATEWAY_VALIDATE_ANY_SHARD, .routing = GATEWAY_ROUTE_SHARD, \
         GATEWAY_SHARD_OP(COMPARE_SHARD), .audit_field = 1) \
-    ROW(LIST_REPLICA_RECORDS, ADMIN, IDEMPOTENT, DISPATCHER, \
+    ROW(LIST_REPLICA_RECORDS, ALL_KEYSPACES, IDEMPOTENT, DISPATCHER, \
         GATEWAY_METHOD(Admin, ListReplicaRecords), .validation = GATEWAY_VALIDATE_ANY_SHARD, \
         .routing = GATEWAY_ROUTE_SHARD, GATEWAY_SHARD_OP(LIST_REPLICA_RECORDS), .audit_field = 1) \
     \
@@ -338,23 +342,24 @@ struct gateway_operation {
         GATEWAY_METHOD(Admin, DescribeBackup), .audit_field = 2) \
     ROW(VERIFY_BACKUP, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, VerifyBackup), .audit_field = 2) \
-    ROW(DELETE_BACKUP, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(DELETE_BACKUP, ALL_KEYSPACES, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, DeleteBackup), .audit_field = 2) \
-    ROW(RESUME_BACKUP_DELETION, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(RESUME_BACKUP_DELETION, ALL_KEYSPACES, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, ResumeBackupDeletion)) \
     ROW(GET_BACKUP_STATUS, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetBackupStatus)) \
-    ROW(RESTORE, ADMIN, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, Restore), .audit_field = 2) \
+    ROW(RESTORE, ALL_KEYSPACES, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, Restore), .audit_field = 2) \
     ROW(FLUSH_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, FlushShard), .audit_field = 1) \
     ROW(COMPACT_SHARDS, OPERATE, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, CompactShards)) \
     ROW(GET_OPERATION, OPERATE, IDEMPOTENT, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, GetOperation), .audit_field = 1) \
     ROW(LIST_OPERATIONS, OPERATE, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListOperations)) \
-    ROW(CANCEL_OPERATION, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(CANCEL_OPERATION, ALL_KEYSPACES, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, CancelOperation), .audit_field = 1) \
-    ROW(PUT_SCHEDULE, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(PUT_SCHEDULE, ALL_KEYSPACES, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, PutSchedule), .audit_field = 1) \
-    ROW(DELETE_SCHEDULE, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+    ROW(DELETE_SCHEDULE, ALL_KEYSPACES, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, DeleteSchedule), .audit_field = 1) \
     ROW(LIST_SCHEDULES, OPERATE, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListSchedules)) \
     ROW(ADD_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \

@@ -191,6 +191,7 @@ class Frontends(Watches, harness.NodeTest):
         cls.secrets = keys.Keys()
         cls.flags = (*FLAGS, *cls.secrets.secret)
         super().setUpClass()
+        cls.secrets.user(cls.node, "set", "anonymous", "--admin")
 
     def setUp(self):
         self.client = self.connect()

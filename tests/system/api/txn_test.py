@@ -240,6 +240,7 @@ class Settings(Case):
         keys = Keys()
         node = self.start(*keys.secret)
         client = clients.connect(self, node.rpc_address)
+        keys.user(node, "set", "anonymous", "--admin")
         reader = keys.user(node, "add", "reader", "--read", "{t}")
         harness.wait_for(lambda: node.http("gateway", "GET", "/kv/%7Bt%7D",
                                            headers=bearer(reader)).status == 404,

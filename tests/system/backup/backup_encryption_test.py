@@ -96,6 +96,7 @@ class Encryption(backups.Test):
         values = backups.Values(30, 100_000, b"private-key-")
         old.fill(values)
         old.put("name", "private-value")
+        old.json("user", "set", "anonymous", "--admin", *self.credentials)
         token = old.json("user", "add", "private-user", "--admin", *self.credentials)["token"]
         backup = old.back_up()
         self.assertEqual(old.json("backup", "create")["bytes"], 0)
@@ -219,7 +220,7 @@ class Encryption(backups.Test):
         old = self.start_cluster(1, 2)
         old.put("name", "value")
         token = old.json("user", "add", "alice", "--admin", *self.credentials)["token"]
-        backup = old.back_up()
+        backup = old.json("backup", "create", *self.credentials)["backup_id"]
         old.destroy()
 
         def call_admin(cluster, method, **fields):
@@ -279,7 +280,7 @@ class Encryption(backups.Test):
         self.assertRegex(review, "anonymous +none +admin ")
         self.assertEqual(status, 200)
 
-        # These users leave no space for the entry of anonymous.
+        # These users fill the list.
         padding = [(MANIFEST_USERS, user(name=f"u{i}", certificate=True).SerializeToString())
                    for i in range(1024)]
         self.assertEqual(restore(padding + fields, "--restore-users", "--yes")[1], 401)

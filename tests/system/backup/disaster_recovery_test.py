@@ -84,6 +84,7 @@ class DisasterRecovery(unittest.TestCase):
         secret.write_text("5a" * 32 + "\n")
         credentials = ("--secret-file", secret)
         *lost, survivor = self.create_cluster(3, *keys.settings(cluster__secret_file=secret))
+        self.cluster.json("user", "set", "anonymous", "--admin", *credentials)
         token = self.cluster.json("user", "add", "reader", "--read", "key", *credentials)["token"]
         self.expect_rejected("n0,n1", "n0 is listed as lost, but it is reachable")
         self.cluster.wait_ok_to_stop(lost[0])

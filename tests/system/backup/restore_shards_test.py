@@ -47,6 +47,7 @@ class RestoreShards(backups.Test):
         old = self.start_cluster(1, 3, setting)
         old.fill(VALUES)
         old.json("backup", "schedule", "set", "daily", "@every 24h", *credentials)
+        old.json("user", "set", "anonymous", "--admin", *credentials)
         old.json("user", "add", "reader", *credentials)
         backup = old.json("backup", "create", *credentials)["backup_id"]
         old.destroy()

@@ -354,6 +354,7 @@ class Permissions(DataCtlTest):
         cls.secrets = Keys()
         cls.flags = (*DataCtlTest.flags, *cls.secrets.secret)
         super().setUpClass()
+        cls.secrets.user(cls.node, "set", "anonymous", "--admin")
 
     def test_import_reports_exactly_the_lines_that_were_not_written(self):
         token_file = harness.make_directory("token") / "token"

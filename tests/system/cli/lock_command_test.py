@@ -30,6 +30,7 @@ class LockCommand(harness.NodeTest):
         cls.secrets = keys.Keys()
         cls.flags = ("--total-shards", "2", *cls.secrets.secret)
         super().setUpClass()
+        cls.secrets.user(cls.node, "set", "anonymous", "--admin")
 
     def setUp(self):
         self.key = self.id().rpartition(".")[2]

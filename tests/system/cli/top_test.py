@@ -96,6 +96,7 @@ class Top(unittest.TestCase):
         node = harness.Node(harness.make_directory("users"), "--total-shards", "4",
                             *keys.secret).start()
         self.addCleanup(node.kill)
+        keys.user(node, "set", "anonymous", "--admin")
         token_file = keys.directory / "operator.token"
         token_file.write_text(keys.user(node, "add", "operator", "--operator", "--read", ""))
         as_operator = ("--token-file", token_file)

@@ -52,7 +52,8 @@ class Fixture(unittest.TestCase):
         for node in cluster.nodes:
             (self.recorded / node.node_id).rename(node.data_dir)
             self.shift_clock(node)
-        cluster.start().wait_healthy()
+        self.grant_anonymous(cluster.start())
+        cluster.wait_healthy()
         status = cluster.json("status")
         self.assertEqual((status["version"], status["version_held"]), (self.version, True))
         while_held(cluster)
@@ -62,6 +63,15 @@ class Fixture(unittest.TestCase):
 
     def ctl(self, cluster, *words):
         return cluster.json(*words, "--secret-file", self.keys.secret_file)
+
+    def grant_anonymous(self, cluster):
+        """Before version 0.13.0, anonymous was an administrator beside the recorded users without
+        a grant. Checks that this role has ended, and grants it."""
+        if tuple(map(int, self.version.split("."))) < (0, 13):
+            harness.wait_for(lambda: cluster.nodes[0].request("GET", "missing")[0] == 401,
+                             "anonymous to be denied")
+            cluster.wait_for_success("user", "set", "anonymous", "--admin",
+                                     "--secret-file", self.keys.secret_file)
 
     def expect_keys(self, node, entries, elapsed_ms, same_versions=True):
         """Checks the keys of the manifest. At least `elapsed_ms` have passed since the capture."""
@@ -100,6 +110,7 @@ class Fixture(unittest.TestCase):
         node, = cluster.bootstrap(self.shift_clock)
         self.ctl(cluster, "restore", backup_id, "--restore-users", "--yes",
                  "--assume-anonymous-access")
+        self.grant_anonymous(cluster)
         backed_up = self.manifest["backup_keys"]
         later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
         self.expect_keys(node, {**backed_up, **later}, elapsed_ms, same_versions=False)
@@ -218,26 +229,6 @@ class RecordedReleases(Fixture):
     def test_all_state_survives(self):
         # unsupported_version_test.py checks that the other data directories are rejected.
         self.for_each_release(self.check_recorded_nodes, excluded=["0.9.0", "0.10.0"])
-
-    def test_anonymous_keeps_the_default_keyspace_only_if_it_has_data(self):
-        self.unpack("0.11.0")
-        node = self.start_recorded_nodes().nodes[0]
-        harness.wait_for(lambda: b"keyspace" not in node.http("gateway", "GET", "/meta/user").body,
-                         "anonymous to lose the empty keyspace")
-        self.doCleanups()
-
-        def call(cluster, method):
-            return etcd.Client(self, cluster.nodes[0].rpc_address).call(method, key=b"k")
-        self.unpack("0.11.0")
-        cluster = self.start_recorded_nodes(lambda held: clients.retry(lambda: call(held, "Put")))
-        harness.wait_for(lambda: "keyspace" in self.ctl(cluster, "user", "list")["users"][0],
-                         "the grant")
-        self.assertIn("anonymous keeps the keyspace default",
-                      "".join(node.log_path.read_text("utf-8") for node in cluster.nodes))
-
-        # This command waits until the gateways have loaded the list.
-        self.ctl(cluster, "user", "remove", "reader")
-        self.assertEqual(call(cluster, "Range").count, 1)
 
     def test_an_import_from_etcd_requires_the_new_cluster_version(self):
         snapshot = harness.SOURCE / "tests/fuzz/corpus/etcd_snapshot/snapshot_with_inline_buckets"

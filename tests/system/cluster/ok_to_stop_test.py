@@ -164,7 +164,6 @@ class Authorization(unittest.TestCase):
                              ("admin", ("--admin",))):
             (directory / name).write_text(keys.user(node, "add", name, *rights))
             (directory / name).chmod(0o600)
-        keys.user(node, "remove", "anonymous")
 
         def check(*credentials):
             return node.ctl("ok-to-stop", node.node_id, *credentials)

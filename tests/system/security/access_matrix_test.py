@@ -42,14 +42,16 @@ USERS = {
 }
 
 # Each set contains the callers that a row admits. "default anonymous" is the anonymous user before
-# its permissions are revoked, and "overlapping token" is an earlier token of "reader".
+# the first user is added, and "granted anonymous" has been made an administrator beside a tenant.
+# "overlapping token" is an earlier token of "reader".
 USER_ADMINS = {"admin", "admin certificate", "root", "secret"}
-ADMINS = USER_ADMINS | {"default anonymous"}
+KEYSPACE_ADMINS = USER_ADMINS | {"default anonymous"}
+ADMINS = KEYSPACE_ADMINS | {"granted anonymous"}
 OPERATORS = ADMINS | {"operator", "operator certificate"}
 READER_WRITERS = ADMINS | {"reader-writer"}
 READERS = READER_WRITERS | {"reader", "overlapping token"}
 WRITERS = READER_WRITERS | {"writer"}
-KEYSPACE_OWNERS = ADMINS | {"tenant", "tenant certificate"}
+KEYSPACE_OWNERS = KEYSPACE_ADMINS | {"tenant", "tenant certificate"}
 KEYSPACE_READERS = KEYSPACE_OWNERS | {"tenant-reader"}
 KEYSPACE_WRITERS = KEYSPACE_OWNERS | {"tenant-writer"}
 KEYSPACE_USERS = KEYSPACE_READERS | KEYSPACE_WRITERS
@@ -60,7 +62,7 @@ MONITORS = VIEWERS | {"metrics token"}
 EXPIRED_TOKENS = {"expired token", "token after its overlap"}
 EXPIRED_CERTIFICATES = {"expired certificate", "expired certificate with a valid token"}
 EXPIRED = EXPIRED_TOKENS | EXPIRED_CERTIFICATES
-EVERYONE = MONITORS | EXPIRED | {"anonymous", "unknown token"}
+EVERYONE = MONITORS | EXPIRED | {"anonymous", "unknown token", "unknown certificate"}
 VALID_CONNECTIONS = EVERYONE - EXPIRED_CERTIFICATES
 
 # ---- Methods and routes ----
@@ -164,20 +166,21 @@ GRPC = (
     ("Admin/SetReplicationFactor", ADMINS, {}),
     ("Admin/SetIdempotencyTtl", ADMINS, {}),
     ("Admin/ReleaseClusterVersion", ADMINS, {}),
-    ("Admin/Recover", ADMINS, {"lost_nodes": ["none"]}),
-    ("Admin/ReleaseData", ADMINS, {**NODE, "data": 1}),
-    ("Admin/AcceptShard", ADMINS, {"shard": 999}),
-    ("Admin/ListReplicaRecords", ADMINS, {"shard": 999}),
-    ("Admin/DeleteBackup", ADMINS, BACKUP),
-    ("Admin/ResumeBackupDeletion", ADMINS, {}),
     ("Admin/Restore", ADMINS, {**BACKUP, "range": {"prefix": b"x", "new_prefix": b"k"}}),
-    ("Admin/Restore", ADMINS, {**BACKUP, "shards": [0]}),
     ("Admin/GetHotKeys", ADMINS, {}),
-    ("Admin/DeleteKeyspace", ADMINS, {"name": "none"}),
-    ("Admin/ImportKeyspace", ADMINS, {}),
-    ("Admin/CancelOperation", ADMINS, {"id": 999}),
-    ("Admin/PutSchedule", ADMINS, {}),
-    ("Admin/DeleteSchedule", ADMINS, {}),
+
+    ("Admin/Recover", KEYSPACE_ADMINS, {"lost_nodes": ["none"]}),
+    ("Admin/ReleaseData", KEYSPACE_ADMINS, {**NODE, "data": 1}),
+    ("Admin/AcceptShard", KEYSPACE_ADMINS, {"shard": 999}),
+    ("Admin/ListReplicaRecords", KEYSPACE_ADMINS, {"shard": 999}),
+    ("Admin/DeleteBackup", KEYSPACE_ADMINS, BACKUP),
+    ("Admin/ResumeBackupDeletion", KEYSPACE_ADMINS, {}),
+    ("Admin/DeleteKeyspace", KEYSPACE_ADMINS, {"name": "none"}),
+    ("Admin/ImportKeyspace", KEYSPACE_ADMINS, {}),
+    ("Admin/CancelOperation", KEYSPACE_ADMINS, {"id": 999}),
+    ("Admin/PutSchedule", KEYSPACE_ADMINS, {}),
+    ("Admin/DeleteSchedule", KEYSPACE_ADMINS, {}),
+    ("Admin/Restore", KEYSPACE_ADMINS, {**BACKUP, "shards": [0]}),
 
     ("Admin/Restore", USER_ADMINS, BACKUP),
     ("Admin/Restore", USER_ADMINS, {**BACKUP, "keyspace": "t"}),
@@ -381,7 +384,7 @@ def expected_outcome(caller, admitted, protocol, target, is_swapped):
         return "UNIMPLEMENTED"
     if caller in admitted:
         return ADMITTED
-    is_user = caller in VIEWERS and caller != "default anonymous"
+    is_user = caller in VIEWERS and not caller.endswith("anonymous")
     return "PERMISSION_DENIED" if is_user else "UNAUTHENTICATED"
 
 
@@ -449,7 +452,7 @@ class Matrix(UsersTest):
         for role in ("admin", "operator", "tenant"):
             self.administer("AddUser", name=f"{role}-cn", certificate=True, **USERS[role])
             callers[f"{role} certificate"] = Caller(self, keys.issue("client", f"{role}-cn"))
-        tokens = {"root": keys.root, "secret": keys.proof(), "anonymous": None,
+        tokens = {"root": keys.root, "secret": keys.proof(), "unknown certificate": None,
                   "metrics token": keys.metrics_token_file.read_text("utf-8").strip(),
                   "unknown token": "x" * 32}
         return callers | {name: Caller(self, self.certificate, token)
@@ -502,10 +505,17 @@ class Matrix(UsersTest):
         default = Caller(self, self.certificate)
         self.wait_for_outcome(default, ADMITTED)
         self.check_callers({"default anonymous": default})
-        self.administer("RemoveUser", name="anonymous")
+        self.wait_for_outcome(self.issue_token("AddUser", "first", **USERS["tenant"]), ADMITTED)
+        self.check_callers({"anonymous": default})
+        self.administer("SetUser", name="anonymous", admin=True)
+        self.wait_for_outcome(default, ADMITTED)
+        self.check_callers({"granted anonymous": default})
+
+        # The grant remains, but no longer applies to a certificate without a user.
         valid = self.create_valid_callers()
         expiring = self.create_expiring_callers()
-        self.assertEqual({"default anonymous", *valid, *expiring}, EVERYONE)
+        self.assertEqual({"default anonymous", "anonymous", "granted anonymous", *valid, *expiring},
+                         EVERYONE)
         streams = {name: self.open_streams(caller, "admin") for name, caller in expiring.items()}
         lasting, _ = self.open_streams(valid["overlapping token"], "reader")
         self.check_callers(valid)

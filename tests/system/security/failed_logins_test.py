@@ -36,6 +36,7 @@ class FailedLogins(UsersTest, clients.Assertions):
         node.start()
 
     def wait_until_anonymous_has_no_keyspace(self, node):
+        self.wait_for_status(node, None, 404)
         harness.wait_for(
             lambda: b"keyspace" not in node.http("gateway", "GET", "/meta/user").body,
             "anonymous to lose its keyspace")
@@ -56,7 +57,6 @@ class FailedLogins(UsersTest, clients.Assertions):
         self.keys.user(node, "remove", "shop")
         self.keys.user(node, "set", "anonymous", "--admin")
         self.wait_until_anonymous_has_no_keyspace(node)
-        self.assertEqual(self.get(node, None), 404)
         self.restart(node)
         self.wait_until_anonymous_has_no_keyspace(node)
 
@@ -128,6 +128,7 @@ class FailedLogins(UsersTest, clients.Assertions):
         target = ("--set", f"backup.target={harness.make_directory('failed-logins-target')}",
                   *self.keys.backup_key("ab" * 32))
         old = self.start(*self.keys.secret, *target, name="old")
+        self.keys.user(old, "set", "anonymous", "--admin")
         token = self.add_tenant(old)
         backup = json.loads(old.ctl("backup", "create", "--json").stdout)["backup_id"]
 
@@ -153,7 +154,7 @@ class FailedLogins(UsersTest, clients.Assertions):
         target = ("--set", f"backup.target={harness.make_directory('failed-logins-plain')}")
         old = self.start(*self.keys.secret, *target, name="old")
         self.add_tenant(old)
-        backup = json.loads(old.ctl("backup", "create", "--json").stdout)["backup_id"]
+        backup = json.loads(self.keys.ctl(old, "backup", "create", "--json").stdout)["backup_id"]
         new = self.start(*self.keys.secret, *target, name="new")
         result = self.keys.ctl(new, "restore", backup)
         self.assertIn("the users were not restored", result.stdout + result.stderr)

@@ -119,6 +119,7 @@ class Permissions(UsersTest):
     def test_idempotency_keys_are_scoped_per_user(self):
         node = self.start(*self.keys.secret)
         client = self.client(node)
+        self.keys.user(node, "set", "anonymous", "--admin")
         tokens = [None, *(self.keys.user(node, "add", name, "--admin") for name in ("a", "b"))]
         self.wait_for_status(node, tokens[-1], 404)
         idempotency_key = "k" * 128
@@ -157,7 +158,7 @@ class Commands(UsersTest):
         self.assertRegex(token, "^nk_[0-9a-f]{64}$")
         self.assertEqual([line.split() for line in self.keys.user(node, "list").splitlines()],
                          ["NAME CREDENTIAL ROLE READS WRITES EXPIRES OVERLAP ENDS".split(),
-                          ["anonymous", "none", "admin", "all", "all", "-", "-"],
+                          ["anonymous", "none", "-", "-", "-", "-", "-"],
                           ["shop", "token", "-", "all", r'"a\x09b"', '"all"', "-", "-"]])
         for words, code, text in (
                 (("add", "shop"), 1, "already"), (("add", "anonymous"), 1, "already"),
@@ -284,18 +285,19 @@ class Commands(UsersTest):
     def test_audit_log_cannot_be_forged_or_flooded(self):
         node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
         client = self.client(node)
+        self.call(client, self.keys.root, "Admin", "SetUser", name="anonymous", admin=True)
         user = client.request("Admin", "AddUser", {"name": "b", "admin": True, "certificate": True})
         add = client.channel.unary_unary("/norikv.v1.Admin/AddUser")
         for prefix, status in ((b"\x0a\1a\x80\0\0", "INVALID_ARGUMENT"), (b"\x0a\1a", "OK")):
             self.assertEqual(status_of(add, prefix + user.SerializeToString(), timeout=60,
                                        metadata=bearer(self.keys.root).items()), status)
         self.assertEqual([line["action"] for line in audit(node)],
-                         ["AddUser b admin=1 certificate=1"])
+                         ["SetUser anonymous admin=1", "AddUser b admin=1 certificate=1"])
         for number in range(300):
             status_of(self.call, client, None, "Admin", "RemoveUser", name=f"x{number}")
         self.assertEqual(status_of(self.call, client, None, "Admin", "Restore", backup_id="x"),
                          "UNAUTHENTICATED")
-        self.assertEqual({line["action"] for line in audit(node)[1:]}, {"RemoveUser", "Restore"})
+        self.assertEqual({line["action"] for line in audit(node)[2:]}, {"RemoveUser", "Restore"})
 
     def test_invalid_credential_files_prevent_startup(self):
         line = self.keys.secret_file.read_text("utf-8")
@@ -342,7 +344,6 @@ class Leaks(UsersTest):
             auth__metrics_token_file=self.keys.directory / "metrics.token"))
         earlier = self.keys.user(node, "add", "shop", "--read", "a")
         token = self.keys.user(node, "rotate", "shop", "--lifetime", "1d", "--overlap", "1h")
-        self.keys.user(node, "remove", "anonymous")
         self.wait_for_status(node, None, 401)
         wrong = "nk_" + os.urandom(32).hex()
         for each in (token, wrong, metrics, self.keys.root):

@@ -25,9 +25,6 @@ struct situation {
     uint64_t extra_entries;
     bool has_backup;
 
-    /* Whether the cluster version is the previous release. */
-    bool is_upgrading;
-
     /* Whether a recovery has already banned the lost store, and saved a term of 1000. */
     bool banned;
 
@@ -128,7 +125,7 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
     struct recovery_report report = {.node_id = "n1", .message = &message};
     report.registry = (struct nk_cluster_registry){
         .version = {.recovery = 1, .index = situation.unfinished ? 0 : 7},
-        .cluster_version = situation.is_upgrading ? nk_version_oldest() : nk_version_current(),
+        .cluster_version = nk_version_current(),
         .recovery_term = situation.banned ? 1000 : 0,
         .settings.total_shards = 1,
         .recreated_shards = (uint32_t[]){0},
@@ -265,7 +262,7 @@ Test(recovery_plan, a_recreated_system_shard_denies_anonymous_access_if_there_is
     }
 }
 
-static bool records_tenants(struct situation situation)
+static bool records_lost_users(struct situation situation)
 {
     struct nk_buf bytes = {0};
     situation.has_secret = true;
@@ -277,18 +274,17 @@ static bool records_tenants(struct situation situation)
     ProtobufCBinaryData value = command->records[command->n_records - 1]->value;
     Norikv__Internal__V1__UserList *list =
         norikv__internal__v1__user_list__unpack(NULL, value.len, value.data);
-    bool has_had_tenants = list->has_had_tenants;
+    bool has_both = list->has_had_tenants && list->has_had_certificates;
     norikv__internal__v1__user_list__free_unpacked(list, NULL);
     norikv__internal__v1__recovery_steps__free_unpacked(steps, NULL);
     nk_buf_deinit(&bytes);
-    return has_had_tenants;
+    return has_both;
 }
 
-Test(recovery_plan, a_restarted_system_shard_assumes_that_it_has_lost_tenants)
+Test(recovery_plan, a_restarted_system_shard_assumes_that_it_has_lost_tenants_and_certificates)
 {
-    cr_expect(records_tenants((struct situation){0}));
-    cr_expect(records_tenants((struct situation){.system_survivor = true}));
-    cr_expect_not(records_tenants((struct situation){.is_upgrading = true}));
+    cr_expect(records_lost_users((struct situation){0}));
+    cr_expect(records_lost_users((struct situation){.system_survivor = true}));
 }
 
 Test(recovery_plan, bans_a_replacement_only_with_the_id_of_the_plan)

@@ -1,5 +1,5 @@
-/* Tests the authorization of key ranges against the authorization of single keys, and the counting
- * of expiring tokens. */
+/* Tests the authorization of key ranges against the authorization of single keys, the counting of
+ * expiring tokens, and the access of anonymous clients. */
 
 #include <criterion/criterion.h>
 
@@ -111,21 +111,95 @@ Test(gateway_users, a_token_is_expiring_for_a_quarter_of_its_lifetime_and_at_mos
     }
 }
 
-Test(gateway_users, an_unknown_certificate_gets_no_keyspace_once_there_has_been_a_tenant)
+/* Returns a copy of the user that `list` selects for a caller. Its name is empty if the caller is
+ * rejected. */
+static struct gateway_user select_user(const Norikv__Internal__V1__UserList *list,
+                                       struct gateway_caller caller)
+{
+    struct nk_buf table = {0};
+    gateway_users_build(list, false, &table);
+    const struct gateway_user *user = gateway_users_find(nk_buf_bytes(&table), &caller);
+    struct gateway_user copy = user != NULL ? *user : (struct gateway_user){0};
+    nk_buf_deinit(&table);
+    return copy;
+}
+
+static bool anonymous_may(const Norikv__Internal__V1__UserList *list,
+                          enum gateway_permission permission)
+{
+    struct nk_buf table = {0};
+    gateway_users_build(list, false, &table);
+    bool may = gateway_user_has_permission(
+        gateway_users_find(nk_buf_bytes(&table), &(struct gateway_caller){0}), permission,
+        (struct nk_bytes){0});
+    nk_buf_deinit(&table);
+    return may;
+}
+
+/* The lists in the following tests are those that version 0.12.0 writes. */
+
+Test(gateway_users, anonymous_has_no_role_without_a_grant_once_there_has_been_a_user)
 {
     Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
-    for (; list.has_had_tenants <= 1; list.has_had_tenants++) {
-        struct nk_buf table = {0};
-        gateway_users_build(&list, false, &table);
-        const struct gateway_user *user = gateway_users_find(
-            nk_buf_bytes(&table), &(struct gateway_caller){.certificate_name = "removed"});
-        cr_expect(user->admin);
-        cr_expect_str_eq(gateway_user_keyspace(user), list.has_had_tenants ? "" : "default");
+    cr_expect(anonymous_may(&list, GATEWAY_PERMISSION_ALL_KEYSPACES));
+    cr_expect(anonymous_may(&list, GATEWAY_PERMISSION_KEYSPACE_WRITE));
+
+    Norikv__V1__User user = NORIKV__V1__USER__INIT;
+    user.name = (char *)"app";
+    list.users = (Norikv__V1__User *[]){&user};
+    list.n_users = 1;
+    list.serial = 1;
+    cr_expect_not(anonymous_may(&list, GATEWAY_PERMISSION_VIEW));
+    list.n_users = 0;
+    list.serial = 2;
+    cr_expect_not(anonymous_may(&list, GATEWAY_PERMISSION_VIEW));
+}
+
+Test(gateway_users, no_grant_gives_anonymous_the_keyspace_of_another_user)
+{
+    Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
+    access.name = (char *)"default";
+    Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
+    anonymous.name = (char *)"anonymous";
+    anonymous.admin = true;
+    Norikv__V1__User tenant = NORIKV__V1__USER__INIT;
+    tenant.name = (char *)"tenant";
+    tenant.keyspace = &access;
+    Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = (Norikv__V1__User *[]){&anonymous, &tenant};
+    list.n_users = 2;
+    for (size_t i = 0; i < 2; i++) {
+        anonymous.keyspace = i == 0 ? NULL : &access;
+        cr_expect(anonymous_may(&list, GATEWAY_PERMISSION_ADMIN));
+        cr_expect_not(anonymous_may(&list, GATEWAY_PERMISSION_ALL_KEYSPACES));
         for (enum gateway_permission permission = GATEWAY_PERMISSION_KEYSPACE;
              permission <= GATEWAY_PERMISSION_LEASE; permission++) {
-            cr_expect_eq(gateway_user_has_permission(user, permission, (struct nk_bytes){0}),
-                         !list.has_had_tenants);
+            cr_expect_not(anonymous_may(&list, permission));
         }
-        nk_buf_deinit(&table);
+    }
+    list.n_users = 1;
+    cr_expect(anonymous_may(&list, GATEWAY_PERMISSION_KEYSPACE_WRITE));
+}
+
+Test(gateway_users, an_unknown_certificate_is_rejected_once_there_has_been_a_certificate_user)
+{
+    const struct gateway_caller callers[] = {
+        {.certificate_name = "unknown", .certificate_expires_ms = 1},
+        {.certificate_name = "", .certificate_expires_ms = 1},
+    };
+    Norikv__V1__User user = NORIKV__V1__USER__INIT;
+    user.name = (char *)"billing";
+    user.certificate = true;
+    Norikv__V1__User *users[] = {&user};
+    for (size_t i = 0; i < NK_COUNT_OF(callers); i++) {
+        Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+        list.users = users;
+        cr_expect(select_user(&list, callers[i]).anonymous);
+        list.n_users = 1;
+        cr_expect_eq(select_user(&list, callers[i]).name[0], '\0');
+        list.n_users = 0;
+        list.has_had_certificates = true;
+        cr_expect_eq(select_user(&list, callers[i]).name[0], '\0');
+        cr_expect(select_user(&list, (struct gateway_caller){0}).anonymous);
     }
 }

@@ -1,0 +1,25 @@
+#pragma once
+
+/* Derives the access of anonymous clients from the user list. The gateways and the admin processes
+ * share these rules. The rules do not rely on the entry for anonymous or on the recorded history
+ * alone, because version 0.12.0 adds users without writing either. */
+
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+
+/* Returns whether the list has never been changed. Only then is anonymous an administrator without
+ * a grant. */
+bool nk_user_list_is_new(const Norikv__Internal__V1__UserList *list);
+
+/* Returns whether any user has or has had a keyspace. */
+bool nk_user_list_has_had_tenants(const Norikv__Internal__V1__UserList *list);
+
+/* Returns whether any user logs in or has logged in with a certificate. */
+bool nk_user_list_has_had_certificates(const Norikv__Internal__V1__UserList *list);
+
+/* Returns a user other than anonymous that is bound to `keyspace`, or NULL if there is none. */
+const Norikv__V1__User *nk_user_list_find_tenant(const Norikv__Internal__V1__UserList *list,
+                                                 const char *keyspace);
+
+/* Returns the permissions of anonymous, which never include the keyspace of another user. The
+ * result points into the list. */
+Norikv__V1__User nk_user_list_anonymous(const Norikv__Internal__V1__UserList *list);
