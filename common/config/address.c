@@ -50,12 +50,13 @@ enum nk_err nk_config_address_parse(const char *text, struct nk_config_address *
     return config_address_parse(nk_bytes_of_string(text), out_address) ? NK_OK : NK_INVALID;
 }
 
-bool config_is_loopback(const char *address)
+bool nk_config_address_is_loopback(const char *address)
 {
     struct nk_config_address parsed;
+    struct nk_endpoint ip;
     return nk_config_address_parse(address, &parsed) == NK_OK &&
-           (strcmp(parsed.host, "localhost") == 0 || strcmp(parsed.host, "::1") == 0 ||
-            strncmp(parsed.host, "127.", 4) == 0);
+           (strcmp(parsed.host, "localhost") == 0 ||
+            (nk_config_host_ip(parsed.host, &ip) && nk_endpoint_is_loopback(&ip)));
 }
 
 static bool split_host_port(struct nk_bytes text, struct nk_bytes *out_host,

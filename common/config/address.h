@@ -8,6 +8,3 @@ bool config_address_parse(struct nk_bytes text, struct nk_config_address *out_ad
 
 /* Returns whether `text` is a valid host name or IP address, without brackets or a port. */
 bool config_host_valid(struct nk_bytes text);
-
-/* Returns whether a host:port address is a loopback address. Names are not resolved. */
-bool config_is_loopback(const char *address);

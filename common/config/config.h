@@ -92,6 +92,7 @@ struct nk_config {
         uint32_t total_shards;
         uint32_t replication_factor;
         const char *secret_file;
+        bool ignore_former_peers;
     } cluster;
     struct {
         const char *cert_file;
@@ -114,9 +115,14 @@ struct nk_config {
         bool supervised;
 
         /* Whether to fall back to a free port if the default HTTP port is in use. It is set if
-         * http_addr is not configured and rpc_addr is a loopback address. This is not a
-         * configurable key. */
+         * http_addr is not configured and rpc_addr is configured as a loopback address. This is not
+         * a configurable key. */
         bool any_http_port;
+
+        /* Whether rpc_addr and http_addr have defaulted to loopback because the process does not
+         * require authentication. These are not configurable keys. */
+        bool rpc_confined;
+        bool http_confined;
     } server;
     struct {
         struct {
@@ -329,6 +335,14 @@ static inline uint32_t nk_config_default_background_jobs(uint32_t cpu_count)
 /* Parses a size such as "1024", "64KiB" or "64 KiB". Returns false if it is malformed. */
 bool nk_config_size_parse(struct nk_bytes text, uint64_t *out_size);
 
+/* Returns whether `path` starts with ~ or $, which only a shell expands. Such paths are rejected,
+ * because they would be resolved against the working directory. */
+bool nk_config_path_is_unexpanded(struct nk_bytes path);
+
+/* The explanation that follows such a path in an error message. */
+#define NK_CONFIG_UNEXPANDED_PATH_TEXT                                                             \
+    "is not expanded; write the full path, or prefix it with ./ if the name is meant literally"
+
 /* ---- Addresses ---- */
 
 struct nk_config_address {
@@ -356,6 +370,10 @@ bool nk_config_host_valid(const char *host);
 
 /* Returns whether `address` (host:port) has the host 0.0.0.0 or [::]. */
 bool nk_config_address_is_any(const char *address);
+
+/* Returns whether `address` (host:port) has a loopback IP address or the host "localhost". Names
+ * are not resolved. */
+bool nk_config_address_is_loopback(const char *address);
 
 /* Returns the host to advertise for the bound address `address`. This is `advertise_host` if it is
  * set, and otherwise `host_name` if the address is a wildcard and `host_name` is valid. Returns

@@ -6,10 +6,8 @@
 #include <stdio.h>
 
 #include "common/base/assert.h"
-#include "common/base/limits.h"
 #include "common/base/units.h"
 
-#include "address.h"
 #include "value.h"
 
 struct flag {
@@ -152,6 +150,14 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
     struct nk_config_error error = {""};
     enum nk_err err = flag_next(&iterator, &error);
     while (err == NK_OK) {
+        if ((iterator.kind == FLAG_CONFIG || iterator.kind == FLAG_READY) &&
+            nk_config_path_is_unexpanded(iterator.flag.value)) {
+            struct config_origin origin = {
+                CONFIG_FROM_FLAG, iterator.kind == FLAG_CONFIG ? "--config" : "--ready", 0};
+            err = config_error_at(&error, &origin, iterator.flag.value,
+                                  NK_CONFIG_UNEXPANDED_PATH_TEXT);
+            break;
+        }
         if (iterator.kind == FLAG_CONFIG) {
             if (command.config_file != NULL) {
                 err = multiple_files_error(&error, command.config_file, iterator.flag.value);
@@ -180,22 +186,6 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
 static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag_iterator *iterator,
                                  struct nk_config_error *error);
 
-/* Defaults http_addr to the host of rpc_addr and the default HTTP port. The HTTP API also provides
- * access to key-value data, so by default it must not be reachable from the network when the gRPC
- * port is loopback-only. */
-static void default_http_to_loopback(struct nk_settings *settings)
-{
-    struct nk_config *config = &settings->values;
-    char memory[NK_ADDRESS_BYTES_MAX + 1];
-    struct nk_text address;
-    nk_text_init(&address, memory, sizeof memory);
-    int host_size = (int)(strrchr(config->rpc_addr, ':') - config->rpc_addr);
-    nk_text_printf(&address, "%.*s%s", host_size, config->rpc_addr,
-                   strrchr(config->http_addr, ':'));
-    config->http_addr = config_copy_text(&settings->arena, nk_bytes_of_string(memory));
-    config->server.any_http_port = true;
-}
-
 enum nk_err config_read_flags(struct nk_settings *settings, const struct nk_config_input *input,
                               struct nk_config_error *error)
 {
@@ -212,14 +202,11 @@ enum nk_err config_read_flags(struct nk_settings *settings, const struct nk_conf
             err = flag_next(&iterator, error);
         }
     }
-    size_t key = config_key_find(nk_bytes_of_string("http_addr"));
-    if (settings->origins[key].source == CONFIG_FROM_DEFAULT &&
-        config_is_loopback(settings->values.rpc_addr)) {
-        default_http_to_loopback(settings);
-    }
+    settings->values.server.supervised = child_http_addr.data != NULL;
+    config_default_listen_addresses(settings, input->role);
     if (err == NK_NOT_FOUND && child_http_addr.data != NULL) {
+        size_t key = config_key_find(nk_bytes_of_string("http_addr"));
         struct config_origin origin = {CONFIG_FROM_SERVER, "", 0};
-        settings->values.server.supervised = true;
         return config_set(settings, key, &origin, child_http_addr, error);
     }
     return err == NK_NOT_FOUND ? NK_OK : err;

@@ -25,6 +25,12 @@ enum nk_err config_set(struct nk_settings *settings, size_t key, const struct co
         }
         return config_set_list(settings, key, origin, items, item_count, error);
     }
+    if ((row->type == CONFIG_PATH || row->type == CONFIG_PATH_OR_URL) &&
+        nk_config_path_is_unexpanded(text)) {
+        struct nk_config_error rejection;
+        (void)config_unexpanded_path(&rejection, origin, row, text);
+        return config_set_invalid(settings, key, origin, &rejection, error);
+    }
     if (!config_value_parse(row, text, &settings->arena, &settings->values)) {
         return set_invalid(settings, key, origin, text, error);
     }

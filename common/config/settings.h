@@ -78,6 +78,12 @@ NK_MUST_CHECK enum nk_err config_read_flags(struct nk_settings *settings,
 NK_MUST_CHECK enum nk_err config_check(const struct nk_settings *settings,
                                        struct nk_config_error *error);
 
+/* ---- listen.c ---- */
+
+/* Moves the listen addresses that are not configured to loopback, unless the process requires
+ * authentication. `role` is that of struct nk_config_input. */
+void config_default_listen_addresses(struct nk_settings *settings, const char *role);
+
 /* ---- memory.c ---- */
 
 /* Sets the fields of config->memory that are not keys to their upper bounds. */
@@ -102,6 +108,11 @@ void config_quote(struct nk_text *out, struct nk_bytes value);
 /* Reports an invalid value and describes the valid ones. */
 enum nk_err config_invalid_value(struct nk_config_error *error, const struct config_origin *origin,
                                  const struct config_key *key, struct nk_bytes value);
+
+/* Reports a path for which nk_config_path_is_unexpanded returns true. */
+enum nk_err config_unexpanded_path(struct nk_config_error *error,
+                                   const struct config_origin *origin, const struct config_key *key,
+                                   struct nk_bytes path);
 
 /* Reports that `name` is set at both `origin` and `other`. */
 enum nk_err config_duplicate_key(struct nk_config_error *error, const struct config_origin *origin,

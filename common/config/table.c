@@ -20,6 +20,7 @@ static const char *const compression_choices[] = {"none", "lz4", "zstd", NULL};
  * the rest of an error message, in a buffer of NK_PATH_BYTES_MAX bytes. */
 #define PATH_LIMIT    (NK_PATH_BYTES_MAX - 256)
 
+#define CONFINED_TEXT "Unless the node requires authentication, the host defaults to 127.0.0.1"
 #define SHRINKS_TEXT  "The default shrinks to fit into memory.limit_bytes"
 #define GROWS_TEXT                                                                                 \
     SHRINKS_TEXT ", and grows to an eighth of a limit that is set explicitly or by a cgroup"
@@ -39,14 +40,16 @@ static const struct config_key keys[] = {
      .max = UINT16_MAX,
      .flag = "--rpc-addr",
      .flag_alias = "--grpc-addr",
-     .help = "Address on which the gateway serves gRPC. Port 0 selects a free port"},
+     .help = "Address on which the gateway serves gRPC. Other nodes connect to the same host. Port "
+             "0 selects a free port. " CONFINED_TEXT},
     {.name = "http_addr",
      .type = CONFIG_ADDRESS,
      FIELD(http_addr),
      .default_text = "0.0.0.0:8080",
      .max = UINT16_MAX,
      .flag = "--http-addr",
-     .help = "Address on which this process serves HTTP. Port 0 selects a free port. If rpc_addr "
+     .help = "Address on which this process serves HTTP. Port 0 selects a free port. " CONFINED_TEXT
+             ". If rpc_addr "
              "is a loopback address, the host defaults to that address"},
     {.name = "advertise_rpc_addr",
      .type = CONFIG_ADDRESS,
@@ -150,6 +153,13 @@ static const struct config_key keys[] = {
      .max = PATH_LIMIT,
      .help = "File containing the secret that all nodes share. If empty, traffic between nodes is "
              "not authenticated"},
+    {.name = "cluster.ignore_former_peers",
+     .type = CONFIG_BOOL,
+     FIELD(cluster.ignore_former_peers),
+     .default_text = "false",
+     .help = "Keep serving as a single-node cluster even if another cluster expects a member with "
+             "this node's ID and address. By default, the node exits, because its data directory "
+             "may not be mounted"},
 
     {.name = "server.http_port_step",
      .type = CONFIG_NUMBER,

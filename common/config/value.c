@@ -239,6 +239,11 @@ static bool is_printable(struct nk_bytes text)
     return true;
 }
 
+bool nk_config_path_is_unexpanded(struct nk_bytes path)
+{
+    return path.size > 0 && (path.data[0] == '~' || path.data[0] == '$');
+}
+
 static bool address_valid(const struct config_key *key, struct nk_bytes text)
 {
     struct nk_config_address address;

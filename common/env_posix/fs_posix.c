@@ -27,8 +27,8 @@
 
 #include "fs_posix.h"
 
-#define DIRECTORY_MODE 0750
-#define FILE_MODE      0640
+#define DIRECTORY_MODE 0700
+#define FILE_MODE      0600
 
 /* Used in place of an errno value when a path is not a regular file. */
 #define NOT_REGULAR    0

@@ -48,7 +48,7 @@ enum nk_err env_posix_lock(struct env_posix_fs *fs, const char *name,
         env_posix_fs_last_fault(fs, reason);
         return err;
     }
-    int fd = openat(env_posix_fs_root(fs), name, O_RDWR | O_CREAT | O_CLOEXEC, 0640);
+    int fd = openat(env_posix_fs_root(fs), name, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (fd < 0) {
         describe_lock_error(fs, "cannot open the lock file", name, errno, reason);
         return NK_IO;

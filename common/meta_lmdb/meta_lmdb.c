@@ -24,7 +24,7 @@
 #define KEY_BYTES_MAX   ((size_t)255)
 #define VALUE_BYTES_MAX ((size_t)(64 * NK_KIB))
 #define MAP_BYTES_FIRST ((size_t)(1 * NK_MIB))
-#define FILE_MODE       0640
+#define FILE_MODE       0600
 
 struct nk_meta_lmdb {
     /* Serializes all calls, because LMDB's own locking is disabled. */

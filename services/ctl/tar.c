@@ -40,7 +40,7 @@ void tar_add_file(struct nk_buf *archive, const char *directory, const char *nam
 {
     NK_ASSERT(strlen(directory) <= TAR_DIRECTORY_BYTES_MAX && strlen(name) <= TAR_NAME_BYTES_MAX);
     struct tar_header header = {
-        .mode = "0000644",
+        .mode = "0000600",
         .uid = "0000000",
         .gid = "0000000",
         .type = '0',

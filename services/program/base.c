@@ -36,11 +36,14 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
     if (!base->config->server.supervised) {
         program_warn_about_variables(base);
         warn_about_obsolete_settings(base);
-        warn_about_file_modes(base);
     }
     err = env_posix_fs_open(base->config->data_dir, &base->fs, reason);
     if (err == NK_OK) {
         err = check_data_format(base->fs, reason);
+    }
+    if (err == NK_OK && !base->config->server.supervised) {
+        program_restrict_data_dir(base);
+        warn_about_file_modes(base);
     }
     if (err == NK_OK) {
         err = program_lock(base->fs, base->role, &base->lock, reason);

@@ -70,6 +70,17 @@ void program_report_error(const struct program_base *base, const char *what, con
 
 int program_exit_code(enum nk_err err);
 
+/* Makes the data in the open data directory inaccessible to the group and to other users. Logs a
+ * warning for each file whose mode cannot be changed. */
+void program_restrict_data_dir(const struct program_base *base);
+
+/* Returns NK_INVALID, with details in `reason`, if an address has defaulted to loopback although the
+ * process has remote seeds or was reachable from other machines at its last start. Otherwise records
+ * the addresses in the role's metadata. Must be called before the role uses the metadata. */
+NK_MUST_CHECK enum nk_err program_check_listeners(const struct nk_config *config,
+                                                  const struct nk_meta *meta,
+                                                  struct nk_text *reason);
+
 /* ---- Data directory locks ---- */
 
 struct program_lock;

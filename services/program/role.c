@@ -188,6 +188,9 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
     if (err == NK_OK) {
         err = open_meta(process, reason);
     }
+    if (err == NK_OK) {
+        err = program_check_listeners(process->base.config, &process->env.meta, reason);
+    }
     if (err == NK_OK && program->open_env != NULL) {
         err = program->open_env(process->base.config, &process->env, reason);
     }
@@ -394,6 +397,13 @@ static void report_insecure_listeners(struct process *process)
     if (has_clients || !config->server.supervised) {
         nk_audit_set_insecure(process->audit, NK_PROTECTION_BUS,
                               rpc_exposed && process->context.secret == NULL);
+        if (config->server.rpc_confined || config->server.http_confined) {
+            nk_log_info(
+                &process->base.log, process->base.role,
+                "authentication is not required, so addresses that are not set default to loopback",
+                NK_LOG_TEXT("rpc_addr", config->rpc_addr),
+                NK_LOG_TEXT("http_addr", config->http_addr));
+        }
     }
     if (has_clients) {
         process->context.exposed = rpc_exposed || is_exposed(config->http_addr);

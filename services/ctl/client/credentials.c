@@ -5,6 +5,7 @@
 
 #include "common/base/units.h"
 #include "common/base/user_text.h"
+#include "common/config/config.h"
 #include "common/env_posix/env_posix.h"
 
 static const char *nonempty_env(const char *name)
@@ -65,6 +66,13 @@ bool credentials_read(const struct credential_files *files, struct credentials *
 {
     *out =
         (struct credentials){.tls = credentials_use_tls(files), .server_name = files->server_name};
+    const char *const paths[] = {files->ca, files->cert, files->key, files->token, files->secret};
+    for (size_t i = 0; i < NK_COUNT_OF(paths); i++) {
+        if (paths[i] != NULL && nk_config_path_is_unexpanded(nk_bytes_of_string(paths[i]))) {
+            nk_text_printf(reason, "%s " NK_CONFIG_UNEXPANDED_PATH_TEXT, paths[i]);
+            return false;
+        }
+    }
     if ((files->cert == NULL) != (files->key == NULL)) {
         nk_text_add(reason, "--cert-file and --key-file must be used together");
         return false;

@@ -14,6 +14,7 @@
 
 #include "common/base/limits.h"
 #include "common/base/units.h"
+#include "common/config/config.h"
 #include "common/env_posix/env_posix.h"
 
 #include "services/ctl/admin_call.h"
@@ -322,6 +323,14 @@ static enum ctl_exit create_bundle(struct ctl_admin *command, const char *path,
         (void)strftime(default_path, sizeof default_path, ROOT_DIRECTORY "-%Y%m%d-%H%M%S.tar",
                        &time);
         path = default_path;
+    }
+    if (nk_config_path_is_unexpanded(nk_bytes_of_string(path))) {
+        return ctl_fail(command->name, "the path of --output " NK_CONFIG_UNEXPANDED_PATH_TEXT);
+    }
+    if (metrics_token_file != NULL &&
+        nk_config_path_is_unexpanded(nk_bytes_of_string(metrics_token_file))) {
+        return ctl_fail(command->name,
+                        "the path of --metrics-token-file " NK_CONFIG_UNEXPANDED_PATH_TEXT);
     }
     bool to_stdout = strcmp(path, "-") == 0;
     if (to_stdout && isatty(STDOUT_FILENO)) {

@@ -363,7 +363,7 @@ class AddressFamilies(StartupTest):
 
     def test_wildcard_address_accepts_ipv4_and_ipv6(self):
         everywhere = ("127.0.0.1", "10.7.7.7", "::1", "fd00::7")
-        for host in ("", "0.0.0.0", "[::]"):
+        for host in ("0.0.0.0", "[::]"):
             with self.subTest(host):
                 self.assertEqual(self.probe(host, self.IPV6, *everywhere),
                                  [f"{address} http grpc" for address in everywhere])
@@ -375,7 +375,7 @@ class AddressFamilies(StartupTest):
                          ["fd00::7 http grpc", "10.7.7.7 http grpc", "::1 - -", "127.0.0.1 - -"])
 
     def test_without_ipv6(self):
-        for host in ("", "[::]", "localhost"):
+        for host in ("", "0.0.0.0", "[::]", "localhost"):
             with self.subTest(host):
                 self.assertEqual(self.probe(host, self.NO_IPV6, "127.0.0.1"),
                                  ["127.0.0.1 http grpc"])

@@ -93,6 +93,8 @@ class SecuredNode(unittest.TestCase):
                          *settings(auth__metrics_token_file=keys.metrics_token_file))
         node.data_dir.mkdir()
         node.data_dir.chmod(0o777)
+        # The node does not change the mode of a directory that has other uses.
+        (node.data_dir / "notes.txt").touch()
         keys.root_file.chmod(0o644)
         (keys.directory / "server.key").chmod(0o604)
         keys.metrics_token_file.chmod(0o600)

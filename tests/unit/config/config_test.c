@@ -262,7 +262,7 @@ Test(config, loopback_rpc_address_makes_http_default_to_loopback)
         {"rpc_addr: localhost:7447\n", "localhost:8080"},
         {"rpc_addr: '[::1]:7447'\n", "[::1]:8080"},
         {"rpc_addr: 127.0.0.1:7447\nhttp_addr: 0.0.0.0:8080\n", "0.0.0.0:8080"},
-        {"rpc_addr: 10.0.0.1:7447\n", "0.0.0.0:8080"},
+        {"rpc_addr: 10.0.0.1:7447\n", "127.0.0.1:8080"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct loading loading = {0};

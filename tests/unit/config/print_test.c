@@ -85,8 +85,10 @@ Test(config_print, help_describes_keys)
     expect_line(&help, "usage: norikv-server --node-id ID --data-dir DIR [flags]\n");
     expect_line(
         &help,
-        "\n  rpc_addr                          Address on which the gateway serves gRPC. Port 0 "
-        "selects a free port (default 0.0.0.0:7447; flag --rpc-addr or --grpc-addr)\n");
+        "\n  rpc_addr                          Address on which the gateway serves gRPC. Other "
+        "nodes connect to the same host. Port 0 selects a free port. Unless the node requires "
+        "authentication, the host defaults to 127.0.0.1 (default 0.0.0.0:7447; flag --rpc-addr or "
+        "--grpc-addr)\n");
     expect_line(&help, "\n  node_id                           Unique name of this node (required; "
                        "flag --node-id)\n");
     expect_line(&help, "\n  lsm.fanout ");

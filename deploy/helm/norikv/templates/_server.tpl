@@ -141,7 +141,10 @@ would otherwise restart the pods. */}}
 - {name: NORIKV_ADVERTISE_RPC_ADDR, value: "{{ include "norikv.host" . }}:7447"}
 - {name: NORIKV_AUTH_ADMIN_TOKEN_FILE, value: /etc/norikv/secrets/admin.token}
 - {name: NORIKVCTL_TOKEN_FILE, value: /etc/norikv/secrets/admin.token}
-{{- if not .Values.plaintext }}
+{{- if .Values.plaintext }}
+- {name: NORIKV_RPC_ADDR, value: "0.0.0.0:7447"}
+- {name: NORIKV_HTTP_ADDR, value: "0.0.0.0:8080"}
+{{- else }}
 - {name: NORIKV_TLS_CERT_FILE, value: /etc/norikv/secrets/tls.crt}
 - {name: NORIKV_TLS_KEY_FILE, value: /etc/norikv/secrets/tls.key}
 - {name: NORIKVCTL_CA_FILE, value: /etc/norikv/secrets/ca.crt}
