@@ -1,6 +1,5 @@
 # A starting point for production. It requires three machines and the Prometheus Operator.
 shardhost:
-  requireSeparateMachines: true
   storage: {size: 200Gi}
   resources:
     requests: {cpu: "1", memory: 1536Mi}

@@ -1,4 +1,5 @@
-# The defaults create a secured cluster of three shardhosts that fits on one two-core machine.
+# The defaults create a secured cluster of three shardhosts on three machines. For a trial on one
+# two-core machine, set shardhost.requireSeparateMachines to false.
 # See values-production.yaml for a larger cluster, and "Run in Kubernetes" in the manual.
 
 image:
@@ -47,8 +48,9 @@ zones:
 shardhost:
   # Decommission the shardhosts with the highest ordinals before you lower this value.
   replicas: 3
-  # Allows at most one shardhost per machine.
-  requireSeparateMachines: false
+  # Allows at most one shardhost per machine. Disable it only for a trial, because the loss of a
+  # machine with several replicas of a shard can lose data.
+  requireSeparateMachines: true
   # How long a terminating shardhost waits for `norikvctl ok-to-stop` to succeed before it stops
   # anyway. The shardhost also waits while the check fails with an error.
   stopTimeoutSeconds: 900

@@ -107,6 +107,22 @@ class Chart(unittest.TestCase):
             result = helm("lint", "--strict", "--kube-version", "1.27.0", manifests.CHART, *flags)
             self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
+    def test_shardhosts_require_separate_machines_unless_a_trial_opts_out(self):
+        shardhost = pods(())["shardhost"]
+        term, = shardhost["spec"]["affinity"]["podAntiAffinity"][
+            "requiredDuringSchedulingIgnoredDuringExecution"]
+        self.assertEqual(term, {"topologyKey": "kubernetes.io/hostname",
+                                "labelSelector": {"matchLabels": shardhost["metadata"]["labels"]}})
+        trial = pods(("--set", "shardhost.requireSeparateMachines=false"))
+        self.assertEqual([role for role, pod in trial.items() if "affinity" in pod["spec"]], [])
+
+    def test_all_pods_listen_on_all_interfaces(self):
+        for variant in ("default", "plaintext"):
+            for role in harness.ROLES:
+                config = yaml.safe_load(print_config(VARIANTS[variant], role))
+                self.assertEqual((config["rpc_addr"], config["http_addr"]),
+                                 ("0.0.0.0:7447", "0.0.0.0:8080"), f"{variant} {role}")
+
     def test_all_objects_match_their_schemas(self):
         objects = [each for flags in VARIANTS.values() for each in render(flags)]
         self.assertEqual(manifests.schema_errors(objects), [])

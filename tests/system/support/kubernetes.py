@@ -213,8 +213,10 @@ class Release:
     def deploy(self, verb, *assignments, **options):
         """Installs or upgrades the release with additional values, and waits for its pods."""
         flags = [word for assignment in assignments for word in ("--set", assignment)]
-        reuse = ["--reuse-values"] if verb == "upgrade" else []
-        return self.helm(verb, manifests.CHART, "--wait", *reuse, *flags, **options)
+        # The Kubernetes cluster has only one machine.
+        base = "--reuse-values" if verb == "upgrade" else \
+            "--set=shardhost.requireSeparateMachines=false"
+        return self.helm(verb, manifests.CHART, "--wait", base, *flags, **options)
 
     def ctl(self, *words, **options):
         """Runs norikvctl in a gateway pod that is not terminating."""
