@@ -11,8 +11,9 @@
  *    4  u32  request ID
  *    8  16   request: the sender's cluster ID, or zeros
  *            response: the source IP address of the request
- *   24  u16  response: the TCP port of the bus, at the response's source address
- *   26  u16  request: 1 if only a member of that cluster may respond, otherwise 0
+ *   24  u32  request: bit 16 is set if only a member of that cluster may respond, and the other
+ *            bits are the tag of the node that the sender expects at the destination, or zeros
+ *            response: the TCP port of the bus, at the response's source address
  *   28  u32  CRC-32C of the preceding bytes */
 
 #include "common/base/bytes.h"
@@ -28,7 +29,13 @@ struct nk_locate_filter {
     uint8_t cluster_id[NK_CLUSTER_ID_BYTES];
     /* If true, processes that have not joined a cluster do not respond. */
     bool members_only;
+    /* The nk_locate_node_tag of the member that the sender last saw at the destination, or 0. It
+     * does not affect which processes respond. */
+    uint32_t expected_node;
 };
+
+/* Returns a nonzero hash that stands for a node ID in a request. */
+uint32_t nk_locate_node_tag(const char *node_id);
 
 void nk_locate_encode_request(uint32_t number, const struct nk_locate_filter *filter,
                               uint8_t out_request[NK_LOCATE_BYTES]);

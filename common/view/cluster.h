@@ -111,6 +111,10 @@ struct nk_cluster_member {
      * has not yet received any of that cluster's member records. */
     bool fetching_cluster;
 
+    /* Set by a gossip process while another cluster is looking for one of its members under this
+     * node's ID and address. */
+    bool expected_by_other_cluster;
+
     /* For an admin process, the number of its recent restarts and lost leases. */
     uint32_t instability;
 

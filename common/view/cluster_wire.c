@@ -161,6 +161,7 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     out_member->tls = message->tls;
     out_member->loopback_only = message->loopback_only;
     out_member->fetching_cluster = message->fetching_cluster;
+    out_member->expected_by_other_cluster = message->expected_by_other_cluster;
     out_member->instability = message->instability;
     if (message->gossip_port != 0) {
         memcpy(out_member->gossip_address.ip, message->gossip_ip.data, message->gossip_ip.len);
@@ -248,6 +249,7 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->tls = member->tls;
     out_message->loopback_only = member->loopback_only;
     out_message->fetching_cluster = member->fetching_cluster;
+    out_message->expected_by_other_cluster = member->expected_by_other_cluster;
     out_message->instability = member->instability;
     if (member->gossip_address.port != 0) {
         out_message->gossip_ip.data = (uint8_t *)member->gossip_address.ip;

@@ -705,6 +705,8 @@ static void describe_network(struct gossip *gossip, uint64_t now)
     self.host_ip = gossip_swim_driver_own_ip(gossip->swim_driver);
     gossip_swim_driver_seed_host(gossip->swim_driver, self.seed_host);
     self.loopback_only = gossip_swim_driver_loopback_only(gossip->swim_driver);
+    self.expected_by_other_cluster =
+        gossip_swim_driver_is_expected_elsewhere(gossip->swim_driver, now);
     self.fetching_cluster = gossip_swim_driver_sees_unknown_cluster(
         gossip->swim_driver, gossip_view_cluster(view_of(gossip)), now);
     if (!gossip_member_unchanged(&gossip->processes.self, &self)) {

@@ -38,6 +38,10 @@
  * See gossip_swim_driver_sees_unknown_cluster. */
 #define UNRESOLVED_SENDER_US       (5 * NK_US_PER_SEC)
 
+/* How long a probe for this node from another cluster is remembered. Each member of that cluster
+ * repeats the probe in every protocol period. */
+#define EXPECTED_US                (3 * SWIM_PERIOD_US)
+
 static const char target[] = "gossip";
 
 struct seed {
@@ -87,6 +91,11 @@ struct gossip_swim_driver {
      * time at which this information expires. */
     uint64_t unresolved_cluster;
     uint64_t unresolved_until_us;
+
+    /* The other cluster that has most recently probed for this node, and the time at which this
+     * information expires. */
+    uint8_t expecting_cluster[NK_CLUSTER_ID_BYTES];
+    uint64_t expected_until_us;
 
     uint64_t opened_us;
     bool loopback_only;
@@ -197,8 +206,8 @@ static struct nk_frame_identity identity_of_address(const struct nk_endpoint *fr
 
 /* Responds to a locate request, which standalone processes send to discover gossip. Returns false
  * for any other datagram. */
-static bool handle_locate_request(const struct gossip_swim_driver *driver,
-                                  const struct nk_endpoint *from, struct nk_bytes datagram)
+static bool handle_locate_request(struct gossip_swim_driver *driver, const struct nk_endpoint *from,
+                                  struct nk_bytes datagram, uint64_t now_us)
 {
     const struct nk_net *net = &driver->context->env->net;
     struct nk_bus *bus = driver->context->bus;
@@ -213,6 +222,10 @@ static bool handle_locate_request(const struct gossip_swim_driver *driver,
         struct nk_frame_identity claimed = identity_of_address(from);
         memcpy(claimed.cluster_id, filter.cluster_id, sizeof claimed.cluster_id);
         nk_bus_reject(bus, foreign ? NK_BUS_WRONG_CLUSTER : NK_BUS_NOT_JOINED, &claimed);
+        if (filter.expected_node == nk_locate_node_tag(driver->context->config->node_id)) {
+            memcpy(driver->expecting_cluster, filter.cluster_id, sizeof driver->expecting_cluster);
+            driver->expected_until_us = now_us + EXPECTED_US;
+        }
     } else {
         driver->udp->ops->send(driver->udp->ctx, from, nk_bytes_of(response, sizeof response));
     }
@@ -276,7 +289,7 @@ static void receive_datagrams(struct gossip_swim_driver *driver, uint64_t now_us
         if (!driver->udp->ops->receive(driver->udp->ctx, &from, datagram, sizeof datagram, &size)) {
             return;
         }
-        if (handle_locate_request(driver, &from, nk_bytes_of(datagram, size)) ||
+        if (handle_locate_request(driver, &from, nk_bytes_of(datagram, size), now_us) ||
             gossip_resolver_receive(driver->resolver, &from, nk_bytes_of(datagram, size))) {
             continue;
         }
@@ -298,11 +311,13 @@ static void receive_datagrams(struct gossip_swim_driver *driver, uint64_t now_us
 
 /* ---- Known peers ---- */
 
+/* Returns whether SWIM lists the node and has not declared it failed. */
 static bool is_swim_member(const struct gossip_swim_driver *driver, const char *node_id)
 {
     for (size_t i = 0; i < swim_member_count(driver->swim); i++) {
-        if (strcmp(swim_member_at(driver->swim, i)->node_id, node_id) == 0) {
-            return true;
+        const struct swim_member *member = swim_member_at(driver->swim, i);
+        if (strcmp(member->node_id, node_id) == 0) {
+            return member->state != SWIM_STATE_FAILED;
         }
     }
     return false;
@@ -311,7 +326,8 @@ static bool is_swim_member(const struct gossip_swim_driver *driver, const char *
 /* The probe is deliberately not a SWIM packet. The peer's address may have been reassigned to a new
  * node that is meant for another cluster, and a SWIM packet could cause that node to join this
  * cluster instead. The probe contains no membership information, and only processes of this cluster
- * respond to it.
+ * respond to it. It names the expected node, so that a peer that has started with an empty disk and
+ * bootstrapped its own cluster can detect the mistake.
  *
  * Peers that are SWIM members need no probe. However, until this process is a member itself, it
  * probes all known peers, because it needs a response before it can claim its node ID. */
@@ -321,12 +337,13 @@ static void send_known_probes(struct gossip_swim_driver *driver, const struct nk
     bool joined = is_swim_member(driver, driver->context->config->node_id);
     struct nk_locate_filter filter = {.members_only = true};
     memcpy(filter.cluster_id, nk_bus_cluster_id(bus), sizeof filter.cluster_id);
-    uint8_t request[NK_LOCATE_BYTES];
-    nk_locate_encode_request(driver->known_probe, &filter, request);
     for (size_t i = 0; i < nk_cluster_member_count(known); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(known, i);
         if (member->gossip_address.port != 0 &&
             !(joined && is_swim_member(driver, member->node_id))) {
+            uint8_t request[NK_LOCATE_BYTES];
+            filter.expected_node = nk_locate_node_tag(member->node_id);
+            nk_locate_encode_request(driver->known_probe, &filter, request);
             driver->udp->ops->send(driver->udp->ctx, &member->gossip_address,
                                    nk_bytes_of(request, sizeof request));
         }
@@ -576,6 +593,13 @@ bool gossip_swim_driver_sees_unknown_cluster(const struct gossip_swim_driver *dr
     }
     return now_us < driver->unresolved_until_us &&
            is_unknown_cluster(known, driver->unresolved_cluster);
+}
+
+bool gossip_swim_driver_is_expected_elsewhere(const struct gossip_swim_driver *driver,
+                                              uint64_t now_us)
+{
+    return now_us < driver->expected_until_us &&
+           nk_bus_is_foreign(driver->context->bus, driver->expecting_cluster);
 }
 
 void gossip_swim_driver_set_cluster(struct gossip_swim_driver *driver, const uint8_t cluster_id[16])

@@ -81,3 +81,8 @@ NK_MUST_CHECK enum nk_err gossip_swim_driver_fault(const struct gossip_swim_driv
 /* These functions call swim_set_store and swim_ban_store. */
 void gossip_swim_driver_set_store(struct gossip_swim_driver *driver, uint64_t store);
 void gossip_swim_driver_ban_store(struct gossip_swim_driver *driver, uint64_t store);
+
+/* Returns whether a cluster other than the one that this process has joined is probing this address
+ * for a member with this node's ID. With a cluster secret, only authenticated probes count. */
+bool gossip_swim_driver_is_expected_elsewhere(const struct gossip_swim_driver *driver,
+                                              uint64_t now_us);

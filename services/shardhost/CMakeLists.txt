@@ -42,7 +42,7 @@ nk_library(shardhost LAYER 8
       replica/scheduler.c replica/table_read.c replica/warming.c replica/work_queues.c
       replica/write_response.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
-      membership/membership.c membership/peer_addresses.c
+      membership/former_peers.c membership/membership.c membership/peer_addresses.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c
       transport/peers_connect.c transport/peers_probe.c transport/peers_receive.c
       transport/peers_send.c transport/peers_status.c transport/pending.c transport/raft_codec.c

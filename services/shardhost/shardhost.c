@@ -19,6 +19,7 @@
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/membership/former_peers.h"
 #include "services/shardhost/control/group_change.h"
 #include "services/shardhost/control/group_review.h"
 #include "services/shardhost/control/leader_balance.h"
@@ -544,7 +545,7 @@ static enum nk_err shardhost_fault(void *ctx, struct nk_text *reason)
         shutdown_explain_fault(host, reason);
         return shutdown_fault(host);
     }
-    if (fencing_fault(host, reason) != NK_OK) {
+    if (fencing_fault(host, reason) != NK_OK || former_peers_fault(host, reason) != NK_OK) {
         return NK_CONFLICT;
     }
     enum nk_err err = check_cluster_version(host, reason);
@@ -629,6 +630,9 @@ static enum nk_err shardhost_init(const struct nk_service_context *outer_context
     }
     if (err == NK_OK) {
         err = nk_node_id_conflict_check(context, reason);
+    }
+    if (err == NK_OK) {
+        err = former_peers_check(host, reason);
     }
     if (err == NK_OK) {
         err = replica_ids_open(context, &host->replica_ids, reason);

@@ -3,6 +3,7 @@
 #include "services/shardhost/api/release_data.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/lifecycle/lost_data.h"
+#include "services/shardhost/membership/former_peers.h"
 #include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/repair/set_aside.h"
@@ -95,5 +96,8 @@ void host_problems_find(const struct host *host, struct nk_problem_list *list)
     find_space_shortages(host, list);
     if (set_aside_count(host) > 0) {
         nk_problem_add(list, NK_PROBLEM(DATA_SET_ASIDE), "")->count = set_aside_count(host);
+    }
+    if (former_peers_needs_seeds(host)) {
+        (void)nk_problem_add(list, NK_PROBLEM(SEEDS_MISSING), "");
     }
 }

@@ -1,0 +1,71 @@
+#include "services/shardhost/membership/former_peers.h"
+
+#include "common/view/gossip_client.h"
+#include "services/shardhost/host/host.h"
+#include "services/shardhost/membership/membership.h"
+
+static const char key[] = "former_peers";
+
+static const char explanation[] =
+    "data_dir holds a single-node cluster, but another cluster expects a member with this node_id "
+    "at this address; mount the node's original data directory, or move this one aside and set "
+    "cluster.seed_nodes to rejoin that cluster; to serve the data in this directory instead, set "
+    "cluster.ignore_former_peers to true";
+
+/* Returns 0 if the host has no registry. */
+static size_t count_members(const struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    size_t count = 0;
+    for (size_t i = 0; registry != NULL && i < registry->store_count; i++) {
+        count += nk_store_in_service(registry->stores[i].state);
+    }
+    return count;
+}
+
+enum nk_err former_peers_check(const struct host *host, struct nk_text *reason)
+{
+    const struct nk_meta *meta = &host->env->meta;
+    struct nk_buf value = {0};
+    enum nk_err err = meta->ops->get(meta->ctx, nk_bytes_of_string(key), &value);
+    nk_buf_deinit(&value);
+    if (err == NK_NOT_FOUND) {
+        return NK_OK;
+    }
+    if (err == NK_OK && !host->config->cluster.ignore_former_peers) {
+        nk_text_add(reason, explanation);
+        return NK_CONFLICT;
+    }
+    if (err == NK_OK) {
+        err = meta->ops->remove(meta->ctx, nk_bytes_of_string(key));
+    }
+    if (err != NK_OK) {
+        nk_text_printf(reason, "failed to access the saved state in data_dir/meta: %s",
+                       nk_err_name(err));
+    }
+    return err;
+}
+
+enum nk_err former_peers_fault(const struct host *host, struct nk_text *reason)
+{
+    if (host->config->cluster.ignore_former_peers || count_members(host) != 1) {
+        return NK_OK;
+    }
+    const struct nk_cluster_member *gossip = nk_cluster_member(
+        nk_gossip_client_cluster(host->gossip_client), host->config->node_id, "gossip");
+    if (gossip == NULL || !gossip->expected_by_other_cluster) {
+        return NK_OK;
+    }
+
+    /* If the write fails, the next probe stops the restarted process again. */
+    const struct nk_meta *meta = &host->env->meta;
+    (void)!meta->ops->put(meta->ctx, nk_bytes_of_string(key),
+                          nk_bytes_of_string(host->config->node_id));
+    nk_text_add(reason, explanation);
+    return NK_CONFLICT;
+}
+
+bool former_peers_needs_seeds(const struct host *host)
+{
+    return host->config->cluster.seed_nodes.count == 0 && count_members(host) > 1;
+}
