@@ -11,7 +11,9 @@ class AddressReuse(unittest.TestCase):
     def check_isolation(self, *flags):
         flags = (*keys.settings(bus__port=7500, limits__request_timeout_ms=1000), *flags)
         ours = Cluster(self, *flags, network=network.Network(self))
-        theirs = Cluster(self, *flags, size=1, network=ours.network)
+        # Without this setting, their only node would exit when our nodes probe for its ID.
+        theirs = Cluster(self, *flags, *keys.settings(cluster__ignore_former_peers="true"), size=1,
+                         network=ours.network)
         *survivors, stopped = ours.bootstrap()
 
         # Clusters created from the same template also have the same node IDs.

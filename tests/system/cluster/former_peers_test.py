@@ -33,7 +33,8 @@ class FormerPeers(unittest.TestCase):
 
     def expect_exit(self):
         self.assertEqual(self.first.wait_for_exit(), EXIT_CONFIG)
-        self.assertIn("cluster.ignore_former_peers", self.first.log_tail(40))
+        self.assertRegex(self.first.log_tail(100),
+                         "another cluster expects a member .* cluster.ignore_former_peers")
 
     def expect_first_to_survive_probes(self, rejections):
         """Waits until `rejections` has counted the packets of several protocol periods."""

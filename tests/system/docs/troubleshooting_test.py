@@ -28,6 +28,8 @@ ELSEWHERE = {
         ("../unit/shardhost/repair/release_check_test.c", "SHARD_OP_RELEASE_DATA"),
     "cannot-replicate": ("cluster/ok_to_stop_test.py", "cannot-replicate"),
     "loopback-only": ("cluster/addresses_test.py", "loopback-only"),
+    "another cluster expects a member":
+        ("cluster/former_peers_test.py", "another cluster expects a member"),
     "joining": ("cluster/replication_test.py", "joining"),
     "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
     "The cluster does not bootstrap": ("cluster/replication_test.py", "(no response)"),

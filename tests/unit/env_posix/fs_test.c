@@ -184,7 +184,7 @@ Test(env_posix_fs, creates_missing_parents_of_root)
     cr_assert_eq(env_posix_fs_open(deep, &inner, reason_init(&reason)), NK_OK);
     struct stat status;
     cr_expect_eq(stat(deep, &status), 0);
-    cr_expect_eq(status.st_mode & 0007, 0, "others must not read the data");
+    cr_expect_eq(status.st_mode & 0077, 0, "only the owner may read the data");
     env_posix_fs_close(&inner);
     temp_dir_close(&dir);
 }

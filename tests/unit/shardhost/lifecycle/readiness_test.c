@@ -37,7 +37,8 @@ static void log_entry_after_a_gap(const struct nk_fs *fs)
     raftlog_close(&log);
 }
 
-/* Checks that the node reports its corrupt replicas as repairable. */
+/* Checks that the node reports its corrupt replicas as repairable. The only other problem is that
+ * the hosts of a test cluster have no seeds. */
 static void expect_repairable_corruption(struct test_host *node)
 {
     uint64_t id = test_host_send(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_HEALTH_REPORT,
@@ -50,8 +51,9 @@ static void expect_repairable_corruption(struct test_host *node)
     cr_assert_not_null(positions);
     Norikv__V1__GetProblemsResponse *list = norikv__v1__get_problems_response__unpack(
         NULL, positions->report->problems.len, positions->report->problems.data);
-    cr_assert_eq(list->n_problems, 1);
+    cr_assert_eq(list->n_problems, 2);
     cr_expect_eq(list->problems[0]->code, NK_PROBLEM(REPLICAS_CORRUPT));
+    cr_expect_eq(list->problems[1]->code, NK_PROBLEM(SEEDS_MISSING));
     norikv__v1__get_problems_response__free_unpacked(list, NULL);
     norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
 }
