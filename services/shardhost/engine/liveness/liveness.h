@@ -271,7 +271,7 @@ uint64_t liveness_votes_from_ms(const struct liveness *liveness);
 uint64_t liveness_last_heartbeat(const struct liveness *liveness);
 
 /* Estimates how long the peer takes to reply to a heartbeat. The result is the round-trip time, or
- * the time for which a reply has been outstanding if that is longer. */
+ * the time for which a reply has been outstanding if that is much longer. */
 uint64_t liveness_reply_delay_ms(const struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
 /* Requests a heartbeat to confirm a linearizable read. It is sent immediately, or as soon as the

@@ -314,6 +314,10 @@ uint64_t liveness_reply_delay_ms(const struct liveness *liveness, uint64_t store
     const struct liveness_peer *peer = liveness_peer(liveness, store);
     uint64_t waited_ms =
         peer->heartbeat > peer->support.heartbeat ? now_ms - peer->unacknowledged_since_ms : 0;
+
+    /* A busy peer often replies a few milliseconds late. If reads then turned to another peer, they
+     * would keep two heartbeats in flight, and each would serve half as many reads. */
+    waited_ms -= nk_min_u64(waited_ms, liveness->options.heartbeat_ms / 10);
     return nk_max_u64(nk_round_trip_get(&peer->round_trip_ms), waited_ms);
 }
 
