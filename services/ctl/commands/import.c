@@ -40,13 +40,23 @@ static const char help[] =
     "An import is not atomic. It retries transient failures, and stops at the first invalid line\n"
     "or failed write. It then reports which lines were not imported. An import can be repeated.\n"
     "\n"
-    "With --keyspace, FILE is a snapshot of etcd 3.4 to 3.6 or the db file of a stopped member,\n"
-    "and is imported for the etcd API. The keys keep their revisions and versions, and the leases\n"
-    "their IDs and TTLs. The command first checks the file, the quota and the free space. Such an\n"
-    "import is atomic, and skips no keys. The revision of the keyspace then jumps ahead, so that\n"
-    "its clients read their keys again.\n"
+    "With --keyspace, FILE is a snapshot of etcd 3.4 to 3.7, and is imported for the etcd API. "
+    "The\n"
+    "keys keep their revisions and versions, and the leases their IDs and TTLs. Such an import is\n"
+    "atomic, and skips no keys. The revision of the keyspace then jumps ahead, so that its "
+    "clients\n"
+    "read their keys again.\n"
+    "\n"
+    "The command first checks the file, the quota and the free space. It fails if etcd has raised\n"
+    "the alarm CORRUPT, or if etcd required authentication and anonymous clients could access the\n"
+    "keyspace.\n"
     "\n"
     "  --keyspace NAME   create this keyspace from the input\n"
+    "  --min-revision N  with --keyspace, fail if the snapshot is older than revision N; required\n"
+    "                    if etcd has several members, because a snapshot is the state of one\n"
+    "                    member, which may lag\n"
+    "  --allow-db-file   with --keyspace, accept the file member/snap/db of a stopped member,\n"
+    "                    although it has no checksum and can lack the latest writes\n"
     "  --replace         with --keyspace, replace an existing keyspace, after a "
     "confirmation\n" CTL_YES_HELP
     "  --dry-run         check the input and print the report, but write nothing\n"
@@ -58,7 +68,7 @@ static const char help[] =
     "  norikvctl import --dry-run users.jsonl\n"
     "  norikvctl export users/ | norikvctl --addr other:7447 import\n"
     "  norikvctl import <(etcdctl get --prefix app/ -w json)\n"
-    "  norikvctl import --keyspace kube-a snapshot.db\n"
+    "  norikvctl import --keyspace kube-a --min-revision 48213 snapshot.db\n"
     "  norikvctl import <(consul kv export app/)\n";
 
 /* Ascending ranges of line numbers, such as "3, 7-12". For etcd and Consul, the entries are
@@ -345,8 +355,11 @@ enum ctl_exit ctl_import(int argc, char **argv)
 {
     struct ctl_kv command = {0};
     struct ctl_import_options given = {0};
+    const char *min_revision = NULL;
     const struct ctl_option options[] = {
         {"--keyspace", CTL_OPTION_TEXT, &given.keyspace},
+        {"--min-revision", CTL_OPTION_TEXT, &min_revision},
+        {"--allow-db-file", CTL_OPTION_FLAG, &given.allow_db_file},
         {"--replace", CTL_OPTION_FLAG, &given.replace},
         {"--yes", CTL_OPTION_FLAG, &given.yes},
         {"--dry-run", CTL_OPTION_FLAG, &given.dry_run},
@@ -358,6 +371,12 @@ enum ctl_exit ctl_import(int argc, char **argv)
                      &code)) {
         if (given.replace && given.keyspace == NULL) {
             code = ctl_fail(command.name, "--replace requires --keyspace");
+        } else if ((min_revision != NULL || given.allow_db_file) && given.keyspace == NULL) {
+            code = ctl_fail(command.name, "--min-revision and --allow-db-file require --keyspace");
+        } else if (min_revision != NULL &&
+                   (!nk_text_parse_u64(nk_bytes_of_string(min_revision), &given.min_revision) ||
+                    given.min_revision == 0)) {
+            code = ctl_fail(command.name, "--min-revision requires a positive integer");
         } else if (given.lease_ttl_ms != 0 && given.keyspace != NULL) {
             code = ctl_fail(command.name, "--lease-ttl cannot be combined with --keyspace");
         } else {

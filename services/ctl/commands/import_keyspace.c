@@ -126,13 +126,34 @@ static bool check_file(struct import *import, int fd)
         nk_text_add(&import->reason, "the revision of etcd has more than 15 digits");
         return false;
     }
-    if (ok && !import->snapshot.has_checksum) {
-        (void)fputs(CTL_PROGRAM
-                    " import: warning: a db file has no checksum, and can lack the "
-                    "member's latest writes; prefer a file from etcdctl snapshot save\n",
-                    stderr);
-    }
     return ok;
+}
+
+/* Fails if the file may lack acknowledged writes, or if its corruption would go unnoticed. */
+static bool check_completeness(struct import *import)
+{
+    const struct etcd_snapshot *snapshot = &import->snapshot;
+    uint64_t min_revision = import->options->min_revision;
+    if (!snapshot->has_checksum && !import->options->allow_db_file) {
+        nk_text_add(&import->reason,
+                    "the file has no checksum, and a db file can lack the member's latest writes; "
+                    "use etcdctl snapshot save, or add --allow-db-file if etcd no longer starts");
+    } else if (min_revision == 0 && snapshot->member_count > 1) {
+        nk_text_printf(&import->reason,
+                       "the file has revision %" PRId64 " of one of %zu members, which may lag; "
+                       "add --min-revision with the header.revision that etcdctl get KEY -w json "
+                       "reported before the snapshot was saved",
+                       snapshot->revision, snapshot->member_count);
+    } else if ((uint64_t)snapshot->revision < min_revision) {
+        nk_text_printf(&import->reason,
+                       "the file has revision %" PRId64
+                       ", so it lacks the later writes up to revision %" PRIu64
+                       "; save a new snapshot from a member that is up to date",
+                       snapshot->revision, min_revision);
+    } else {
+        return true;
+    }
+    return false;
 }
 
 /* ---- Checking the cluster ---- */
@@ -241,10 +262,57 @@ static bool check_space(struct import *import, uint32_t shard)
     return ok;
 }
 
+static bool can_access_keyspace(const Norikv__V1__User *user, const char *keyspace)
+{
+    if (user->keyspace != NULL && strcmp(user->keyspace->name, keyspace) == 0) {
+        return true;
+    }
+
+    /* Until a user has a keyspace, the permissions for native keys also apply to "default". */
+    return user->admin || (strcmp(keyspace, "default") == 0 && user->n_read + user->n_write > 0);
+}
+
+/* Fails unless keys that required a password are known to remain closed to anonymous clients. */
+static bool check_protection(struct import *import)
+{
+    static const struct client_method method = {
+        .path = "/norikv.v1.Admin/ListUsers",
+        .response = &norikv__v1__list_users_response__descriptor,
+    };
+    if (!import->snapshot.has_authentication) {
+        return true;
+    }
+    char error[CLIENT_ERROR_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, error, sizeof error);
+    const struct client client = ctl_bulk_client(&import->command.common, &import->command.arena);
+    const Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
+    ProtobufCMessage *response = NULL;
+    if (client_call(&client, &method, &request.base, &response, &text) != CLIENT_OK) {
+        nk_text_printf(&import->reason,
+                       "etcd required authentication for these keys, so the import needs a secured "
+                       "cluster and an administrator who can list its users: %s",
+                       error);
+        return false;
+    }
+
+    /* The list starts with the anonymous user. */
+    const Norikv__V1__ListUsersResponse *list = (const void *)response;
+    if (list->n_users == 0 || can_access_keyspace(list->users[0], import->options->keyspace)) {
+        nk_text_add(
+            &import->reason,
+            "etcd required authentication for these keys, but anonymous clients could "
+            "access the keyspace; secure the cluster, and revoke the access of the user anonymous");
+        return false;
+    }
+    return true;
+}
+
 static bool check_cluster(struct import *import)
 {
     const struct ctl_import_options *options = import->options;
     return check_cluster_version(import) && send_step(import, STEP(CHECK)) &&
+           check_protection(import) &&
            (!options->dry_run || options->replace || check_keyspace_is_new(import)) &&
            check_quota(import, import->response.quota_bytes) &&
            check_space(import, import->response.shard);
@@ -391,7 +459,7 @@ enum ctl_exit ctl_import_keyspace(const struct ctl_common *common,
     nk_arena_init(&import.command.arena, NK_KIB, 0);
     nk_arena_init(&import.arena, BATCH_BYTES, 0);
     ctl_progress_init(&import.progress, NULL, false);
-    if (check_file(&import, fd) && check_cluster(&import) &&
+    if (check_file(&import, fd) && check_completeness(&import) && check_cluster(&import) &&
         (options->dry_run || run_import(&import))) {
         print_result(&import);
     } else if (import.reason.size > 0) {

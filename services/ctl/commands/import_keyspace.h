@@ -11,6 +11,10 @@ struct ctl_import_options {
 
     /* The TTL of native keys that have a lease or a lock, or 0 to skip them. */
     uint64_t lease_ttl_ms;
+
+    /* The revision that the snapshot must have reached, or 0 if none was given. */
+    uint64_t min_revision;
+    bool allow_db_file;
     bool replace;
     bool yes;
     bool dry_run;

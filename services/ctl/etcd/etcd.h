@@ -1,6 +1,6 @@
 #pragma once
 
-/* Reads the live keys and the leases from a snapshot of etcd 3.4 to 3.6, or from the file
+/* Reads the live keys and the leases from a snapshot of etcd 3.4 to 3.7, or from the file
  * member/snap/db of a stopped member. A snapshot is a copy of that file, followed by its SHA-256
  * hash.
  *
@@ -35,6 +35,12 @@ struct etcd_snapshot {
     /* False for a db file. */
     bool has_checksum;
 
+    /* Set if etcd required its clients to authenticate. */
+    bool has_authentication;
+
+    /* The number of members in etcd's cluster. The file contains the state of only one of them. */
+    size_t member_count;
+
     /* The revision of etcd, which can be higher than that of every live key. */
     int64_t revision;
     uint32_t key_count;
@@ -52,8 +58,9 @@ struct etcd_snapshot {
 /* Receives a key, which is valid during the call. Returns false to fail the visit. */
 typedef bool etcd_snapshot_visit_fn(void *ctx, const Mvccpb__KeyValue *kv);
 
-/* Verifies the file and finds its live keys. `fd` is borrowed until etcd_snapshot_deinit, which the
- * caller must also call after a failure. */
+/* Verifies the file and finds its live keys. Fails if the file records that its data is corrupt or
+ * has a newer format. `fd` is borrowed until etcd_snapshot_deinit, which the caller must also call
+ * after a failure. */
 bool etcd_snapshot_open(struct etcd_snapshot *snapshot, int fd,
                         const struct etcd_snapshot_options *options, struct nk_text *reason);
 void etcd_snapshot_deinit(struct etcd_snapshot *snapshot);

@@ -1,9 +1,15 @@
 /* etcd uses these buckets, in which integers are big-endian:
  *
- *   key    revision (u64), '_', number within the revision (u64), and 't' for a deletion
- *          -> mvccpb.KeyValue
- *   lease  ID (u64) -> a protobuf message with the ID in field 1 and the TTL in field 2
- *   meta   "scheduledCompactRev" or "finishedCompactRev" -> a revision as in the bucket "key"
+ *   key      revision (u64), '_', number within the revision (u64), and 't' for a deletion
+ *            -> mvccpb.KeyValue
+ *   lease    ID (u64) -> a protobuf message with the ID in field 1 and the TTL in field 2
+ *   meta     "scheduledCompactRev" or "finishedCompactRev" -> a revision as in the bucket "key"
+ *            "storageVersion" -> the version of the format, such as "3.6.0"; absent before 3.6
+ *   alarm    etcdserverpb.AlarmMember -> nothing
+ *   auth     "authEnabled" -> one byte, 0 or 1
+ *   members  the ID of a member -> its description
+ *
+ * The other buckets describe users, roles, former members and the version of the cluster.
  *
  * The file has no index by key. A key is live if its last record is not a deletion. */
 
@@ -23,6 +29,7 @@
 #include "common/base/table_hash.h"
 #include "common/base/units.h"
 #include "proto/binary.h"
+#include "proto/etcd/v3/rpc.pb-c.h"
 #include "proto/frame.h"
 
 #define REVISION_BYTES ((size_t)17)
@@ -203,10 +210,31 @@ static void raise_revision(struct etcd_snapshot *snapshot, int64_t revision)
     snapshot->revision = revision > snapshot->revision ? revision : snapshot->revision;
 }
 
-/* A compaction can remove the records of the latest revisions, if they are deletions. */
-static bool load_compaction(void *ctx, struct nk_bytes key, struct nk_bytes value)
+/* A later format could record something else that makes an import unsafe. etcd stores an empty
+ * version while it upgrades a file of 3.5. */
+static bool check_storage_version(struct nk_bytes version, struct nk_text *reason)
+{
+    static const char *const known[] = {"3.5.", "3.6.", "3.7."};
+    bool is_known = version.size == 0;
+    for (size_t i = 0; i < NK_COUNT_OF(known); i++) {
+        is_known |= nk_bytes_starts_with(version, nk_bytes_of_string(known[i]));
+    }
+    if (!is_known) {
+        nk_text_add(reason, "only the formats of etcd 3.4 to 3.7 are supported, but the file has "
+                            "the storage version ");
+        nk_text_add_escaped(reason, version);
+    }
+    return is_known;
+}
+
+static bool load_meta(void *ctx, struct nk_bytes key, struct nk_bytes value)
 {
     struct loader *loader = ctx;
+    if (nk_bytes_equal(key, nk_bytes_of_string("storageVersion"))) {
+        return check_storage_version(value, loader->reason);
+    }
+
+    /* A compaction can remove the records of the latest revisions, if they are deletions. */
     if (!nk_bytes_equal(key, nk_bytes_of_string("scheduledCompactRev")) &&
         !nk_bytes_equal(key, nk_bytes_of_string("finishedCompactRev"))) {
         return true;
@@ -214,6 +242,43 @@ static bool load_compaction(void *ctx, struct nk_bytes key, struct nk_bytes valu
     int64_t revision = parse_revision(value);
     raise_revision(loader->snapshot, revision);
     return revision >= 0 || report_corrupt("the compacted revision", loader->reason);
+}
+
+/* NOSPACE only rejects writes, so it does not affect the data. CORRUPT is rejected whichever member
+ * it names, because a file does not record the member that it came from. */
+static bool check_alarm(void *ctx, struct nk_bytes key, struct nk_bytes)
+{
+    struct loader *loader = ctx;
+    struct nk_arena arena;
+    nk_arena_init(&arena, NK_KIB, NK_MIB);
+    const Etcdserverpb__AlarmMember *alarm =
+        (const void *)nk_unpack(&etcdserverpb__alarm_member__descriptor, key, &arena);
+    bool is_harmless = alarm != NULL && alarm->alarm == ETCDSERVERPB__ALARM_TYPE__NOSPACE;
+    if (alarm != NULL && alarm->alarm == ETCDSERVERPB__ALARM_TYPE__CORRUPT) {
+        nk_text_add(loader->reason,
+                    "etcd has raised the alarm CORRUPT, so the values may be wrong; replace the "
+                    "corrupt member, run etcdctl alarm disarm, and save a new snapshot");
+    } else if (!is_harmless) {
+        nk_text_add(loader->reason, "the file records an unknown alarm; see etcdctl alarm list");
+    }
+    nk_arena_deinit(&arena);
+    return is_harmless;
+}
+
+static bool load_authentication(void *ctx, struct nk_bytes key, struct nk_bytes value)
+{
+    struct loader *loader = ctx;
+    if (nk_bytes_equal(key, nk_bytes_of_string("authEnabled"))) {
+        loader->snapshot->has_authentication = value.size != 1 || value.data[0] != 0;
+    }
+    return true;
+}
+
+static bool count_member(void *ctx, struct nk_bytes, struct nk_bytes)
+{
+    struct loader *loader = ctx;
+    loader->snapshot->member_count++;
+    return true;
 }
 
 static bool load_lease(void *ctx, struct nk_bytes key, struct nk_bytes value)
@@ -321,7 +386,10 @@ bool etcd_snapshot_open(struct etcd_snapshot *snapshot, int fd,
     *snapshot = (struct etcd_snapshot){.revision = 1};
     struct loader loader = {.snapshot = snapshot, .options = options, .reason = reason};
     return open_database(&loader, fd) &&
-           bolt_file_visit(&snapshot->file, "meta", load_compaction, &loader, reason) &&
+           bolt_file_visit(&snapshot->file, "meta", load_meta, &loader, reason) &&
+           bolt_file_visit(&snapshot->file, "alarm", check_alarm, &loader, reason) &&
+           bolt_file_visit(&snapshot->file, "auth", load_authentication, &loader, reason) &&
+           bolt_file_visit(&snapshot->file, "members", count_member, &loader, reason) &&
            bolt_file_visit(&snapshot->file, "lease", load_lease, &loader, reason) &&
            scan_records(snapshot, UINT32_MAX, count_record, &loader, reason) &&
            find_live_keys(&loader);

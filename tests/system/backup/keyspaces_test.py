@@ -173,9 +173,9 @@ class Imports(KeyspaceTest):
             source = self.target / "input"
         return self.cluster.ctl("import", "--keyspace", "a", source, *flags)
 
-    def expect_import(self, path, client, expected, leases):
+    def expect_import(self, path, client, expected, leases, *flags):
         """Replaces the keyspace, and checks its keys and the TTLs of its leases by ID."""
-        result = self.cluster.json("import", "--keyspace", "a", path, "--replace", "--yes")
+        result = self.cluster.json("import", "--keyspace", "a", path, "--replace", "--yes", *flags)
         self.assertEqual(contents(client), list(expected.kvs))
         self.assertEqual({each.ID: client.call("LeaseTimeToLive", ID=each.ID).grantedTTL
                           for each in client.call("LeaseLeases").leases}, leases)
@@ -220,9 +220,9 @@ class Imports(KeyspaceTest):
                 database = member.data_dir / "member/snap/db"
                 self.expect_error(self.run_import(database), 2, "etcd is using the file")
                 member.stop()
-                self.expect_import(database, client, expected, leases)
-                self.expect_error(self.run_import(database, "--replace", "--dry-run"), 0,
-                                  "warning: a db file has no checksum")
+                self.expect_import(database, client, expected, leases, "--allow-db-file")
+                self.expect_error(self.run_import(database, "--replace", "--yes"), 2,
+                                  "the file has no checksum")
 
     def test_the_revision_exceeds_a_raised_revision_of_etcd(self):
         member = etcd.Member(self, "etcd")
@@ -241,7 +241,7 @@ class Imports(KeyspaceTest):
         self.start_tenants()
         client = self.tenant("a")
         for path in (restored, member.save_snapshot()):
-            self.expect_import(path, client, expected, {})
+            self.expect_import(path, client, expected, {}, "--allow-db-file")
 
     def test_a_rejected_import_changes_nothing(self):
         member = etcd.Member(self, "etcd")
