@@ -24,6 +24,18 @@ static inline uint64_t nk_short_id_of(const uint8_t cluster_id[static NK_CLUSTER
     return __builtin_bswap64(nk_get_u64(cluster_id));
 }
 
+#define NK_CLUSTER_OPTION_SIZE (sizeof " " NK_CLUSTER_OPTION " " - 1 + NK_SHORT_ID_SIZE)
+
+/* Formats the text that binds a recommended command to its cluster, including the leading space,
+ * and returns `out`. */
+static inline const char *nk_cluster_option(const uint8_t cluster_id[static NK_CLUSTER_ID_BYTES],
+                                            char out[static NK_CLUSTER_OPTION_SIZE])
+{
+    (void)snprintf(out, NK_CLUSTER_OPTION_SIZE, " " NK_CLUSTER_OPTION " %016" PRIx64,
+                   nk_short_id_of(cluster_id));
+    return out;
+}
+
 /* Formats a short ID, and returns `out`. */
 static inline char *nk_short_id_format(uint64_t short_id, char out[static NK_SHORT_ID_SIZE])
 {

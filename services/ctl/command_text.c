@@ -60,7 +60,7 @@ const char *ctl_cluster_options(const struct ctl_common *common)
 
 void ctl_print_server_text(FILE *stream, const struct ctl_common *common, const char *text)
 {
-    char option[sizeof " " NK_CLUSTER_OPTION " " + NK_SHORT_ID_SIZE];
+    char option[NK_CLUSTER_OPTION_SIZE];
     const char *id = ctl_cluster_id(common);
     (void)snprintf(option, sizeof option, " " NK_CLUSTER_OPTION " %s", id);
     for (const char *found; id[0] != '\0' && (found = strstr(text, option)) != nullptr;

@@ -18,8 +18,7 @@
 
 #define SUSPENDED_TEXT                                                                             \
     "deletion is suspended because a copy of this cluster has used the same backup directory, or " \
-    "because of a recovery or salvage; see \"Resume deletion\" in the manual, then "               \
-    "run norikvctl backup resume-deletion"
+    "because of a recovery or salvage; follow \"Resume deletion\" in the manual"
 
 typedef Norikv__Internal__V1__BackupOwnership ownership_message;
 

@@ -27,6 +27,7 @@
 #include "common/base/injected_bug.h"
 #include "common/registry/user_list.h"
 #include "common/registry/users.h"
+#include "common/service/cluster_id.h"
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/admin/backup/exposure.h"
 #include "services/admin/backup/restore_space.h"
@@ -455,10 +456,12 @@ static void report_corruption(struct job *job)
     }
     if (corrupt && !skips_corrupt_shards(job) && selection_of(job) != NULL) {
         nk_text_init(&text, memory, sizeof memory);
+        char option[NK_CLUSTER_OPTION_SIZE];
         nk_text_printf(&text,
-                       "run norikvctl backup verify %s to mark the backup as corrupt, so that "
-                       "norikvctl recover recommends an older backup",
-                       operation->backup_id);
+                       "to mark the backup as corrupt, so that the recover command recommends an "
+                       "older backup, run norikvctl backup verify %s%s",
+                       operation->backup_id,
+                       nk_cluster_option(job->admin->identity.cluster_id, option));
         message_set_text(&job->operation->warning, memory);
     }
 }
@@ -512,9 +515,13 @@ static bool exposes_keys(const struct job *job)
 
 static void report_exposure(struct job *job)
 {
-    const char *remedy = job->admin->context->secret != NULL
-                             ? "restrict their access with norikvctl user remove anonymous"
-                             : "set cluster.secret_file on all nodes";
+    char option[NK_CLUSTER_OPTION_SIZE];
+    char removal[ADMIN_TEXT_SIZE];
+    (void)snprintf(removal, sizeof removal,
+                   "restrict their access with \"norikvctl user remove anonymous%s\"",
+                   nk_cluster_option(job->admin->identity.cluster_id, option));
+    const char *remedy =
+        job->admin->context->secret != NULL ? removal : "set cluster.secret_file on all nodes";
     if (knows_source_permissions(job)) {
         job_fail(job,
                  "anonymous clients could read restored keys that they could not read when %s was "
@@ -1226,6 +1233,7 @@ static size_t count_user_restores(struct job *job)
 }
 
 /* Appends to the operation's warning, unless an earlier attempt has already done so. */
+/* A warning that recommends a command must end with it. */
 static void append_warning(struct job *job, const char *warning)
 {
     const char *previous = job->operation->warning;
@@ -1234,6 +1242,10 @@ static void append_warning(struct job *job, const char *warning)
         struct nk_text text;
         nk_text_init(&text, memory, sizeof memory);
         nk_text_printf(&text, "%s%s%s", previous, previous[0] != '\0' ? "; " : "", warning);
+        if (strstr(warning, "norikvctl") != NULL) {
+            char option[NK_CLUSTER_OPTION_SIZE];
+            nk_text_add(&text, nk_cluster_option(job->admin->identity.cluster_id, option));
+        }
         message_set_text(&job->operation->warning, memory);
     }
 }

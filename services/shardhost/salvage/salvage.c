@@ -17,6 +17,7 @@
 #include "common/base/codec.h"
 #include "common/registry/recovery.h"
 #include "common/registry/registry_file.h"
+#include "common/service/cluster_id.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "services/shardhost/control/group_plan.h"
@@ -659,11 +660,19 @@ static void report_single_node(const struct salvage *salvage, struct nk_buf *out
     nk_buf_printf(out,
                   "The node has a new cluster ID. If any role runs separately, stop it, delete "
                   "meta/ROLE/data.mdb in its data_dir, and start it again.\n");
+    char option[NK_CLUSTER_OPTION_SIZE];
+    (void)nk_cluster_option(salvage->identity.cluster_id, option);
     nk_buf_printf(out,
-                  "Backups are not deleted until you run \"norikvctl backup resume-deletion\".\n");
-    nk_buf_printf(out, "Start the node%s.\n",
-                  closed > 0 ? ", and run \"norikvctl recover\" to see how to reopen each shard"
-                             : "");
+                  "Backups are not deleted until you run \"norikvctl backup resume-deletion%s\".\n",
+                  option);
+    if (closed > 0) {
+        nk_buf_printf(
+            out,
+            "Start the node, and run \"norikvctl recover%s\" to see how to reopen each shard.\n",
+            option);
+    } else {
+        nk_buf_printf(out, "Start the node.\n");
+    }
     nk_buf_deinit(&list);
 }
 
@@ -678,14 +687,17 @@ static void report_salvage(const struct salvage *salvage, struct nk_buf *out)
         report_single_node(salvage, out);
         return;
     }
+    char option[NK_CLUSTER_OPTION_SIZE];
     nk_buf_printf(
         out,
         "Start the node. Shards that have a quorum on other nodes are repaired automatically.\n"
-        "To restart any other shards, also on a single node, run \"norikvctl recover --lost %s\".\n"
+        "To restart any other shards, also on a single node, run \"norikvctl recover --lost "
+        "%s%s\".\n"
         "If other nodes need a salvage too, salvage them first, and add them to --lost.\n"
         "If a recovery has already restarted shards without this node, their salvaged data remains "
         "only in data_dir/%s.\n",
-        salvage->context->config->node_id, salvage->directory);
+        salvage->context->config->node_id, nk_cluster_option(salvage->identity.cluster_id, option),
+        salvage->directory);
 }
 
 static void report_unchanged_store(const struct salvage *salvage, struct nk_buf *out)

@@ -286,7 +286,7 @@ class DisasterRecovery(unittest.TestCase):
             path.write_bytes(b"corrupt")
         self.lose(*nodes[1:])
         self.cluster.json("recover", "--lost", "n1,n2,n3", "--confirm")
-        self.assertIn(f"backup verify {corrupt}",
+        self.assertIn(f"backup verify {corrupt} --cluster ",
                       self.cluster.json("restore", corrupt, "--shards", "0", code=1)["warning"])
         self.cluster.json("backup", "verify", corrupt, code=1)
         for node in nodes[1:3]:
