@@ -93,7 +93,8 @@ static void expect_selected(const char *first, const char *second, const char *t
     cluster.health[0] = first;
     cluster.health[1] = second;
     cluster.health[2] = third;
-    struct client_node items[] = {{addresses[0], 0}, {addresses[1], 0}, {addresses[2], 0}};
+    struct client_node items[] = {
+        {.address = addresses[0]}, {.address = addresses[1]}, {.address = addresses[2]}};
     struct client_nodes nodes = {.items = items, .count = NODE_COUNT};
     const struct client client = {.nodes = &nodes, .timeout_ms = UINT32_MAX};
     char memory[128];
