@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--after-version|--as|--backup|--batch|--by|--ca-file|--callers|--cert-file|--cluster|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--keyspace|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--only-nodes|--output|--overlap|--plan|--prefix|--quota|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--after-version|--as|--backup|--batch|--by|--ca-file|--callers|--cert-file|--cluster|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--keyspace|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--min-revision|--only-nodes|--output|--overlap|--plan|--prefix|--quota|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -43,7 +43,7 @@ _norikvctl_candidates() {
         'scan') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --keys-only --limit --no-snapshot --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
         'count') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
         'export') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'import') candidates='--addr --ca-file --cert-file --cluster --dry-run --help --json --key-file --keyspace --lease-ttl --replace --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'import') candidates='--addr --allow-db-file --ca-file --cert-file --cluster --dry-run --help --json --key-file --keyspace --lease-ttl --min-revision --replace --secret-file --server-name --timeout --tls --token-file --yes' ;;
         'watch') candidates='--addr --ca-file --cert-file --cluster --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
         'lock') candidates='--addr --ca-file --cert-file --cluster --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --value --wait' ;;
         'status') candidates='--addr --ca-file --cert-file --cluster --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;
