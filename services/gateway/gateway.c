@@ -732,6 +732,7 @@ static uint64_t gateway_tick(void *role)
     if (gateway_short_cluster_id(gateway) == 0) {
         atomic_store(&gateway->short_cluster_id,
                      nk_short_id_of(nk_bus_cluster_id(gateway->context.bus)));
+        health_monitor_set_cluster(gateway->monitor, gateway_short_cluster_id(gateway));
     }
     resume_waiters(gateway);
     drain_request_queues(gateway);

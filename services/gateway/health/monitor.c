@@ -4,9 +4,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/utf8.h"
-#include "common/bus/bus.h"
 #include "common/observe/observe.h"
-#include "common/service/cluster_id.h"
 #include "proto/frame.h"
 #include "services/gateway/health/cluster_health.h"
 #include "services/gateway/health/health_events.h"
@@ -681,6 +679,11 @@ void health_monitor_publish(struct health_monitor *monitor, bool registered, uin
     }
 }
 
+void health_monitor_set_cluster(struct health_monitor *monitor, uint64_t short_id)
+{
+    monitor->facts.short_cluster_id = short_id;
+}
+
 void health_monitor_find_problems(struct health_monitor *monitor,
                                   const Norikv__V1__Placement *placement,
                                   const Norikv__V1__BackupStatus *backup, uint64_t now_us,
@@ -691,7 +694,6 @@ void health_monitor_find_problems(struct health_monitor *monitor,
         evaluate_health(monitor, now_us);
     }
     struct problem_facts facts = monitor->facts;
-    facts.short_cluster_id = nk_short_id_of(nk_bus_cluster_id(monitor->context->bus));
     facts.placement = placement;
     facts.backup = backup;
     problems_find(&facts, list);

@@ -67,3 +67,6 @@ void health_monitor_find_problems(struct health_monitor *monitor,
 
 /* Implements gateway_inspect_problems (gateway.h). */
 bool health_monitor_inspect(const struct health_monitor *monitor, struct nk_problem_list *list);
+
+/* Sets the short cluster ID, to which the commands of the remedies are bound. */
+void health_monitor_set_cluster(struct health_monitor *monitor, uint64_t short_id);
