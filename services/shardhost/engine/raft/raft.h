@@ -340,8 +340,8 @@ struct raft_read {
     raft_index index;
 };
 
-/* Starts a linearizable read. The host must then call liveness_request_heartbeat for each store that
- * raft_read_quorum selects. Returns NK_NOT_LEADER if this replica is not the leader. */
+/* Starts a linearizable read. The host must then call liveness_request_heartbeat for each store
+ * that raft_read_quorum selects. Returns NK_NOT_LEADER if this replica is not the leader. */
 NK_MUST_CHECK enum nk_err raft_read_begin(const struct raft_node *node, struct raft_read *out_read);
 
 /* Selects the followers that form a quorum with this leader and are expected to reply first. Writes
