@@ -23,6 +23,7 @@ struct call {
 
     /* Set if the request is a step of another call, and completes through its own callback. */
     bool is_step;
+    Norikv__Internal__V1__KeyspaceFence *fence;
 
     /* The decoded request and its memory, and the memory of everything else. */
     void *message;
@@ -268,6 +269,11 @@ static void send_write(struct call *call, keyspace_write *write)
         nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)) >= NK_VERSION_0_12) {
         write->step_keys = calls->step_keys;
     }
+    if (call->fence != NULL &&
+        nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)) >= NK_VERSION_0_13) {
+        write->fence = call->fence;
+    }
+    call->shard.is_at_most_once = write->fence != call->fence;
     write->quota_bytes = call->tenant.quota_bytes;
     keyspace_client_write(call->calls->client, &call->shard, write);
 }
@@ -790,10 +796,12 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
     start_call(calls, request, nk_alloc_zero(1, sizeof(struct call)));
 }
 
-void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bool is_persistent)
+void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bool is_persistent,
+                      Norikv__Internal__V1__KeyspaceFence *fence)
 {
     struct call *call = nk_alloc_zero(1, sizeof *call);
     call->is_step = true;
+    call->fence = fence;
     call->shard.is_persistent = is_persistent;
     start_call(calls, step, call);
 }

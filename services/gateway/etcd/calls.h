@@ -50,8 +50,13 @@ void etcd_calls_register_metrics(struct etcd_calls *calls, struct nk_registry *r
 void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request);
 
 /* Starts a request that the gateway itself has made, and that completes through `step->done`. If
- * `is_persistent` is set, the request is repeated during outages, even if it is a write. */
-void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bool is_persistent);
+ * `is_persistent` is set, the request is repeated during outages.
+ *
+ * A write fails with NK_CONFLICT if `fence` does not hold. The fence may be NULL, and is borrowed
+ * like the step. Below cluster version 0.13.0, the write is sent without its fence, and fails with
+ * NK_TIMEOUT instead of being repeated if its outcome is unknown. */
+void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bool is_persistent,
+                      Norikv__Internal__V1__KeyspaceFence *fence);
 
 /* Packs one slice of a large response, and returns the time of the next tick, or UINT64_MAX. Call
  * it after keyspace_client_tick. */

@@ -2,7 +2,11 @@
  * is an ordinary etcd request with the caller's credentials.
  *
  * The *queue* of NAME consists of the keys NAME/LEASE in the order of their creation, and its first
- * key is the leader. A *candidate* is a Lock or Campaign call, and its *entry* is its key. */
+ * key is the leader. A *candidate* is a Lock or Campaign call, and its *entry* is its key.
+ *
+ * An attempt whose response was lost may still arrive, even after the lock has been released. Every
+ * put of an entry therefore has a fence, which rejects the put if the entry has been written or
+ * deleted since it was read. The deletion of an entry compares its mod_revision instead. */
 
 #include "services/gateway/etcd/elections.h"
 
@@ -45,6 +49,9 @@ struct call {
     /* The revision of the candidate's latest put, or 0 if the call must not delete its entry. */
     int64_t put_revision;
 
+    /* The fence of the candidate's current put. */
+    Norikv__Internal__V1__KeyspaceFence fence;
+
     /* The current step. `resume` runs in a tick, and receives the decoded response. */
     struct gateway_request step;
     struct nk_buf step_message;
@@ -62,6 +69,7 @@ struct call {
     bool is_leaving;
 };
 
+static void handle_entry_put(struct call *call, const void *result);
 static void read_predecessor(struct call *call, const void *unused);
 static void read_leader(struct call *call, const void *unused);
 
@@ -175,7 +183,8 @@ static void start_step(struct call *call, enum gateway_op op, const ProtobufCMes
 
     /* The transactions of candidates and observers may be repeated, so they outlast any outage. */
     etcd_calls_start(call->elections->calls, &call->step,
-                     op == GATEWAY_OP_ETCD_TXN && (is_candidate(call) || is_observer(call)));
+                     op == GATEWAY_OP_ETCD_TXN && (is_candidate(call) || is_observer(call)),
+                     resume == handle_entry_put ? &call->fence : NULL);
 }
 
 #define OPERATION(kind, field, message)                                                            \
@@ -409,8 +418,9 @@ static void handle_entry_put(struct call *call, const void *result)
 /* An existing entry is put again, which keeps its place and protects it from the deletion by an
  * earlier call that has been canceled. A call that has already been in the queue neither recreates
  * its entry nor changes the value, which may be that of a later call. */
-static void put_entry(struct call *call)
+static void put_entry(struct call *call, const void *read)
 {
+    call->fence.revision = ((const Etcdserverpb__TxnResponse *)read)->header->revision;
     Etcdserverpb__Compare compare = compare_creation(call);
     Etcdserverpb__PutRequest put = put_of_key(call);
     put.ignore_value = call->create_revision != 0;
@@ -420,6 +430,13 @@ static void put_entry(struct call *call)
     etcd_request_op *ops[] = {OPERATION(PUT, put, &put), OPERATION(RANGE, range, &entry),
                               OPERATION(RANGE, range, &leader)};
     start_txn(call, put.ignore_value ? &compare : NULL, ops, NK_COUNT_OF(ops), handle_entry_put);
+}
+
+/* Obtains the revision for the fence of a put. */
+static void read_entry(struct call *call)
+{
+    etcd_range_request entry = range_of_entry(call);
+    start_txn(call, NULL, (etcd_request_op *[]){OPERATION(RANGE, range, &entry)}, 1, put_entry);
 }
 
 /* The entry and its predecessor are read at one revision, and the end of a lease deletes its entry.
@@ -435,7 +452,7 @@ static void handle_predecessor(struct call *call, const void *result)
         start_watch(call, txn, predecessor, read_predecessor);
     } else if (entry->mod_revision != call->put_revision) {
         /* Another call with the same lease has put the entry, and could still delete it. */
-        put_entry(call);
+        put_entry(call, txn);
     } else {
         grant_leadership(call, txn->header);
     }
@@ -461,7 +478,9 @@ static void start_candidate(struct call *call)
                    call->lease < 0 ? -(uint64_t)call->lease : (uint64_t)call->lease);
     nk_buf_append(&call->key, nk_buf_bytes(&call->prefix));
     nk_buf_append_string(&call->key, lease);
-    put_entry(call);
+    call->fence = (Norikv__Internal__V1__KeyspaceFence)KEYSPACE_PB(FENCE__INIT);
+    call->fence.key = binary_of_buf(&call->key);
+    read_entry(call);
 }
 
 /* ---- The other methods ---- */
@@ -652,6 +671,10 @@ void etcd_elections_tick(struct etcd_elections *elections)
         end_step(call);
         if (call->is_leaving) {
             complete_call(call, NULL);
+        } else if (call->step.err == NK_CONFLICT && call->resume == handle_entry_put &&
+                   !call->is_canceled) {
+            /* The fence has failed, possibly because of an earlier attempt of the same put. */
+            read_entry(call);
         } else if (call->step.err != NK_OK) {
             fail_call(call, ETCD_ERROR(call->step.err, call->step.text));
         } else {

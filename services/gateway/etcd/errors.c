@@ -37,6 +37,8 @@ struct etcd_error etcd_error_of_response(const keyspace_response *response)
                           "the import is incomplete, because a key occurs twice, or because it was "
                           "idle for an hour or was interrupted by another import, a restore or a "
                           "recovery; nothing was changed");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_FENCED):
+        return ETCD_ERROR(NK_CONFLICT, "the key has changed since it was read");
     default:
         return ETCD_ERROR(NK_UNSUPPORTED, "the shardhost returned an error of a newer version");
     }

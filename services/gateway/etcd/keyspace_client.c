@@ -21,6 +21,7 @@ static void handle_attempt_done(struct gateway_request *request)
 {
     struct keyspace_call *call = NK_CONTAINER_OF(request, struct keyspace_call, internal.request);
     call->needs_retry = call->is_persistent &&
+                        !(call->is_at_most_once && request->err == NK_TIMEOUT) &&
                         (gateway_is_unavailable(request->err) || request->err == NK_BUSY) &&
                         (call->parent == NULL || nk_charge_grow(call->parent->charge, 0));
     call->response = NULL;

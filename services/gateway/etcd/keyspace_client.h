@@ -43,9 +43,11 @@ struct keyspace_call {
     struct nk_charge *charge;
 
     /* Set to repeat a request for as long as the shard is unavailable or overloaded, unless the
-     * parent's charge has been reclaimed. Each attempt then has the default timeout. A write may
-     * then be applied several times. */
+     * parent's charge has been reclaimed. Each attempt then has the default timeout. An earlier
+     * attempt of a write may arrive even after the call has completed, so the write must either be
+     * harmless then, or set `is_at_most_once`, which ends the call at an unknown outcome. */
     bool is_persistent;
+    bool is_at_most_once;
 
     /* The owner may read these fields. `response_bytes` is the packed size of the response. */
     bool is_running;

@@ -12,11 +12,26 @@
 
 /* ---- Planning ---- */
 
+/* The head of a deleted key remains until its deletion has been compacted. */
+static enum nk_err check_fence(struct keyspace_plan *plan,
+                               const Norikv__Internal__V1__KeyspaceFence *fence)
+{
+    struct keyspace_head head;
+    enum nk_err err = keyspace_get_head(&plan->view, nk_bytes_of_binary(fence->key), &head);
+    if (err == NK_OK &&
+        (head.position.revision > fence->revision || plan->view.meta.compacted > fence->revision)) {
+        return keyspace_reject(plan, KEYSPACE_ERROR(FENCED));
+    }
+    return err;
+}
+
 static enum nk_err plan_update(struct keyspace_plan *plan, const write_message *request)
 {
     switch (request->command_case) {
-    case KEYSPACE_COMMAND(TXN):
-        return keyspace_plan_txn(plan, request->txn);
+    case KEYSPACE_COMMAND(TXN): {
+        enum nk_err err = request->fence != NULL ? check_fence(plan, request->fence) : NK_OK;
+        return err == NK_OK ? keyspace_plan_txn(plan, request->txn) : err;
+    }
     case KEYSPACE_COMMAND(COMPACT):
         return keyspace_plan_compaction(plan, request->compact);
     case KEYSPACE_COMMAND(COLLECT):

@@ -116,7 +116,9 @@ bool keyspace_request_is_valid(const write_message *request, size_t packed_size,
     }
     switch (request->command_case) {
     case KEYSPACE_COMMAND(TXN):
-        return txn_is_valid(request->txn, true);
+        return txn_is_valid(request->txn, true) &&
+               (request->fence == NULL || (request->fence->key.len > 0 &&
+                                           request->fence->key.len <= NK_KEYSPACE_KEY_BYTES_MAX));
     case KEYSPACE_COMMAND(GRANT_LEASE):
         return request->grant_lease->id != 0 && request->grant_lease->ttl > 0 &&
                request->grant_lease->ttl <= NK_KEYSPACE_LEASE_TTL_S_MAX;

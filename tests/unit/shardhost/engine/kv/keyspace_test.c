@@ -451,6 +451,33 @@ KEYSPACE_TEST(collection_leaves_only_the_state_and_the_events_of_its_revision)
     cr_expect_eq(store_count(&store, 'e'), 2);
 }
 
+static write_message *fenced_put(int64_t revision)
+{
+    static Norikv__Internal__V1__KeyspaceFence fence = NORIKV__INTERNAL__V1__KEYSPACE_FENCE__INIT;
+    fence.key = nk_binary_of(nk_bytes_of_string("a"));
+    fence.revision = revision;
+    write_message *request = WRITE({.put = "a", .value = "1"});
+    request->fence = &fence;
+    return request;
+}
+
+KEYSPACE_TEST(a_fenced_put_never_takes_effect_again)
+{
+    (void)put("b", "1");
+    EXPECT_WRITE(fenced_put(1), "3:");
+    EXPECT_WRITE(fenced_put(1), "FENCED");
+    EXPECT_WRITE(fenced_put(3), "4:");
+    (void)apply_write(WRITE({.remove = "a"}));
+    EXPECT_WRITE(fenced_put(4), "FENCED");
+
+    /* The collection leaves only the head and the event of the other key. */
+    (void)apply_write(COMMAND(COMPACT, put("b", "2")));
+    (void)maintain(2 * KV_COLLECTION_DELAY_MS, 0);
+    cr_expect_eq(store_count(&store, 'e'), 2);
+    EXPECT_WRITE(fenced_put(4), "FENCED");
+    EXPECT_WRITE(fenced_put(6), "7:");
+}
+
 KEYSPACE_TEST(frequent_compactions_do_not_postpone_collection)
 {
     for (size_t i = 0; i < 20; i++) {
