@@ -115,6 +115,9 @@ struct etcd_watch {
     struct range_node node;
     int64_t next_revision;
 
+    /* The start revision of the request, which may be in the future, or 0. */
+    int64_t start_revision;
+
     /* Only events after this revision have previous values. INT64_MAX means that none has. */
     int64_t prev_kv_after;
     bool omits_puts;

@@ -129,11 +129,14 @@ static void free_watch(struct etcd_watch *watch)
     nk_free(watch);
 }
 
-static void end_compacted_watch(struct etcd_watch *watch, int64_t compacted_revision)
+/* Ends a watch that its client has not canceled. The response must have a compact revision, because
+ * etcd's Go client otherwise closes the watch's channel without an error. `reason` may be empty. */
+static void end_watch(struct etcd_watch *watch, int64_t compact_revision, const char *reason)
 {
     etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
     response.canceled = true;
-    response.compact_revision = compacted_revision;
+    response.compact_revision = compact_revision != 0 ? compact_revision : -1;
+    response.cancel_reason = etcd_string(reason);
     send_response(watch->stream, response, watch->id, 0);
     free_watch(watch);
 }
@@ -174,13 +177,11 @@ static void handle_fell_behind(struct etcd_watch *watch)
         nk_counter_add(&watch->stream->owner->pause_count, 1);
         return;
     }
-    etcd_watch_response response = ETCD_PB(WATCH_RESPONSE__INIT);
-    response.canceled = true;
-    response.cancel_reason =
-        etcd_string("the events of one revision exceed an eighth of the gateway's budget; "
-                    "read the keys again, and allow fragments or raise memory.limit_bytes");
-    send_response(watch->stream, response, watch->id, watch->next_revision);
-    free_watch(watch);
+
+    /* The revision is reported as compacted, so that the client reads its keys again. */
+    end_watch(watch, watch->next_revision + 1,
+              "the events of one revision exceed an eighth of the gateway's budget; "
+              "read the keys again, and allow fragments or raise memory.limit_bytes");
 }
 
 static bool has_valid_events(const keyspace_response *response)
@@ -200,7 +201,7 @@ static void end_compacted_watches(struct etcd_feed *feed, int64_t compacted_revi
         mark_pending(watch->stream);
         etcd_watch_move(watch, NULL);
         if (watch->next_revision <= feed->cursor.revision) {
-            end_compacted_watch(watch, compacted_revision);
+            end_watch(watch, compacted_revision, "");
         }
     }
 }
@@ -320,6 +321,18 @@ static void continue_catch_up(struct etcd_stream *stream)
     }
 }
 
+/* Returns whether a client that resumes its watches after `revision` would start one too early. */
+static bool has_future_watch(const struct etcd_stream *stream, int64_t revision)
+{
+    size_t position = 0;
+    for (struct nk_map_entry *entry; (entry = nk_map_next(&stream->by_id, &position)) != NULL;) {
+        if (((const struct etcd_watch *)entry->value)->start_revision > revision + 1) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Answers the progress request of a stream whose watches are all in the live feed. They have been
  * sent every event before the feed's cursor, so progress never precedes an event. A watch that has
  * just caught up can be ahead of the feed, and the answer then waits for the feed. */
@@ -336,7 +349,11 @@ static void answer_progress(struct etcd_stream *stream)
     } else if (stream->progress_revision != 0 && revision >= stream->progress_revision &&
                revision >= stream->sent_revision) {
         stream->progress_revision = 0;
-        send_progress(stream, NO_WATCH_ID, revision);
+
+        /* Clients apply the response to all watches, so the request is ignored, as in etcd. */
+        if (!has_future_watch(stream, revision)) {
+            send_progress(stream, NO_WATCH_ID, revision);
+        }
     }
 }
 
@@ -450,6 +467,7 @@ static struct etcd_watch *new_watch(struct etcd_stream *stream,
     watch->id = request->watch_id;
     watch->charged_bytes = size + MAP_ENTRY_BYTES;
     watch->node.range = etcd_range_copy(key, end, watch->bounds);
+    watch->start_revision = request->start_revision;
     watch->next_revision =
         request->start_revision != 0 ? request->start_revision : status->revision + 1;
 
@@ -512,7 +530,7 @@ static void create_watch(struct etcd_stream *stream,
     if (reason != NULL) {
         nk_free(watch);
     } else if (watch->next_revision < status->compacted_revision || watch->next_revision < 0) {
-        end_compacted_watch(watch, status->compacted_revision);
+        end_watch(watch, status->compacted_revision, "");
     } else {
         try_to_go_live(watch, status->revision);
     }

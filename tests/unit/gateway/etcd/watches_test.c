@@ -12,6 +12,9 @@
 /* The number of clients that take random steps. */
 #define RANDOM_CLIENT_COUNT 3
 
+/* The distance by which a random watch may start in the future. */
+#define FUTURE_REVISIONS    5
+
 /* Keys are single letters. */
 struct model_event {
     int64_t revision;
@@ -101,6 +104,9 @@ static void check_progress(struct client *client, int64_t progress_revision)
     for (size_t i = 0; i < client->watch_count; i++) {
         struct model_watch *watch = &client->watches[i];
         cr_assert(!watch->is_open || next_revision_of(watch) > progress_revision);
+
+        /* A client resumes every watch after this revision. */
+        cr_assert(!watch->is_open || watch->start_revision <= progress_revision + 1);
     }
     client->progress_revision = progress_revision;
 }
@@ -333,7 +339,8 @@ static void send_random_request(struct client *client, struct nk_prng *prng)
         watch.last_key = (char)nk_prng_between(prng, (uint64_t)watch.first_key, 'e');
         watch.has_prev_kv = nk_prng_chance(prng, 200000);
         if (nk_prng_chance(prng, 500000)) {
-            watch.start_revision = (int64_t)nk_prng_between(prng, 1, (uint64_t)revision + 5);
+            watch.start_revision =
+                (int64_t)nk_prng_between(prng, 1, (uint64_t)revision + FUTURE_REVISIONS);
         }
         create_watch(client, watch, false);
     } else if (choice == 1) {
@@ -368,6 +375,11 @@ Test(etcd_watches, delivers_every_event_under_any_order_of_reads_and_stalls)
             /* Large values make the watches fall behind inside a revision. */
             value_bytes = seed % 10 == 0 ? 100 * NK_KIB : 0;
             take_random_step(&prng);
+        }
+
+        /* A watch that has not started would suppress the progress response. */
+        for (size_t i = 0; i < FUTURE_REVISIONS; i++) {
+            write_keys("a");
         }
         for (struct client *client = clients; client < clients + RANDOM_CLIENT_COUNT; client++) {
             set_stalled(client, false);
@@ -503,6 +515,7 @@ Test(etcd_watches, cancels_only_the_watch_for_which_a_revision_is_too_large)
     write_keys("abcdefgh");
     serve_all(1);
     cr_expect(!all->is_open && all->event_count == 0);
+    cr_expect_eq(all->compact_revision, revision + 1);
     cr_expect_eq(clients[0].watches[1].event_count, 1);
 }
 
@@ -533,6 +546,26 @@ Test(etcd_watches, notifies_idle_watches_that_have_started)
     serve_request(0, 8);
     cr_expect_eq(idle->progress_count, 1);
     cr_expect_eq(future->progress_count, 0);
+}
+
+Test(etcd_watches, reports_no_progress_that_would_rewind_a_watch)
+{
+    (void)watch_all(&clients[0], 0);
+    (void)watch_all(&clients[0], revision + 2);
+    request_progress(&clients[0]);
+    serve_all(8);
+    cr_expect_eq(clients[0].progress_revision, 0);
+    write_keys("a");
+    request_progress(&clients[0]);
+    serve_all(8);
+    cr_expect_eq(clients[0].progress_revision, revision);
+}
+
+Test(etcd_watches, a_watch_of_a_negative_revision_ends_with_a_compact_revision)
+{
+    compacted_revision = 0;
+    const struct model_watch *watch = watch_all(&clients[0], -5);
+    cr_expect(!watch->is_open && watch->compact_revision != 0);
 }
 
 Test(etcd_watches, an_outage_ends_only_the_streams_that_require_a_leader)
