@@ -19,7 +19,7 @@ set(sim_sources
   cluster/swarm/writers.c cluster/swarm/model.c cluster/swarm/mutators.c cluster/swarm/upgrade.c
   cluster/swarm/watchers.c cluster/swarm/keyspace_clients.c cluster/swarm/keyspace_history.c
   cluster/swarm/keyspace_watchers.c cluster/swarm/applied.c cluster/swarm/lister.c
-  cluster/swarm/resets.c cluster/swarm/leases.c
+  cluster/swarm/resets.c cluster/swarm/leases.c cluster/swarm/lockers.c cluster/swarm/stranding.c
   cluster/operator/run.c cluster/partial_partition.c cluster/profile.c cluster/leader_transfers.c
   cluster/run.c cluster/slow_network.c cluster/wall_clock.c cluster/workload/bulk_keys.c
   cluster/workload/client.c cluster/workload/generator.c cluster/workload/idempotency.c

@@ -154,6 +154,9 @@ static void on_frame_sent(struct sim_process *from, nk_peer peer, struct nk_byte
     if (from->world->slow_network != NULL) {
         slow_network_observe_frame(from->world, frame);
     }
+    if (from->world->scenario != NULL) {
+        scenario_observe_frame(from, peer, frame);
+    }
 }
 
 /* Completes a scheduled power cut or kill after the disk has reached the chosen operation. */

@@ -1,7 +1,11 @@
 /* Simulates the bus with only the guarantees of common/env/net.h. Frames on one connection are
  * delayed, but never reordered or duplicated. Any frame may be lost, and a broken connection loses
  * all frames in flight. A frame for a dead process is either lost or queued for its next
- * incarnation, as in ZeroMQ. */
+ * incarnation, as in ZeroMQ.
+ *
+ * A kernel keeps retransmitting the data of a socket that has been closed, even after its process
+ * has exited. A *late* frame models this. It is held during a partition, and may then arrive long
+ * after the frames of the connection that has replaced its own. */
 
 #include "tests/sim/env/world.h"
 
@@ -10,6 +14,9 @@
 #include "common/base/hash.h"
 #include "proto/frame.h"
 
+/* The longest time between the end of a partition and the arrival of its late frames. */
+#define LATE_FRAME_US_MAX (3 * NK_US_PER_SEC)
+
 struct frame {
     struct sim_event event;
     struct links_message message;
@@ -17,8 +24,13 @@ struct frame {
     /* The sender's handle for the connection. */
     nk_peer from_peer;
 
-    /* Links the frame into the receiver's inbox. */
+    /* Links the frame into the receiver's inbox, or into the held frames of the world. */
     struct nk_list link;
+
+    /* A late frame does not count as in flight, because it has left the queue of its sender. It
+     * must not arrive before `earliest_us`, when the earlier frames of its connection have. */
+    bool is_late;
+    uint64_t earliest_us;
 
     /* The number of times that the connection had broken when the frame was sent. */
     uint64_t disconnect_count;
@@ -68,8 +80,10 @@ static struct sim_process *find_receiver(struct sim_process *from, struct sim_pe
 static void free_frame(struct frame *frame)
 {
     struct sim_world *world = frame->to->world;
-    NK_ASSERT(world->in_flight[frame->from->number][frame->to->number] > 0);
-    world->in_flight[frame->from->number][frame->to->number]--;
+    if (!frame->is_late) {
+        NK_ASSERT(world->in_flight[frame->from->number][frame->to->number] > 0);
+        world->in_flight[frame->from->number][frame->to->number]--;
+    }
     nk_free(frame);
 }
 
@@ -79,7 +93,7 @@ static void drop_or_requeue(struct frame *frame)
     struct sim_process *to = frame->to;
     struct sim_world *world = to->world;
     bool outbound = frame->from_link != 0 && frame->to_peer == 0;
-    if (world->closing || !outbound ||
+    if (world->closing || !outbound || frame->is_late ||
         !nk_prng_chance(&world->prng, world->profile.requeue_chance)) {
         free_frame(frame);
         return;
@@ -116,6 +130,9 @@ static void receive_frame(struct frame *frame)
     }
     if (known) {
         struct nk_bytes bytes = nk_bytes_of(frame->data, frame->size);
+        if (frame->is_late) {
+            sim_trace(world, "late-frame", frame->from->name, frame->from_link);
+        }
         sim_trace(world, type_name(bytes), to->name, nk_xxh64(bytes, peer));
         if (world->hooks->frame_delivered != NULL) {
             world->hooks->frame_delivered(to, peer, bytes);
@@ -176,6 +193,41 @@ void sim_net_heal(struct sim_world *world)
 {
     sim_trace(world, "network-healed", "", 0);
     memset(world->partitioned, 0, sizeof world->partitioned);
+}
+
+static bool is_sender_closed(const struct frame *frame)
+{
+    return frame->from->incarnation != frame->from_incarnation ||
+           sim_net_peer(&frame->from->net, frame->from_link) == NULL;
+}
+
+void sim_net_release_frames(struct sim_world *world, size_t from_node, size_t to_node)
+{
+    NK_LIST_FOR_EACH_SAFE (struct frame, frame, &world->held_frames, link) {
+        if (frame->from->node->number != from_node || frame->to->node->number != to_node) {
+            continue;
+        }
+        nk_list_remove(&frame->link);
+        if (!is_sender_closed(frame)) {
+            free_frame(frame);
+            continue;
+        }
+
+        /* The frames of one connection have the same delay, which preserves their order. */
+        const uint64_t connection[] = {frame->from->number, frame->from_link};
+        uint64_t delay_us =
+            nk_xxh64(nk_bytes_of(connection, sizeof connection), world->seed) % LATE_FRAME_US_MAX;
+        sim_schedule(world, nk_max_u64(world->now_us + delay_us, frame->earliest_us),
+                     &frame->event);
+    }
+}
+
+void sim_net_close(struct sim_world *world)
+{
+    NK_LIST_FOR_EACH_SAFE (struct frame, frame, &world->held_frames, link) {
+        nk_list_remove(&frame->link);
+        free_frame(frame);
+    }
 }
 
 void sim_net_count(const struct sim_process *from, const struct sim_process *to, size_t size)
@@ -299,8 +351,8 @@ static bool is_lost(struct sim_process *from, struct sim_process *to, size_t siz
            nk_prng_chance(&world->prng, world->profile.frame_loss_chance);
 }
 
-static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_process *to,
-                       nk_peer to_peer, struct nk_bytes bytes, struct sim_peer *peer)
+static struct frame *new_frame(struct sim_process *from, nk_peer from_link, struct sim_process *to,
+                               nk_peer to_peer, struct nk_bytes bytes)
 {
     struct sim_world *world = from->world;
     struct frame *frame = nk_alloc(sizeof *frame + bytes.size);
@@ -319,6 +371,14 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
     if (bytes.size > 0) {
         memcpy(frame->data, bytes.data, bytes.size);
     }
+    return frame;
+}
+
+static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_process *to,
+                       nk_peer to_peer, struct nk_bytes bytes, struct sim_peer *peer)
+{
+    struct sim_world *world = from->world;
+    struct frame *frame = new_frame(from, from_link, to, to_peer, bytes);
     world->in_flight[from->number][to->number]++;
     sim_net_count(from, to, bytes.size);
     if (uses_slow_link(from, to)) {
@@ -330,12 +390,26 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
     sim_schedule(world, peer->arrival_us, &frame->event);
 }
 
-/* Rejects, drops or sends one frame. */
+/* Returns whether a partition holds the frames of an outbound connection. Slow links are excluded,
+ * because the arrival times of their earlier frames are not known yet. */
+static bool holds_frames(const struct sim_process *from, const struct sim_process *to)
+{
+    const struct sim_world *world = from->world;
+    return world->profile.delivers_late_frames && !uses_slow_link(from, to) &&
+           world->partitioned[from->node->number][to->node->number];
+}
+
+/* Rejects, holds, drops or sends one frame. */
 static enum nk_err try_send(struct sim_process *from, nk_peer from_link, struct sim_process *to,
                             nk_peer to_peer, struct nk_bytes bytes, struct sim_peer *peer)
 {
     enum nk_err err = check_connection(from, to);
-    if (err == NK_OK && !is_lost(from, to, bytes.size)) {
+    if (err == NK_OK && from_link != 0 && holds_frames(from, to)) {
+        struct frame *frame = new_frame(from, from_link, to, to_peer, bytes);
+        frame->is_late = true;
+        frame->earliest_us = peer->arrival_us;
+        nk_list_append(&from->world->held_frames, &frame->link);
+    } else if (err == NK_OK && !is_lost(from, to, bytes.size)) {
         send_frame(from, from_link, to, to_peer, bytes, peer);
     }
     return err;

@@ -124,6 +124,7 @@ struct sim_world *sim_world_open(uint64_t seed, const struct sim_options *option
     nk_prng_init(&world->prng_faults, nk_prng_next(&world->prng));
     world->disk_seed = nk_prng_next(&world->prng);
     nk_heap_init(&world->events);
+    nk_list_init(&world->held_frames);
     return world;
 }
 
@@ -144,6 +145,7 @@ void sim_world_close(struct sim_world **world_p, struct sim_result *out_result)
     world->hooks->close(world);
     sim_cancel(world, &world->links_event);
     links_close(&world->links);
+    sim_net_close(world);
 
     /* The remaining events are frames in flight, which free themselves when they fire. */
     for (struct nk_heap_node *due; (due = nk_heap_peek(&world->events)) != NULL;) {

@@ -98,7 +98,7 @@ enum sim_check {
     SIM_CHECK_FAILOVER,
     SIM_CHECK_SNAPSHOT,
 
-    /* These checks run only with --data-api. */
+    /* These checks run only with --data-api, except that --swarm also uses some of them. */
     SIM_CHECK_TXN,
     SIM_CHECK_COUNTER,
     SIM_CHECK_BATCH,
@@ -353,6 +353,10 @@ struct sim_profile {
     uint32_t requeue_chance;
     uint64_t requeue_us_max;
 
+    /* Set if a partition holds the frames of outbound connections instead of losing them. Every
+     * partition must then end with sim_net_release_frames. */
+    bool delivers_late_frames;
+
     /* The limit on frames in flight between two processes. */
     size_t queue_frames_max;
 
@@ -497,6 +501,9 @@ struct sim_world {
     /* Element [i][j] is set if frames from node i to node j are dropped when they exceed
      * SIM_SMALL_FRAME_BYTES. */
     bool drops_large[SIM_NODES_MAX][SIM_NODES_MAX];
+
+    /* The frames that partitions are holding, oldest first. */
+    struct nk_list held_frames;
 
     /* The frames and datagrams that were sent between nodes, by the role of the receiver. */
     struct sim_traffic traffic[SIM_ROLE_COUNT];
@@ -666,6 +673,13 @@ void sim_net_disconnect(struct sim_process *a, struct sim_process *b, uint64_t d
 
 /* Ends all partitions between nodes. */
 void sim_net_heal(struct sim_world *world);
+
+/* Releases the frames that a partition from one node to another has held. Those of the connections
+ * that their senders have closed arrive up to a few seconds later, and the others are lost. */
+void sim_net_release_frames(struct sim_world *world, size_t from_node, size_t to_node);
+
+/* Frees the held frames of a world that is being closed. */
+void sim_net_close(struct sim_world *world);
 
 /* Adds a frame or a datagram to the traffic of the world, unless it stays within a node. */
 void sim_net_count(const struct sim_process *from, const struct sim_process *to, size_t size);

@@ -50,6 +50,9 @@ static void break_link(struct faults *faults, size_t from, size_t to, bool only_
     world->partitioned[from][to] = !only_large;
     world->drops_large[from][to] = only_large;
     faults->heal_us[from][to] = heal_us;
+    if (only_large) {
+        sim_net_release_frames(world, from, to);
+    }
 }
 
 /* Breaks the links between one member and either one other machine or all other machines. In the
@@ -127,6 +130,14 @@ void faults_pause(struct faults *faults, struct machine *victim, uint64_t pause_
     }
 }
 
+void faults_cut_link(struct faults *faults, const struct machine *from, const struct machine *to,
+                     uint64_t duration_us)
+{
+    uint64_t heal_us = faults->scenario->world->now_us + duration_us;
+    heal_us = nk_max_u64(heal_us, faults->heal_us[from->node->number][to->node->number]);
+    break_link(faults, from->node->number, to->node->number, false, heal_us);
+}
+
 static void heal_links(struct faults *faults, uint64_t until_us)
 {
     struct sim_world *world = faults->scenario->world;
@@ -137,6 +148,7 @@ static void heal_links(struct faults *faults, uint64_t until_us)
                 faults->heal_us[from][to] = 0;
                 world->partitioned[from][to] = false;
                 world->drops_large[from][to] = false;
+                sim_net_release_frames(world, from, to);
             }
         }
     }

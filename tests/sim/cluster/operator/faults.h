@@ -25,6 +25,10 @@ void faults_isolate(struct faults *faults, machine_set victims);
 /* Pauses the machine together with its clock, and drops its packets until it resumes. */
 void faults_pause(struct faults *faults, struct machine *victim, uint64_t pause_us);
 
+/* Cuts the link from one machine to another for at least `duration_us`. */
+void faults_cut_link(struct faults *faults, const struct machine *from, const struct machine *to,
+                     uint64_t duration_us);
+
 /* Heals the network and injects no further faults until faults_resume is called. Processes that
  * have crashed restart as scheduled. */
 void faults_suspend(struct faults *faults);

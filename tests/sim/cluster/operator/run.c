@@ -117,6 +117,13 @@ void scenario_observe(struct sim_process *process)
     }
 }
 
+void scenario_observe_frame(struct sim_process *from, nk_peer peer, struct nk_bytes frame)
+{
+    if (from->world->scenario->swarm != NULL) {
+        swarm_observe_frame(from->world->scenario->swarm, from, peer, frame);
+    }
+}
+
 bool scenario_accept_mismatch(struct sim_process *process, uint64_t shard)
 {
     struct swarm *swarm = process->world->scenario->swarm;

@@ -70,6 +70,9 @@ void scenario_run_seed(uint64_t seed, const struct sim_options *options,
 /* Checks the state of a running process. Must be called after each of its ticks. */
 void scenario_observe(struct sim_process *process);
 
+/* Must be called before a process sends a frame. */
+void scenario_observe_frame(struct sim_process *from, nk_peer peer, struct nk_bytes frame);
+
 /* Returns whether the scenario has caused the digest mismatch that the process has logged. */
 bool scenario_accept_mismatch(struct sim_process *process, uint64_t shard);
 

@@ -19,6 +19,11 @@
 #define KEYSPACE_GROUP    8
 #define KEYSPACE_CLIENTS  3
 #define KEYSPACE_WATCHERS 2
+#define KEYSPACE_LOCKERS  3
+
+/* The keys of the lock are within the range of the watchers, but not within that of the reads. */
+#define LOCK_NAME         "r"
+#define LOCK_PREFIX       LOCK_NAME "/"
 
 #define KEYSPACE_DELETED  UINT32_MAX
 
@@ -85,6 +90,19 @@ struct keyspace_watcher {
     int64_t revision;
 };
 
+struct locker {
+    /* The method of the call in progress, or else of the next call. */
+    enum gateway_op next_op;
+    struct call *call;
+    struct keyspace_moment sent;
+
+    /* The current lease, the time at which its grant was sent, and the revision at which it
+     * obtained the lock. */
+    int64_t lease;
+    uint64_t granted_us;
+    int64_t lock_revision;
+};
+
 struct keyspace {
     struct swarm *swarm;
     uint32_t shard;
@@ -115,6 +133,15 @@ struct keyspace {
 
     struct keyspace_client clients[KEYSPACE_CLIENTS];
     struct keyspace_watcher watchers[KEYSPACE_WATCHERS];
+    struct locker lockers[KEYSPACE_LOCKERS];
+
+    /* Element i belongs to the locker's lease with the ID i + 1. */
+    struct lock_acquisition *acquisitions;
+    size_t acquisition_count;
+    size_t acquisition_capacity;
+
+    /* The time at which the last successful Lock call was sent. */
+    uint64_t locked_us;
 };
 
 /* ---- keyspace_history.c ---- */
@@ -142,3 +169,10 @@ void keyspace_check_range(struct keyspace *keyspace, int64_t revision,
 /* ---- keyspace_watchers.c ---- */
 
 void keyspace_watcher_step(struct keyspace_watcher *watcher);
+
+/* ---- lockers.c ---- */
+
+void locker_step(struct keyspace *keyspace, struct locker *locker);
+
+/* Checks an event of a key of the lock. Returns false if the event belongs to another key. */
+bool lockers_observe_event(struct keyspace *keyspace, const Mvccpb__Event *event);

@@ -463,13 +463,16 @@ void keyspace_clients_step(struct swarm *swarm)
     for (size_t i = 0; i < KEYSPACE_WATCHERS; i++) {
         keyspace_watcher_step(&keyspace->watchers[i]);
     }
+    for (size_t i = 0; i < KEYSPACE_LOCKERS; i++) {
+        locker_step(keyspace, &keyspace->lockers[i]);
+    }
 }
 
 /* ---- Verification ---- */
 
 static bool has_caught_up(const struct keyspace *keyspace, struct keyspace_moment since)
 {
-    bool caught_up = true;
+    bool caught_up = keyspace->locked_us > since.time_us;
     for (size_t i = 0; i < KEYSPACE_CLIENTS; i++) {
         caught_up &= keyspace->clients[i].served_us > since.time_us;
     }
@@ -512,7 +515,7 @@ void keyspace_clients_verify(struct swarm *swarm)
     while (!has_caught_up(keyspace, since) && scenario_wait(&swarm->scenario, SCENARIO_STEP_US)) {
         if (world->now_us >= deadline_us) {
             sim_fail(world, SIM_CHECK_AVAILABILITY,
-                     "a client or a watch of the keyspace is stalled");
+                     "a client, a watch or the lock of the keyspace is stalled");
         }
     }
     keyspace->expired_count = 0;
@@ -535,6 +538,9 @@ void keyspace_clients_open(struct swarm *swarm)
     for (size_t i = 0; i < KEYSPACE_WATCHERS; i++) {
         keyspace->watchers[i].keyspace = keyspace;
     }
+    for (size_t i = 0; i < KEYSPACE_LOCKERS; i++) {
+        keyspace->lockers[i].next_op = GATEWAY_OP_ETCD_LEASE_GRANT;
+    }
     swarm->keyspace = keyspace;
 }
 
@@ -546,6 +552,9 @@ void keyspace_clients_stop(struct swarm *swarm)
     for (size_t i = 0; i < KEYSPACE_WATCHERS; i++) {
         call_close(&swarm->keyspace->watchers[i].call);
     }
+    for (size_t i = 0; i < KEYSPACE_LOCKERS; i++) {
+        call_close(&swarm->keyspace->lockers[i].call);
+    }
 }
 
 void keyspace_clients_close(struct swarm *swarm)
@@ -556,5 +565,6 @@ void keyspace_clients_close(struct swarm *swarm)
         nk_free(entry->value);
     }
     nk_map_deinit(&swarm->keyspace->history);
+    nk_free(swarm->keyspace->acquisitions);
     nk_free(swarm->keyspace);
 }

@@ -18,8 +18,10 @@ static void check_events(struct keyspace_watcher *watcher,
         struct keyspace_changes changes = {0};
         for (; i < response->n_events && response->events[i]->kv->mod_revision == revision; i++) {
             const Mvccpb__Event *event = response->events[i];
-            keyspace_add_change(keyspace, event->kv,
-                                event->type == MVCCPB__EVENT__EVENT_TYPE__DELETE, &changes);
+            if (!lockers_observe_event(keyspace, event)) {
+                keyspace_add_change(keyspace, event->kv,
+                                    event->type == MVCCPB__EVENT__EVENT_TYPE__DELETE, &changes);
+            }
         }
         if (revision != watcher->revision + 1) {
             sim_fail(keyspace->swarm->scenario.world, SIM_CHECK_WATCH,

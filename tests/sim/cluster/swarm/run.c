@@ -50,6 +50,7 @@ static const char *const event_names[EVENT_COUNT] = {
     [EVENT_LEASE_EXPIRED] = "keyspace: lease expired",
     [EVENT_LEASE_SURVIVED] = "keyspace: lease ended on time after an outage or a stall",
     [EVENT_LEASE_HANDED_OVER] = "keyspace: lease ended on time despite leader transfers",
+    [EVENT_LOCK_RELEASED] = "keyspace: lock acquired and released",
     [EVENT_FAILOVER_VERIFIED] = "failover verified after slow applying",
     [EVENT_PAUSED_LEADER_REPLACED] = "leader replaced while its machine and clock were paused",
     [EVENT_STALE_READ_VERIFIED] = "stale read verified after a restart without a quorum",
@@ -99,6 +100,7 @@ static const struct action {
     {FEATURE_MOVES, 1, actions_churn},
     {FEATURE_FACTORS, 1, actions_change_factor},
     {FEATURE_DIVERGENCE, 3, divergence_inject},
+    {FEATURE_LATE_FRAMES, 4, stranding_strand_write},
     {FEATURE_CRASHES, 1, actions_crash},
     {FEATURE_PAUSES, 3, actions_pause_machine},
     {FEATURE_HELD_VERSION, 1, upgrade_release},
@@ -261,6 +263,7 @@ static void draw_features(struct swarm *swarm)
         /* The disks have no space for the large values. */
         swarm->features &= ~((uint32_t)1 << FEATURE_SLOW_APPLY);
     }
+    scenario->world->profile.delivers_late_frames = swarm_has(swarm, FEATURE_LATE_FRAMES);
     sim_trace(scenario->world, "features", "", swarm->features);
     scenario->changes_placement = swarm_has(swarm, FEATURE_ZONES);
     swarm->has_rare_comparisons = swarm_has(swarm, FEATURE_DIVERGENCE) && swarm_chance(swarm, 50);

@@ -10,6 +10,7 @@
  *   disaster.c       the permanent loss of nodes, and the recovery
  *   divergence.c     the corruption of replicas that no checksum can detect
  *   interruptions.c  the interruption of a long-running operation in a chosen phase
+ *   stranding.c      the partitions that make a write arrive after its retry
  *   advice.c         the operator who returns the cluster to health
  *   writers.c        the clients, and the writes that each shard must contain
  *   mutators.c       the clients that overwrite and delete keys, and repeat old requests
@@ -45,6 +46,10 @@ void swarm_step(struct swarm *swarm);
 /* Records and checks the state of a member's process. Must be called after each of its ticks,
  * before oracle_observe. */
 void swarm_observe(struct swarm *swarm, struct sim_process *process);
+
+/* Must be called before a process sends a frame. It may cut the frame's link. */
+void swarm_observe_frame(struct swarm *swarm, struct sim_process *from, nk_peer peer,
+                         struct nk_bytes frame);
 
 /* Records that a shardhost has logged a digest mismatch. Returns whether an injected divergence
  * explains it. */

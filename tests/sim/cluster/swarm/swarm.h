@@ -49,6 +49,7 @@ enum swarm_feature {
     FEATURE_SMALL_DISKS,
     FEATURE_CRASHES,
     FEATURE_PARTITIONS,
+    FEATURE_LATE_FRAMES,
     FEATURE_WATCHES,
     FEATURE_HELD_VERSION,
     FEATURE_KEYSPACE,
@@ -98,6 +99,7 @@ enum swarm_event {
     EVENT_LEASE_EXPIRED,
     EVENT_LEASE_SURVIVED,
     EVENT_LEASE_HANDED_OVER,
+    EVENT_LOCK_RELEASED,
     EVENT_FAILOVER_VERIFIED,
     EVENT_PAUSED_LEADER_REPLACED,
     EVENT_STALE_READ_VERIFIED,
@@ -448,6 +450,10 @@ struct swarm {
     struct lister *lister;
     struct watcher *watchers;
     struct keyspace *keyspace;
+
+    /* The kind of write for which stranding.c is waiting, and the end of its partition. */
+    enum { STRANDS_NOTHING, STRANDS_ANY_WRITE, STRANDS_LOCK } strands;
+    uint64_t stranded_until_us;
 
     /* Set from the hold of the previous cluster version until the operator asks to release it. */
     bool holds_version;
@@ -837,6 +843,11 @@ void keyspace_clients_step(struct swarm *swarm);
 /* Waits until the clients of a healthy cluster are served and its watches have caught up, and
  * checks the invariants of every replica. Sometimes also waits for a lease to expire. */
 void keyspace_clients_verify(struct swarm *swarm);
+
+/* ---- stranding.c ---- */
+
+/* Cuts the link of a gateway as it sends a write, and waits until the link has healed. */
+void stranding_strand_write(struct swarm *swarm);
 
 /* ---- leases.c ---- */
 
