@@ -206,6 +206,9 @@ void machine_start(struct machine *machine)
         assign_unused_address(machine);
     }
     configure_seed_nodes(machine);
+
+    /* The second cluster may be a single node that takes over a member's node ID and address. */
+    node->config.cluster.ignore_former_peers = node->kind == SIM_NODE_FOREIGN;
     placement_configure(machine);
     machine->state = MACHINE_ON;
     machine->start_us = 0;
