@@ -49,8 +49,8 @@ void program_restrict_data_dir(const struct program_base *base)
         }
     }
 
-    /* The directory itself keeps its mode if it has other uses, as /tmp or a home directory does, or
-     * if it belongs to another user, as the root of a Kubernetes volume does. */
+    /* The directory itself keeps its mode if it has other uses, as /tmp or a home directory does,
+     * or if it belongs to another user, as the root of a Kubernetes volume does. */
     struct nk_fs fs = env_posix_fs(base->fs);
     struct stat status;
     bool has_other_uses = fstat(root_fd, &status) != 0 || (status.st_mode & S_ISVTX) != 0;

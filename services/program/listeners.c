@@ -13,8 +13,8 @@ enum listener : uint8_t {
 
 static const char key[] = "listeners";
 
-/* Returns whether a process has listened with this metadata. The roles with a bus save its port, and
- * a gateway saves the ID of its cluster. */
+/* Returns whether a process has listened with this metadata. The roles with a bus save its port,
+ * and a gateway saves the ID of its cluster. */
 static bool has_been_used(const struct nk_meta *meta)
 {
     struct nk_buf value = {0};

@@ -74,9 +74,10 @@ int program_exit_code(enum nk_err err);
  * warning for each file whose mode cannot be changed. */
 void program_restrict_data_dir(const struct program_base *base);
 
-/* Returns NK_INVALID, with details in `reason`, if an address has defaulted to loopback although the
- * process has remote seeds or was reachable from other machines at its last start. Otherwise records
- * the addresses in the role's metadata. Must be called before the role uses the metadata. */
+/* Returns NK_INVALID, with details in `reason`, if an address has defaulted to loopback although
+ * the process has remote seeds or was reachable from other machines at its last start. Otherwise
+ * records the addresses in the role's metadata. Must be called before the role uses the
+ * metadata. */
 NK_MUST_CHECK enum nk_err program_check_listeners(const struct nk_config *config,
                                                   const struct nk_meta *meta,
                                                   struct nk_text *reason);

@@ -3,13 +3,13 @@
 /* Stops a single-node cluster that has taken the place of a member of another cluster.
  *
  * A node that starts with an empty data directory, for example because its volume is not mounted,
- * bootstraps a new cluster unless it has seeds or its peers contact it in time. It would then report
- * every key as missing. The former peers keep probing the node's address for its node ID, and the
- * local gossip process publishes these probes. The sole member of a cluster then exits.
+ * bootstraps a new cluster unless it has seeds or its peers contact it in time. It would then
+ * report every key as missing. The former peers keep probing the node's address for its node ID,
+ * and the local gossip process publishes these probes. The sole member of a cluster then exits.
  *
- * The exit is recorded in the metadata store under the key "former_peers", so that the node does not
- * serve again if it is restarted while those peers are down. The setting cluster.ignore_former_peers
- * disables the check and deletes the record. */
+ * The exit is recorded in the metadata store under the key "former_peers", so that the node does
+ * not serve again if it is restarted while those peers are down. The setting
+ * cluster.ignore_former_peers disables the check and deletes the record. */
 
 #include "common/base/err.h"
 #include "common/base/text.h"
@@ -20,8 +20,8 @@ struct host;
  * appends an explanation to `reason`. Accesses the disk, so call it during startup. */
 NK_MUST_CHECK enum nk_err former_peers_check(const struct host *host, struct nk_text *reason);
 
-/* Returns NK_CONFLICT and appends an explanation to `reason` if the process must exit. In that case,
- * the function first writes the record synchronously. */
+/* Returns NK_CONFLICT and appends an explanation to `reason` if the process must exit. In that
+ * case, the function first writes the record synchronously. */
 NK_MUST_CHECK enum nk_err former_peers_fault(const struct host *host, struct nk_text *reason);
 
 /* Returns whether this host has no seeds although its cluster has other nodes. */

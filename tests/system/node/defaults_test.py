@@ -11,13 +11,6 @@ from support import harness, network
 EXIT_CONFIG = 78
 
 
-def listening_hosts():
-    """Returns the local addresses of all listening TCP and UDP sockets in the namespace."""
-    sockets = subprocess.check_output(["ss", "--no-header", "-lntu"], text=True).splitlines()
-    return {line.split()[4].rsplit(":", 1)[0].strip("[]").removeprefix("::ffff:")
-            for line in sockets}
-
-
 class Defaults(unittest.TestCase):
     def setUp(self):
         network.require_private_namespace()
@@ -40,7 +33,7 @@ class Defaults(unittest.TestCase):
         node.wrapper = ("env", "-C", str(self.directory))
         self.addCleanup(lambda: node.process and node.stop())
         node.start()
-        self.assertEqual(listening_hosts(), {"127.0.0.1"})
+        self.assertEqual(network.listening_hosts(), {"127.0.0.1"})
         subprocess.run([harness.CTL, "put", "key", "value"], check=True, stdout=subprocess.DEVNULL)
         self.assertEqual(node.stop(), 0)
         node.start()
@@ -66,7 +59,7 @@ class Defaults(unittest.TestCase):
             node.address_flags = lambda: ("--rpc-addr", "127.0.0.1:7447")
             node.start()
             self.assertNotEqual(node.http_address(), "127.0.0.1:8080")
-            self.assertEqual(listening_hosts(), {"127.0.0.1"})
+            self.assertEqual(network.listening_hosts(), {"127.0.0.1"})
 
     def test_misspelled_variable_is_logged_once_without_its_value(self):
         node = self.node(environment={"NORIKV_LOG_LEVL": "hunter2"}).start()

@@ -4,7 +4,6 @@ clients or peers silently.
 The nodes use the default ports, so this program runs in its own network namespace."""
 
 import shutil
-import subprocess
 import unittest
 
 from support import harness, keys, network, releases
@@ -12,13 +11,6 @@ from support import harness, keys, network, releases
 EXIT_CONFIG = 78
 WILDCARDS = ("--rpc-addr", "0.0.0.0:7447", "--http-addr", "0.0.0.0:8080")
 LOOPBACK = ("--rpc-addr", "127.0.0.1:7447", "--http-addr", "127.0.0.1:8080")
-
-
-def listening_hosts():
-    """Returns the local addresses of all listening TCP and UDP sockets in the namespace."""
-    sockets = subprocess.check_output(["ss", "--no-header", "-lntu"], text=True).splitlines()
-    return {line.split()[4].rsplit(":", 1)[0].strip("[]").removeprefix("::ffff:")
-            for line in sockets}
 
 
 class Listeners(unittest.TestCase):
@@ -39,19 +31,19 @@ class Listeners(unittest.TestCase):
 
     def test_unsecured_node_listens_on_loopback_and_restarts(self):
         self.assertEqual(self.start().request("PUT", "key", "value")[0], 200)
-        self.assertEqual(listening_hosts(), {"127.0.0.1"})
+        self.assertEqual(network.listening_hosts(), {"127.0.0.1"})
         self.node.kill()
         shutil.rmtree(self.node.data_dir / "run")
         self.assertEqual(self.start().value_of("key"), b"value")
 
     def test_secret_alone_does_not_open_the_ports(self):
         self.start(*keys.Keys().secret)
-        self.assertEqual(listening_hosts(), {"127.0.0.1"})
+        self.assertEqual(network.listening_hosts(), {"127.0.0.1"})
 
     def test_node_that_stops_requiring_authentication_exits(self):
         secret = keys.Keys().secret
         self.start(*secret, "--set", "auth.required=true")
-        self.assertNotIn("127.0.0.1", listening_hosts())
+        self.assertNotIn("127.0.0.1", network.listening_hosts())
         self.assertEqual(self.node.stop(), 0)
         self.assertIn("rpc_addr and http_addr default to loopback", self.reason_for_exit(*secret))
 
@@ -75,7 +67,7 @@ class Listeners(unittest.TestCase):
         reason = self.reason_for_exit("--seed-nodes", f"127.0.0.1:7447,{remote}")
         self.assertIn(f"remote address {remote}, but rpc_addr", reason)
         self.start("--seed-nodes", "127.0.0.1:7447", "--set", "cluster.bootstrap_expect=1")
-        self.assertEqual(listening_hosts(), {"127.0.0.1"})
+        self.assertEqual(network.listening_hosts(), {"127.0.0.1"})
 
 
 if __name__ == "__main__":

@@ -292,6 +292,13 @@ def require_private_namespace():
         raise unittest.SkipTest("requires permission to create a network namespace")
 
 
+def listening_hosts():
+    """Returns the local addresses of all listening TCP and UDP sockets in the namespace."""
+    sockets = subprocess.check_output(["ss", "--no-header", "-lntu"], text=True).splitlines()
+    return {line.split()[4].rsplit(":", 1)[0].strip("[]").removeprefix("::ffff:")
+            for line in sockets}
+
+
 def main():
     enter_private_namespace()
     harness.main()
