@@ -276,6 +276,11 @@ static void set_response(struct exchange *exchange, unsigned status, const char 
     /* Without this header, another site could load a stored value as a script. */
     add_field(response, "X-Content-Type-Options", "nosniff");
 
+    /* A caching proxy would otherwise return an old health report as the current one. */
+    if (MHD_get_response_header(response, MHD_HTTP_HEADER_CACHE_CONTROL) == NULL) {
+        add_field(response, MHD_HTTP_HEADER_CACHE_CONTROL, "no-store");
+    }
+
     /* This header makes a browser prompt for the token. */
     if (status == MHD_HTTP_UNAUTHORIZED) {
         add_field(response, MHD_HTTP_HEADER_WWW_AUTHENTICATE, "Basic realm=\"NoriKV\"");

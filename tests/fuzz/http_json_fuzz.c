@@ -1,4 +1,4 @@
-/* Uses the input as the query of GET /kv, and as the body of POST /batch, POST /txn and etcd's
+/* Uses the input as the body of POST /kv, POST /batch, POST /txn and etcd's
  * routes. A rejected input must produce a valid message. An accepted body must survive being
  * written as JSON and read again, and its memory must stay within the documented bound. */
 
@@ -49,8 +49,7 @@ static void check_round_trip(const ProtobufCMessageDescriptor *type, struct nk_b
 static void check_route(const char *path, struct nk_bytes input)
 {
     const struct http_json_route *route = http_json_route_find(path);
-    const struct http_parts parts = {
-        .op = route->op, .query = route->body_type == NULL ? input : nk_bytes_of_string("")};
+    const struct http_parts parts = {.op = route->op, .query = nk_bytes_of_string("")};
     char memory[1024];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);

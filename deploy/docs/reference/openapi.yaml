@@ -213,6 +213,21 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/ScanResponse"}
         default: {$ref: "#/components/responses/Error"}
+    post:
+      operationId: scanKeysWithForm
+      summary: List a range of keys that does not fit in a URL
+      requestBody:
+        description: The query parameters of GET /kv.
+        content:
+          application/x-www-form-urlencoded:
+            schema: {type: object, additionalProperties: {type: string}}
+      responses:
+        "200":
+          description: One page of keys.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/ScanResponse"}
+        default: {$ref: "#/components/responses/Error"}
 
   /time:
     get:

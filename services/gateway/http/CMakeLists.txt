@@ -5,9 +5,9 @@ nk_library(gateway_http LAYER 9
 
 # The scripts form one module, in which a file may use the declarations of the files before it.
 nk_embed(gateway_http http_console_script
-  console/dom.js console/format.js console/bytes.js console/route.js console/api.js console/feeds.js
-  console/chart.js console/cluster.js console/traffic.js console/shard_map.js console/keyspaces.js
-  console/sources.js console/listing.js console/value.js console/editor.js console/key_detail.js
-  console/key_list.js console/main.js)
+  console/dom.js console/format.js console/bytes.js console/names.js console/route.js console/api.js
+  console/feeds.js console/commands.js console/chart.js console/cluster.js console/traffic.js
+  console/shard_map.js console/keyspaces.js console/sources.js console/listing.js console/value.js
+  console/editor.js console/key_feed.js console/key_detail.js console/key_list.js console/main.js)
 nk_embed(gateway_http http_console_style console/style.css)
 nk_embed(gateway_http http_console_markup console/page.html)

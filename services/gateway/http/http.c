@@ -116,9 +116,13 @@ static bool begin_kv_request(struct gateway *gateway, struct nk_http_exchange *e
 static void begin_json_request(struct gateway *gateway, struct nk_http_exchange *exchange,
                                const struct http_json_route *route, size_t *out_body_max)
 {
-    bool has_body = route->body_type != NULL;
-    if (strcmp(method_of(exchange), has_body ? "POST" : "GET") != 0) {
-        reject_method(exchange, has_body ? "POST" : "GET, HEAD");
+    bool allows_get = route->body_type == NULL;
+    bool allows_post = !allows_get || route->op == GATEWAY_OP_SCAN;
+    bool has_body = allows_post && strcmp(exchange->method, "POST") == 0;
+    if (!has_body && !(allows_get && strcmp(method_of(exchange), "GET") == 0)) {
+        reject_method(exchange, !allows_get   ? "POST"
+                                : allows_post ? "GET, HEAD, POST"
+                                              : "GET, HEAD");
     } else if (has_body && check_origin(exchange) &&
                authorize_before_body(gateway, exchange, GATEWAY_PERMISSION_VIEW,
                                      (struct nk_bytes){0})) {

@@ -29,9 +29,15 @@ const struct http_json_route *http_json_route_find(const char *path)
     return NULL;
 }
 
-static bool read_scan(struct nk_bytes query, struct nk_arena *arena,
+/* Parses the parameters of a scan. A POST carries them in its body, because a range of long keys
+ * does not fit in a URL. */
+static bool read_scan(struct nk_bytes query, struct nk_bytes body, struct nk_arena *arena,
                       struct http_json_request *request, struct nk_text *reason)
 {
+    if (query.size > 0 && body.size > 0) {
+        nk_text_add(reason, "a scan takes its parameters from the query or the body, but not both");
+        return false;
+    }
     Norikv__V1__KeyRange range = NORIKV__V1__KEY_RANGE__INIT;
     Norikv__V1__ScanRequest scan = NORIKV__V1__SCAN_REQUEST__INIT;
     scan.range = &range;
@@ -48,7 +54,8 @@ static bool read_scan(struct nk_bytes query, struct nk_arena *arena,
         {.name = "total_segments", .type = HTTP_QUERY_COUNT, .value = &scan.total_segments},
         {.name = "prefer_snapshot", .type = HTTP_QUERY_BOOL, .value = &scan.prefer_snapshot},
     };
-    if (!http_query_read(query, fields, NK_COUNT_OF(fields), arena, reason)) {
+    if (!http_query_read(body.size > 0 ? body : query, fields, NK_COUNT_OF(fields), arena,
+                         reason)) {
         return false;
     }
     request->json_flags = scan.keys_only ? NK_DATA_JSON_KEYS_ONLY : 0;
@@ -104,7 +111,7 @@ bool http_json_request_read(const struct http_json_route *route, const struct ht
     nk_arena_init(&arena, ARENA_CHUNK_BYTES, 0);
     bool valid = route->body_type != NULL ? read_body(parts, body, &arena, out_request, reason)
                  : route->op == GATEWAY_OP_SCAN
-                     ? read_scan(parts->query, &arena, out_request, reason)
+                     ? read_scan(parts->query, body, &arena, out_request, reason)
                      : http_query_read(parts->query, NULL, 0, &arena, reason);
     nk_arena_deinit(&arena);
     return valid;

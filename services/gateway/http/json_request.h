@@ -1,7 +1,7 @@
 #pragma once
 
-/* Parses the requests for GET /kv, POST /batch and POST /txn, whose responses are JSON documents of
- * up to several megabytes. This module performs no I/O. */
+/* Parses the requests for /kv, /batch and /txn, whose responses are JSON documents of up to
+ * several megabytes. This module performs no I/O. */
 
 #include "services/gateway/http/request.h"
 
@@ -9,7 +9,7 @@ struct http_json_route {
     const char *path;
     enum gateway_op op;
 
-    /* The message in the body of a POST, or NULL if the route's method is GET. */
+    /* The JSON message in the body of a POST, or NULL if the route takes query parameters. */
     const ProtobufCMessageDescriptor *body_type;
     const ProtobufCMessageDescriptor *response_type;
 };

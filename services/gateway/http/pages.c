@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "common/base/units.h"
+#include "common/service/cluster_id.h"
 #include "common/service/json.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/http/call.h"
@@ -25,11 +26,18 @@ struct http_page {
     void (*respond)(struct page_call *call);
 };
 
-/* Sends a JSON document and frees `body`. */
+/* Sends a JSON document and frees `body`. The console adds the cluster's ID to the commands that it
+ * recommends. */
 static void respond_with_json(struct page_call *call, struct nk_buf *body)
 {
-    const struct nk_http_response response = {
-        .status = 200, .content_type = "application/json", .body = nk_buf_bytes(body)};
+    char text[NK_SHORT_ID_SIZE];
+    uint64_t short_id = gateway_short_cluster_id(call->base.gateway);
+    const struct nk_http_field cluster = {"Norikv-Cluster", nk_short_id_format(short_id, text)};
+    const struct nk_http_response response = {.status = 200,
+                                              .content_type = "application/json",
+                                              .fields = &cluster,
+                                              .field_count = short_id != 0 ? 1 : 0,
+                                              .body = nk_buf_bytes(body)};
     call->base.exchange->ops->respond(call->base.exchange, &response);
     nk_buf_deinit(body);
 }

@@ -70,6 +70,17 @@ class Operations(DataHttpTest):
         self.assertEqual(self.request(200, "GET", "/kv?prefix=nothing"),
                          {"items": [], "next_page_token": ""})
 
+    def test_a_post_scans_a_range_that_does_not_fit_in_a_url(self):
+        prefix = "é" * 511
+        self.batch(*(put(prefix + name, "v") for name in "abc"))
+        form = urllib.parse.urlencode({"prefix": prefix, "start": prefix + "b", "limit": 1})
+        self.request(414, "GET", f"/kv?{form}")
+        first = self.request(200, "POST", "/kv", form.encode())
+        last = self.request(200, "POST", "/kv",
+                            f"{form}&page_token={first['next_page_token']}".encode())
+        self.assertEqual([item["key"] for item in first["items"] + last["items"]],
+                         [prefix + "b", prefix + "c"])
+
     def test_scan_from_a_snapshot(self):
         self.batch(put("{list}a", "old"), put("{list}b", "old"))
         target = "/kv?prefix=%7Blist%7D&limit=1&prefer_snapshot=true&page_token="
@@ -168,7 +179,10 @@ class Operations(DataHttpTest):
                 (413, "POST", "/batch", None, {"Content-Length": str(REQUEST_MAX + 1)}, "limit"),
                 (400, "POST", "/txn", {"ops": [valid, put("other", "v")]}, None, "hash tag"),
                 (405, "GET", "/txn", None, None, "method"),
-                (405, "POST", "/kv", None, None, "method")):
+                (400, "POST", "/kv?prefix=a", b"limit=1", None, "not both"),
+                (400, "POST", "/kv", {"prefix": "a"}, None, "valid parameters: prefix, start"),
+                (405, "POST", "/time", None, None, "method"),
+                (405, "PUT", "/kv", None, None, "method")):
             with self.subTest(target=target, message=message):
                 error = self.request(status, method, target, body, headers)["error"]
                 self.assertIn(message, error)

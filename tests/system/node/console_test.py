@@ -4,22 +4,20 @@ The long run also requires the console to show a node failure within 2 seconds, 
 nginx during an upgrade, browses a million keys, and saves screenshots. To update the images of the
 manual, reduce the screenshots of the same names with pngquant."""
 
-import base64
 import contextlib
 import http.server
 import itertools
 import json
 import os
 import random
-import subprocess
 import threading
 import time
-import urllib.parse
 import urllib.request
 
 from support import browser, harness, proxies, releases
 from support.browser import ARROW_RIGHT, ENTER, ESCAPE, TAB
 from support.cluster import Cluster
+from support.console import ConsoleTest, encode, post, start_nginx, start_strict_proxy
 from support.keys import Keys, bearer, settings
 
 MARKUP = "<img src=x onerror=document.title='xss'>"
@@ -27,115 +25,6 @@ MARKUP = "<img src=x onerror=document.title='xss'>"
 
 def setUpModule():
     browser.start()
-
-
-def encode(data):
-    return base64.b64encode(data if isinstance(data, bytes) else data.encode()).decode()
-
-
-def post(node, path, body, token=None):
-    response = node.http("gateway", "POST", path, json.dumps(body), bearer(token))
-    assert response.status == 200, response.body
-    return json.loads(response.body)
-
-
-class ConsoleTest(browser.Test):
-    # The node whose console is tested, and the token with which the test itself accesses keys.
-    node = None
-    root = None
-
-    @classmethod
-    def start_node(cls, *flags, shards=8, node_class=harness.Node):
-        node = node_class(harness.make_directory(f"{cls.__name__}-{harness.free_port()}"),
-                          "--total-shards", str(shards), *flags, keep_ports=True)
-        cls.addClassCleanup(node.kill)
-        harness.wait_healthy(node.start())
-        return node
-
-    # ---- Data ----
-
-    def batch(self, ops, node=None):
-        response = post(node or self.node, "/batch", {"ops": ops}, self.root)
-        self.assertEqual(response["failed_count"], 0, response)
-        return response["results"]
-
-    def put(self, values, **fields):
-        self.batch([{"put": {"key_base64": encode(key), "value_base64": encode(value), **fields}}
-                    for key, value in values.items()])
-
-    def get(self, key):
-        return self.batch([{"get": {"key_base64": encode(key)}}])[0]["get"]
-
-    def stored(self, key):
-        """Returns the value of a key as bytes, or None if the key is missing."""
-        found = self.get(key)
-        if "value_base64" in found:
-            return base64.b64decode(found["value_base64"])
-        return found["value"].encode() if found else None
-
-    def add_user(self, keys, name, *options):
-        """Returns the token of a new user, once the gateway accepts it."""
-        token = keys.user(self.node, "add", name, *options)
-        harness.wait_for(lambda: self.node.page("gateway", "/meta/user", bearer(token)).get("name"),
-                         f"the gateway to know {name}")
-        return token
-
-    # ---- The page ----
-
-    def open(self, view="", token=None, address=None, **parameters):
-        """Loads a view. The token is passed as the password."""
-        credentials = f"any:{token}@" if token else ""
-        self.load(f"http://{credentials}{address or self.node.http_address()}/#/{view}?"
-                  + urllib.parse.urlencode(parameters, quote_via=urllib.parse.quote))
-        self.wait_for_text("#user", r"\A(?!Sign in)\w")
-
-    def open_key(self, key, **options):
-        self.open("keys", prefix=key, key=key, **options)
-        self.wait_for_text("#key-facts", "Size")
-
-    def switch_user(self, token):
-        self.click("#user")
-        self.enter("#token", token, ENTER)
-
-    def names(self, status):
-        """Waits until the status of the list matches, and returns the names in the list."""
-        self.wait_for_text("#list-status", status)
-        return [row[0] for row in self.rows("#entries")]
-
-    def list_keys(self, prefix, status):
-        self.enter("#prefix", prefix, ENTER)
-        return self.names(status)
-
-    def open_row(self, number):
-        self.click(f"#entries tr:nth-child({number}) a")
-
-    def edit(self, text):
-        self.click("#edit")
-        self.enter("#editor-value", text)
-
-    def save(self):
-        self.click("#save")
-        harness.wait_for(lambda: not self.property_of("#editor", "open"), "the editor to close")
-        self.assertIn("was saved", self.text("#write-status"))
-
-    def fail_to_save(self, pattern):
-        self.click("#save")
-        self.wait_for_text("#editor-message", pattern)
-
-    def delete(self):
-        self.click("#delete")
-        self.click("#confirm-deletion")
-        self.wait_for_text("#write-status", "was deleted")
-
-    def count_scans(self):
-        return self.node.metric("kv_requests_total", "gateway", operation="scan")
-
-    def open_without_live_updates(self):
-        """Opens the Keys view, which then sends no scans by itself. Returns count_scans()."""
-        self.open()
-        self.run_script("live.checked = false; location.hash = '#/keys?prefix=nothing'")
-        self.names("No keys match")
-        return self.count_scans()
 
 
 class ThreeNodes(ConsoleTest):
@@ -200,6 +89,9 @@ class ThreeNodes(ConsoleTest):
         if harness.LONG:
             self.assertLess(time.monotonic() - killed, 2)
         self.wait_for_text("#problems", "n2 is not reporting. Start it.*norikvctl remove n2")
+        options = (f"--cluster {self.cluster.json('status', code=1)['cluster']} "
+                   f"--addr {self.node.endpoint}")
+        self.wait_for_text("#problems", f"norikvctl remove n2 {options}")
         self.wait_for_text("#node-tile", "2 of 3")
         self.cluster.put("quorum", "before")
         harness.wait_for(lambda: self.rows("#nodes")[2][1] == "down", "n2 to be down")
@@ -235,7 +127,7 @@ class ThreeNodes(ConsoleTest):
     def test_marks_the_data_as_stale_while_the_gateway_hangs(self):
         with self.node.paused("gateway"):
             self.wait_for_text("#state", "unreachable")
-            self.assertRegex(self.text("#connection"), r"is unknown.* is from \d\d:\d\d:\d\d")
+            self.assertRegex(self.text("#connection"), r"is unknown.* responded at \d\d:\d\d:\d\d")
             self.assertIn("grayscale", self.find("#overview").value_of_css_property("filter"))
             self.assertIn("unreachable", self.browser.title)
             self.screenshot("unreachable")
@@ -261,12 +153,12 @@ class OneNode(ConsoleTest):
         self.open_row(5)
         self.assertEqual(self.names("Entries 1 to 20"), names[:20])
         self.assertTrue(self.property_of("#previous", "disabled"))
-        for button, status, page in (("#next", "21 to 40", names[20:40]),
-                                     ("#next", "41 to 45 of 45", names[40:]),
-                                     ("#previous", "21 to 40", names[20:40])):
+        for button, status, page in (("#next", "Page 2: 20 entries", names[20:40]),
+                                     ("#next", "Page 3: 5 entries", names[40:]),
+                                     ("#previous", "Page 2", names[20:40])):
             self.click(button)
             self.assertEqual(self.names(status), page)
-            self.assertEqual(self.property_of("#next", "disabled"), "of" in status)
+            self.assertEqual(self.property_of("#next", "disabled"), len(page) < 20)
 
         self.click("#path a:nth-child(2)")
         self.names("of 5")
@@ -306,13 +198,15 @@ class OneNode(ConsoleTest):
     def test_reads_edits_and_deletes_hostile_keys(self):
         shown = {b".": ".", b"..": "..", b"../kv/x": "../kv/x", b"%2F": "%2F",
                  b"?#&key=+": "?#&key=+", MARKUP.encode(): MARKUP, b" a b ": r"\x20a b\x20",
-                 b"\\x41": r"\x5cx41",
+                 b"\\x41": r"\x41",
                  "\x00\n\x1bé\u202egpj.exe".encode(): r"\x00\x0a\x1bé\xe2\x80\xaegpj.exe",
                  b"\xff\xfe/\xc3": r"\xff\xfe/\xc3"}
         self.put(dict.fromkeys(shown, MARKUP))
         self.open("keys", separator="")
         for key, name in shown.items():
             with self.subTest(name):
+                if self.property_of("#prefix-escapes", "checked") == (key == name.encode()):
+                    self.click("#prefix-escapes")
                 self.enter("#prefix", name, ENTER)
                 self.assertEqual(self.names("Entries")[0], name)
                 self.open_row(1)
@@ -402,13 +296,13 @@ class OneNode(ConsoleTest):
         self.save()
         self.assertIn("ttl_ms", self.get("overwritten"))
 
-    def test_a_refresh_shows_a_ttl_that_a_touch_has_added(self):
+    def test_shows_a_ttl_that_a_touch_has_added(self):
         self.put({"touched/a": "value"})
         self.open("keys", prefix="touched/", key="touched/a")
         self.wait_for_text("#key-facts", "none")
         self.batch([{"touch": {"key": "touched/a", "ttl_ms": 3600000}}])
-        self.put({"touched/b": "value"})
-        harness.wait_for(lambda: "none" not in self.text("#key-facts"), "the TTL to appear")
+        self.wait_for_text("#key-facts", "60 min")
+        self.wait_for_text("#entries", "60 min")
 
     def test_a_conflict_keeps_the_text_and_shows_the_current_value(self):
         self.put({"conflict": "original"}, ttl_ms=3600000)
@@ -488,23 +382,32 @@ class OneNode(ConsoleTest):
         self.names("No keys match")
         self.wait_for_text("#key-note", "does not exist")
 
-        self.browser.execute_cdp_cmd("Network.enable", {})
-        self.browser.execute_cdp_cmd("Network.setBlockedURLs", {"urls": ["*/watch*"]})
+        self.click("#live")
+        for status in ("#live-status", "#key-age"):
+            self.wait_for_text(status, r"\Aas of \d\d:\d\d:\d\d")
+        self.put({"live/a": "fourth"})
+        self.click("#live")
+        self.wait_for_text("#key-value", "fourth")
+        self.assertEqual(self.names("of 1"), ["a"])
 
-        def is_retrying():
-            self.put({"live/after": "v"})
-            return self.text("#live-status") == "retrying"
-        harness.wait_for(is_retrying, "the watch to fail")
-        self.put({"live/last": "v"})
-        self.browser.execute_cdp_cmd("Network.setBlockedURLs", {"urls": []})
-        self.assertEqual(self.names("of 2"), ["after", "last"])
+    def test_data_is_not_live_after_the_computer_has_slept(self):
+        self.put({"slept": "value"})
+        self.open_key("slept")
+        self.wait_for_text("#live-status", "watching")
+
+        # After a sleep, the wall clock has advanced, and the network is not available yet.
+        self.run_script("const now = Date.now; Date.now = () => now() + 3600000;"
+                        "window.fetch = () => new Promise(() => {})")
+        for status in ("#live-status", "#key-age"):
+            self.wait_for_text(status, "as of")
+        self.wait_for_text("#state", "unreachable")
 
     def open_with_responses(self, responses):
         """Opens the overview, in which some routes return the given JSON documents."""
         source = f"""
             const documents = {json.dumps(responses)}, realFetch = fetch;
-            window.fetch = async (path, options) =>
-              path in documents ? Response.json(documents[path]) : realFetch(path, options);"""
+            window.fetch = async (url, options) => url.slice(1) in documents
+              ? Response.json(documents[url.slice(1)]) : realFetch(url, options);"""
         script = self.browser.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument",
                                               {"source": source})
         self.open()
@@ -534,6 +437,134 @@ class OneNode(ConsoleTest):
         self.assertEqual(self.rows("#nodes")[17][5], "7")
         self.assertLess(self.property_of("#node-table", "offsetHeight"), 500)
         self.expect_narrow_and_dark("many-nodes")
+
+
+class BehindProxy(ConsoleTest):
+    @classmethod
+    def setUpClass(cls):
+        cls.node = cls.start_node()
+        cls.proxy = start_strict_proxy(cls.addClassCleanup, cls.node.http_address())
+
+    def paste(self, selector, text):
+        """Works like enter(), but supports all of Unicode."""
+        self.run_script("const field = document.querySelector(arguments[0]);"
+                        "field.focus(); field.select()", selector)
+        self.browser.execute_cdp_cmd("Input.insertText", {"text": text})
+
+    def editor_fields(self):
+        return (self.property_of("#editor-key", "value"),
+                self.property_of("#editor-value", "value"),
+                self.property_of("#editor-escapes", "checked"))
+
+    def test_stores_backslashes_as_typed_unless_escapes_are_on(self):
+        key, value = r"build\x64\out", r"C:\x86\bin"
+        self.open("keys")
+        self.click("#new-key")
+        self.enter("#editor-key", key, TAB, value)
+        self.save()
+        self.assertEqual((self.stored(key), self.stored(r"buildd\out")), (value.encode(), None))
+        self.assertEqual(self.text("#key-name"), key)
+        self.assertEqual(self.list_keys(r"build\x64", "of 1"), [key])
+
+        # The new key starts with the prefix. Switching the notation does not change its bytes.
+        self.click("#new-key")
+        self.assertEqual(self.editor_fields(), (r"build\x64", "", False))
+        self.click("#editor-escapes")
+        self.assertEqual(self.editor_fields(), (r"build\x5cx64", "", True))
+        self.find("#editor-key").send_keys(r"\xff")
+        self.assertTrue(self.property_of("#editor-escapes", "disabled"))
+        self.save()
+        self.assertEqual(self.stored(b"build\\x64\xff"), b"")
+        self.assertEqual(self.names("of 2"), [key, r"build\x64\xff"])
+        self.assertEqual(self.text("#entries .escape"), r"\xff")
+        self.screenshot("backslashes")
+
+    def test_does_not_escape_ordinary_text(self):
+        persian = "می\u200cخواهم PDF\u200cها\u200f!"
+        emoji = ("👩🏽\u200d💻 👨\u200d👩\u200d👧 🏳\ufe0f\u200d🌈 "
+                 "🏴\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f")
+        key, value = f"text/{persian} {emoji}", f"{persian}\n{emoji}\nक्\u200dष"
+        self.open("keys", prefix="text/")
+        self.click("#new-key")
+        self.paste("#editor-key", key)
+        self.paste("#editor-value", value)
+        self.save()
+        self.assertEqual(self.stored(key), value.encode())
+        self.wait_for_text("#key-facts", "Size")
+        self.assertEqual((self.names("of 1"), self.text("#key-name"), self.text("#key-value")),
+                         ([key.removeprefix("text/")], key, value))
+        self.click("#edit")
+        self.assertEqual(self.editor_fields(), (key, value, False))
+        self.screenshot("ordinary-text")
+
+        # Elsewhere, the same characters only make two names look alike.
+        self.put({"text/ad\u200cmin\u200d\u200f": ""})
+        self.assertEqual(self.names("of 2")[0], r"ad\xe2\x80\x8cmin\xe2\x80\x8d\xe2\x80\x8f")
+
+    def test_pages_through_a_folder_with_a_long_name_and_keeps_the_page(self):
+        folder = "long/" + "پ" * 507 + "/"
+        names = [f"{i:03}" + "/k"[i % 2] for i in range(65)]
+        self.put({folder + name: name for name in names})
+        self.open("keys", prefix="long/")
+        self.assertEqual(self.names("of 1"), ["پ" * 44 + "…" + "پ" * 21 + "/"])
+        self.open_row(1)
+        self.names("1 to 20")
+        for page in (2, 3, 4):
+            self.click("#next")
+            self.assertEqual(self.names(f"Page {page}"), names[20 * page - 20:20 * page])
+
+        # This key has the maximum length.
+        self.open_row(2)
+        self.wait_for_text("#key-value", "061k")
+        self.browser.refresh()
+        self.assertEqual(self.names("Page 4"), names[60:])
+        self.wait_for_text("#key-value", "061k")
+        self.edit("edited")
+        self.save()
+        self.wait_for_text("#key-value", "edited")
+        self.put({folder + "061k": "changed"})
+        self.wait_for_text("#key-value", "changed")
+        for selector in ("#path", "#key-name", "#write-status"):
+            self.assertLess(len(self.text(selector)), 100)
+        self.assertEqual(self.property_of("#key-full-name", "textContent"), folder + "061k")
+        self.expect_narrow_and_dark("long-names")
+
+        self.click("#close-key")
+        self.wait_for_text("#key-detail", r"\A\Z")
+        self.assertEqual(self.names("Page 4"), names[60:])
+        self.click("#previous")
+        self.assertEqual(self.names("Page 3"), names[40:60])
+        self.open_row(1)
+        self.names("of 1")
+        self.browser.back()
+        self.assertEqual(self.names("Page 3"), names[40:60])
+        for status, first in (("Page 2", 20), ("Entries 1 to 20", 0)):
+            self.click("#previous")
+            self.assertEqual(self.names(status), names[first:first + 20])
+
+    def test_the_proxy_does_not_cache_the_state_of_the_cluster(self):
+        self.open()
+        self.wait_for_text("#state", r"\Ahealthy")
+        with self.node.paused("gateway"):
+            self.wait_for_text("#state", "unreachable")
+
+    def test_shortened_names_remain_distinguishable(self):
+        self.put({f"similar/{'a' * 200}-{name}-{'z' * 200}": "" for name in ("one", "two")})
+        self.open("keys", prefix="similar/")
+        for shown, name in zip(self.names("of 2"), ("one", "two")):
+            self.assertRegex(shown, rf"\Aa{{22}}…a+-{name}-z+…z{{22}}\Z")
+        self.screenshot("similar-names")
+        self.open("keys", prefix="d/" * 400)
+        self.names("No keys match")
+        self.assertLess(len(self.text("#path")), 30)
+
+    def test_follows_a_selected_key_outside_the_page(self):
+        self.put({f"outside/{i:02}": "old" for i in range(21)})
+        for prefix in ("outside/", "elsewhere/"):
+            self.open("keys", prefix=prefix, key="outside/20")
+            self.wait_for_text("#key-age", "watching")
+            self.put({"outside/20": f"new for {prefix}"})
+            self.wait_for_text("#key-value", f"new for {prefix}")
 
 
 class Users(ConsoleTest):
@@ -637,10 +668,16 @@ class Users(ConsoleTest):
         self.click("#new-key")
         self.enter("#editor-key", "pods/00")
         self.fail_to_save("already exists")
+        self.click("#editor-escapes")
         self.enter("#editor-key", r"pods/20\xff")
         self.save()
+        self.names("1 to 20")
         self.click("#next")
-        self.assertEqual(self.names("21 to 40")[:3], ["20", r"20\xff", "21"])
+        self.assertEqual(self.names("Page 2")[:3], ["20", r"20\xff", "21"])
+        self.click("#next")
+        self.names("Page 3")
+        self.click("#previous")
+        self.assertEqual(self.names("Page 2")[:3], ["20", r"20\xff", "21"])
         self.click("#keys-tab")
         self.assertEqual(self.names("of 1"), ["pods/"])
         self.open("keys", token=self.root)
@@ -734,9 +771,11 @@ class OtherSites(ConsoleTest):
     def test_cannot_use_a_cluster_without_authentication(self):
         self.node = self.start_node(*self.FLAGS, node_class=harness.WildcardNode)
         self.open("keyspaces")
-        self.wait_for_text("#keyspace-note", "There are no keyspaces yet")
+        self.wait_for_text("#keyspace-note",
+                           r"There are no keyspaces yet.* --cluster \w{16} --addr norikv.test:7447")
         self.click("#overview-tab")
-        self.wait_for_text("#security", "Clients without credentials have full access")
+        self.wait_for_text("#security", r"Clients without credentials have full access.* "
+                                        r"--cluster \w{16} --addr norikv.test:7447")
         self.screenshot("new-node")
         self.expect_attacks_to_fail()
 
@@ -762,7 +801,7 @@ class MillionKeys(ConsoleTest):
         self.click("#path a")
         self.assertEqual(self.names("Entries 1 to 20"), folders[:20])
         self.click("#next")
-        self.assertEqual(self.names("Entries 21 to 25 of 25"), folders[20:])
+        self.assertEqual(self.names("Page 2: 5 entries"), folders[20:])
         self.open_row(5)
         self.assertEqual(self.names("Entries 1 to 20"), [f"{i:05}" for i in range(20)])
         self.assertEqual(self.list_keys("f24/3999", "of 10")[-1], "39999")
@@ -771,36 +810,25 @@ class MillionKeys(ConsoleTest):
 
 @harness.long_only("console")
 class Upgrade(ConsoleTest):
-    def start_nginx(self, keys, nodes):
+    def start_load_balancer(self, keys, nodes):
         """Starts a load balancer like that of the manual, and returns its address. The console
         itself always comes from the first node."""
-        directory, address = harness.make_directory("nginx"), f"127.0.0.1:{harness.free_port()}"
+        address = f"127.0.0.1:{harness.free_port()}"
         servers = "".join(f"server {node.http_address()};" for node in nodes)
-        paths = "".join(f"{kind}_temp_path temp;"
-                        for kind in ("client_body", "fastcgi", "proxy", "scgi", "uwsgi"))
-        (directory / "nginx.conf").write_text(f"""
-            daemon off; master_process off; pid nginx.pid; events {{}}
-            http {{
-                access_log off; {paths}
-                upstream gateways {{ {servers} keepalive 64; }}
-                server {{
-                    listen {address} ssl;
-                    ssl_certificate {keys.directory}/server.pem;
-                    ssl_certificate_key {keys.directory}/server.key;
-                    proxy_http_version 1.1;
-                    proxy_set_header Connection "";
-                    proxy_set_header Host $http_host;
-                    proxy_request_buffering off;
-                    proxy_buffering off;
-                    location / {{ proxy_pass https://gateways; }}
-                    location = / {{ proxy_pass https://{nodes[0].http_address()}; }}
-                }}
-            }}""", "utf-8")
-        nginx = subprocess.Popen(harness.with_parent_death_signal(
-            "/usr/sbin/nginx", "-p", directory, "-c", "nginx.conf", "-e", "nginx.log"))
-        self.addCleanup(nginx.wait)
-        self.addCleanup(nginx.kill)
-        harness.wait_for((directory / "nginx.pid").exists, "nginx to start")
+        start_nginx(self.addCleanup, f"""
+            upstream gateways {{ {servers} keepalive 64; }}
+            server {{
+                listen {address} ssl;
+                ssl_certificate {keys.directory}/server.pem;
+                ssl_certificate_key {keys.directory}/server.key;
+                proxy_http_version 1.1;
+                proxy_set_header Connection "";
+                proxy_set_header Host $http_host;
+                proxy_request_buffering off;
+                proxy_buffering off;
+                location / {{ proxy_pass https://gateways; }}
+                location = / {{ proxy_pass https://{nodes[0].http_address()}; }}
+            }}""")
         return address
 
     def test_works_through_nginx_while_most_gateways_run_the_last_release(self):
@@ -813,7 +841,7 @@ class Upgrade(ConsoleTest):
         self.node.command_path = None
         cluster.start().wait_healthy()
         self.put({"app/mode": "old"}, ttl_ms=3600000)
-        address = self.start_nginx(keys, cluster.nodes)
+        address = self.start_load_balancer(keys, cluster.nodes)
         self.load(f"https://any:{self.root}@{address}/")
 
         # Without other clients, each of the console's polls would always reach the same gateway.

@@ -23,37 +23,43 @@ function throwNoResponse() {
   throw new RequestError("the gateway did not respond", 0);
 }
 
-/* Sends a GET, or a POST if there is a body, and returns the response as soon as its headers have
- * arrived. Throws a RequestError unless the status is 200 or `alsoAccept`. */
-async function openRequest(path, signal, {body, alsoAccept} = {}) {
-  const options = {signal, cache: "no-store"};
-  if (body) Object.assign(options, {method: "POST", body: JSON.stringify(body)});
+/* Sends a GET, or a POST if there is a `body` for JSON or an encoded `form`, and returns the text of
+ * the response. `signal` is optional. Throws a RequestError unless the status is 200 or
+ * `alsoAccept`. `onHeaders` receives the headers of the response. */
+async function requestText(path, signal, {body, form, alsoAccept, timeoutMs, onHeaders} = {}) {
+  const timeout = AbortSignal.timeout(timeoutMs ?? REQUEST_TIMEOUT_MS);
+  const options = {signal: AbortSignal.any([timeout, signal ?? timeout]), cache: "no-store", headers: {}};
+  if (body || form) {
+    Object.assign(options, {method: "POST", body: form ?? JSON.stringify(body)});
+    options.headers["Content-Type"] = form ? "application/x-www-form-urlencoded" : "application/json";
+  }
 
   // Omitting the browser's credentials also keeps the browser from prompting after a wrong token.
   if (token) {
-    Object.assign(options, {headers: {Authorization: `Bearer ${token}`}, credentials: "omit"});
+    options.headers.Authorization = `Bearer ${token}`;
+    options.credentials = "omit";
   }
-  const response = await fetch(path, options).catch(throwNoResponse);
-  const {status} = response;
-  if (status === 200 || status === alsoAccept) return response;
 
-  // An error of a proxy is not JSON, and etcd's streams nest the message.
+  // The URL is relative, because a proxy may serve the gateway under a path prefix.
+  const response = await fetch(`.${path}`, options).catch(throwNoResponse);
+  const {status, headers} = response;
+  onHeaders?.(headers);
+  if (status === 200 || status === alsoAccept) return response.text().catch(throwNoResponse);
+
+  // An error of a proxy is not JSON.
   const {error = `HTTP status ${status}`} = await response.json().catch(() => ({}));
-  throw new RequestError(error.message ?? error, status);
-}
-
-/* Works like openRequest, but has a timeout and returns the body. `signal` is optional. */
-async function requestText(path, signal, options = {}) {
-  const timeout = AbortSignal.timeout(options.timeoutMs ?? REQUEST_TIMEOUT_MS);
-  const response = await openRequest(path, AbortSignal.any([timeout, signal ?? timeout]), options);
-  return response.text().catch(throwNoResponse);
+  throw new RequestError(error, status);
 }
 
 /* Returns the parsed body. Versions and revisions become strings, because JavaScript would round
  * them above 2^53. The pattern cannot match inside a string, where quotes are escaped. */
 async function requestJson(path, signal, options) {
   const text = await requestText(path, signal, options);
-  return JSON.parse(text.replace(/"(term|index|revision)":(\d+)/g, '"$1":"$2"'));
+  try {
+    return JSON.parse(text.replace(/"(term|index|revision)":(\d+)/g, '"$1":"$2"'));
+  } catch {
+    throw new RequestError("the response did not come from a gateway", 0);
+  }
 }
 
 const sleep = ms => new Promise(resolve => setTimeout(resolve, ms));

@@ -4,8 +4,29 @@
 const utf8Encoder = new TextEncoder();
 const utf8Decoder = new TextDecoder("utf-8", {fatal: true, ignoreBOM: true});
 
-/* These characters are invisible or change the direction of the surrounding text. */
-const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+/* These characters are invisible or change the direction of the surrounding text. The Arabic and
+ * Syriac number signs are in the same category, but are visible. */
+const INVISIBLE = /[[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]--[\t\n\u0600-\u0605\u06dd\u070f\u0890\u0891\u08e2]]/v;
+
+/* Matches a letter of a script whose spelling may require joiners or zero-width spaces. */
+const JOINING_LETTER =
+  /[[\p{L}\p{M}]--[\p{sc=Latn}\p{sc=Grek}\p{sc=Cyrl}\p{sc=Hani}\p{sc=Zyyy}\p{sc=Zinh}]]/v;
+const JOINER = /[\u180e\u200b-\u200d]/v;
+
+/* The first group matches invisible characters that are part of ordinary text. */
+const INVISIBLE_IN_CONTEXT = new RegExp(`(${[
+  // A joiner within a word, as in Persian and Hindi. It may follow a vowel sign.
+  `(?<=${JOINING_LETTER.source}\\p{M}?)${JOINER.source}`,
+  `${JOINER.source}(?=${JOINING_LETTER.source})`,
+  // A joiner between emoji, and the tags of a regional flag.
+  /(?<=\p{ExtPict}[\ufe0f\p{EMod}]?)\u200d(?=\p{ExtPict})/v.source,
+  /(?<=\u{1f3f4})[\u{e0030}-\u{e007a}]{3,7}\u{e007f}/v.source,
+].join("|")})|${INVISIBLE.source}`, "gv");
+
+/* Right-to-left text uses these marks to place punctuation. Unlike overrides, they cannot reverse
+ * the letters of a word. */
+const DIRECTION_MARKS = "\u061c\u200e\u200f";
+const RIGHT_TO_LEFT_LETTER = /[\p{L}&&[\p{sc=Arab}\p{sc=Hebr}\p{sc=Syrc}\p{sc=Thaa}\p{sc=Nkoo}]]/v;
 
 const toHex = byte => byte.charCodeAt(0).toString(16).padStart(2, "0");
 const fromHex = (_, digits) => String.fromCharCode(parseInt(digits, 16));
@@ -34,9 +55,23 @@ const bytesOf = (item, field) =>
 const escapeBytes = bytes => Array.from(bytes, byte => `\\x${toHex(byte)}`).join("");
 const escapeText = text => escapeBytes(encodeUtf8(text));
 
-/* Escapes the invisible characters of a text, except for tabs and line feeds. */
-const escapeInvisible = text =>
-  text.replace(INVISIBLE, character => "\t\n".includes(character) ? character : escapeText(character));
+/* Escapes the invisible characters of a text, except for tabs, line feeds and the characters that
+ * ordinary text requires. */
+function escapeInvisible(text) {
+  const marks = RIGHT_TO_LEFT_LETTER.test(text) ? DIRECTION_MARKS : "";
+  return text.replace(INVISIBLE_IN_CONTEXT,
+    (match, ordinary) => ordinary || marks.includes(match) ? match : escapeText(match));
+}
+
+/* Returns whether bytes can be edited in a text area without escapes. A text area would replace
+ * carriage returns and invalid UTF-8, and would hide invisible characters. */
+function isPlainText(bytes) {
+  const text = decodeUtf8(bytes);
+  return text !== null && escapeInvisible(text) === text;
+}
+
+/* Works like isPlainText, but for an input field, which has only one line. */
+const isPlainLine = bytes => !/[\t\n]/.test(bytes) && isPlainText(bytes);
 
 /* Returns a text of several lines from which fromPrintable recovers the bytes exactly. */
 function toPrintableLines(bytes) {
@@ -50,6 +85,9 @@ const toPrintable = bytes =>
   toPrintableLines(bytes).replace(/[\t\n]|^\p{Zs}+|\p{Zs}+$/gu, escapeText);
 
 const fromPrintable = text => encodeUtf8(text).replace(/\\x([0-9a-f]{2})/gi, fromHex);
+
+/* Returns the bytes that a user means by the text of a field. */
+const fromField = (text, isEscaped) => isEscaped ? fromPrintable(text) : encodeUtf8(text);
 
 /* Returns the first key after all keys that have the prefix, or "" if there is no such key. */
 const endOfPrefix = prefix => prefix.replace(/\xff+$/, "")

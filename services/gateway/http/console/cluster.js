@@ -37,7 +37,7 @@ function describeProblem({summary, nodes, remedies}) {
   return [
     html("b", {}, startsWithNode ? summary : summary[0].toUpperCase() + summary.slice(1), "."),
     remedies.map(({description, command}) =>
-      [` ${description}`, command.length > 0 && [" ", code(command.join(" ")), "."]]),
+      [` ${description}`, command.length > 0 && [" ", renderCommand(command), "."]]),
   ];
 }
 
@@ -63,12 +63,13 @@ subscribe([feeds.health, feeds.problems], () => {
   else setNotice("problems", "Needs attention", health ? items : [], health?.status ?? "");
 });
 
-subscribe([feeds.metrics], () => {
+subscribe([feeds.metrics, feeds.cluster], () => {
   const matches = (feeds.metrics.data ?? "")
     .matchAll(/^norikv_insecure_listener\{.*reason="(\w+)".*\} 1$/gm);
   const items = [...new Set([...matches].map(match => match[1]))].map(reason => {
     const [warning, remedy] = SECURITY_WARNINGS[reason] ?? ["A listener is insecure:", reason];
-    return [`${warning} `, code(remedy), "."];
+    const words = remedy.split(" ");
+    return [`${warning} `, words[0] === "norikvctl" ? renderCommand(words) : code(remedy), "."];
   });
   setNotice("security", "Security recommendations", items, "");
 });
@@ -92,6 +93,11 @@ subscribe([feeds.health], () => {
   const health = feeds.health.data;
   if (!health) return;
   const {nodes} = health;
+
+  // The admin process responds from its cache, which may be outdated on the minority side of a partition.
+  for (const element of document.querySelectorAll(".from-admin")) {
+    element.classList.toggle("unconfirmed", !health.replication || health.replication.unavailable > 0);
+  }
   const upCount = nodes.filter(node => ["up", "degraded"].includes(nodeState(node))).length;
   setTile("node-tile", `${upCount} of ${nodes.length}`, "are up",
     upCount < nodes.length ? "degraded" : "");

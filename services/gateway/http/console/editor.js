@@ -7,8 +7,9 @@
  *   source, key     The key to write. In the dialog for a new key, `key` follows the input field.
  *   origin          The route from which the dialog was opened.
  *   entry           The entry that the write replaces, or null if the key must not exist.
+ *   isNew           Whether the dialog is for a new key.
  *   initialValue    The value with which the editor was opened.
- *   isEscaped       Whether \xNN in the text area denotes a byte.
+ *   isEscaped       Whether \xNN denotes a byte in the value and in the name of a new key.
  *   isSending       Whether a write is in progress.
  *   mayBeApplied    Whether an earlier attempt has had an unknown outcome. */
 let draft = null;
@@ -57,19 +58,14 @@ async function submitWrite(dialog, messageId, {value, ttlMs}, onConflict) {
 
 /* ---- Creating and editing ---- */
 
-/* Returns whether a value can be edited as plain text. A text area would replace carriage returns
- * and invalid UTF-8, and would hide invisible characters. */
-function isPlainText(value) {
-  const text = decodeUtf8(value);
-  return text !== null && escapeInvisible(text) === text;
-}
-
-const draftValue = () => (draft.isEscaped ? fromPrintable : encodeUtf8)($("editor-value").value);
+const draftValue = () => fromField($("editor-value").value, draft.isEscaped);
 const hasUnsavedChanges = () => $("editor").open && draftValue() !== draft.initialValue;
+const requiresEscapes = value => !isPlainText(value) || draft.isNew && !isPlainLine(draft.key);
 
-/* Fills the text area. It uses escapes if they are wanted, or if the value requires them. */
-function setDraftValue(value, wantsEscapes) {
-  $("editor-escapes").checked = draft.isEscaped = wantsEscapes || !isPlainText(value);
+/* Fills the fields for the key and the value. They use escapes if these are wanted or required. */
+function fillDraftFields(value, wantsEscapes) {
+  $("editor-escapes").checked = draft.isEscaped = wantsEscapes || requiresEscapes(value);
+  $("editor-key").value = draft.isEscaped || !isPlainLine(draft.key) ? toPrintable(draft.key) : decodeUtf8(draft.key);
   $("editor-value").value = draft.isEscaped ? toPrintableLines(value) : decodeUtf8(value);
   showDraftHint();
 }
@@ -77,7 +73,7 @@ function setDraftValue(value, wantsEscapes) {
 function showDraftHint() {
   const value = draftValue();
   const {entry} = draft;
-  $("editor-escapes").disabled = draft.isEscaped && !isPlainText(value);
+  $("editor-escapes").disabled = draft.isEscaped && requiresEscapes(value);
   setChildren($("editor-hint"), joinFacts(formatBytes(value.length),
     entry?.expiresMs && $("editor-ttl").disabled && "keeps its TTL", entry?.lease && "keeps its lease",
     isJson(decodeUtf8(draft.initialValue)) && !isJson(decodeUtf8(value)) && "no longer valid JSON"));
@@ -89,6 +85,7 @@ function setDraftBase(entry, isConflict) {
   $("editor-ttl").disabled = $("editor-ttl-field").hidden =
     !draft.source.supportsTtl || entry !== null && !$("editor-ttl").value;
   $("editor-conflict").hidden = !(isConflict && entry);
+  setChildren($("editor-conflict-time"), formatClock(Date.now()));
   setChildren($("editor-current"), isConflict && entry && renderValue(entry.value, "text"));
   setChildren($("save"), !entry ? "Create" : isConflict ? "Overwrite" : "Save");
   showDraftHint();
@@ -97,12 +94,11 @@ function setDraftBase(entry, isConflict) {
 /* Opens the editor for an entry or, if `entry` is null, for a new key. */
 function openEditor(source, entry) {
   const {key, value} = entry ?? {key: route.prefix, value: ""};
-  draft = {source, key, origin: route, entry, initialValue: value};
+  draft = {source, key, origin: route, entry, isNew: !entry, initialValue: value};
   setChildren($("editor-title"), entry ? "Edit key" : "New key");
-  $("editor-key").value = toPrintable(draft.key);
   $("editor-key").readOnly = entry !== null;
   $("editor-ttl").value = "";
-  setDraftValue(draft.initialValue, false);
+  fillDraftFields(draft.initialValue, false);
   setDraftBase(entry, false);
   setMessage("editor-message", "");
   $("editor").showModal();
@@ -136,18 +132,18 @@ $("editor").addEventListener("submit", event => {
 // The second click of a double click must not overwrite a value that the user has not seen.
 $("save").addEventListener("click", event => event.detail > 1 && event.preventDefault());
 $("editor-key").addEventListener("input", () => {
-  draft.key = fromPrintable($("editor-key").value);
+  draft.key = fromField($("editor-key").value, draft.isEscaped);
   setDraftBase(null, false);
 });
 $("editor-value").addEventListener("input", showDraftHint);
-$("editor-escapes").addEventListener("change", ({target}) => setDraftValue(draftValue(), target.checked));
+$("editor-escapes").addEventListener("change", ({target}) => fillDraftFields(draftValue(), target.checked));
 addEventListener("beforeunload", event => hasUnsavedChanges() && event.preventDefault());
 
 /* ---- Deleting ---- */
 
 function confirmDeletion(source, entry) {
   draft = {source, key: entry.key, origin: route, entry};
-  setChildren($("deletion-key"), toPrintable(entry.key));
+  setChildren($("deletion-key"), renderFullName(entry.key));
   setMessage("deletion-message", "");
   $("confirm-deletion").disabled = false;
   $("deletion").showModal();

@@ -1,29 +1,51 @@
-/* Polls the routes that describe the cluster.
+/* Polls the gateway. Everything that the console shows about the cluster comes from a feed.
  *
- * While a feed is failing or paused, the elements whose attribute data-feed names it are marked as
- * stale. The element whose attribute data-error names it shows the reason. */
+ * The data of a feed is current only for a limited time after the request for it was sent. Data
+ * therefore becomes stale without any signal from the gateway, whether a request hangs, a proxy
+ * delays the response or the computer sleeps.
+ *
+ * While a feed is not current, the elements whose attribute data-feed names it are marked as stale.
+ * The element whose attribute data-error names it shows the reason. */
+
+/* A response is overdue if it takes this much longer than usual. */
+const RESPONSE_GRACE_MS = 3000;
+const OVERDUE = new RequestError("the gateway has not responded in time", 0);
+
+/* The monotonic clock may stop while the computer sleeps, and the wall clock may be set back, so
+ * the time since an instant is measured with both. */
+const instantNow = () => ({unixMs: Date.now(), monotonicMs: performance.now()});
+const msSince = ({unixMs, monotonicMs}) => Math.max(Date.now() - unixMs, performance.now() - monotonicMs);
 
 class Feed {
-  /* The last response, and the Unix time at which it arrived. */
+  /* The last successful response, and the instant at which its request was sent. */
   data;
-  updatedMs;
+  requested;
 
-  /* The error of the last request, or undefined if that request succeeded. */
+  /* The error of the last request, OVERDUE, or undefined. */
   error;
 
-  /* Whether `data` is the result of the last request, and polling continues. */
+  /* Whether `data` is the result of the last request, and the next response is not overdue. */
   isCurrent = false;
+
+  /* The pause between requests is at least this many times their usual duration. */
+  pauseFactor = 0;
 
   #listeners = [];
   #polling = null;
+  #ageMaxMs = 0;
 
   /* `read` requests the data. The feed polls while the tab is visible and `isWanted` is true. */
   constructor(name, intervalMs, read, isWanted) {
     Object.assign(this, {name, intervalMs, read, isWanted});
+    setInterval(() => this.#expire(), RESPONSE_GRACE_MS / 10);
   }
 
   get current() {
     return this.isCurrent ? this.data : undefined;
+  }
+
+  get updatedMs() {
+    return this.requested?.unixMs;
   }
 
   subscribe(listener) {
@@ -47,7 +69,12 @@ class Feed {
     this.startOrStop();
   }
 
-  /* Discards the data, because it was read with other credentials, and stops the feed. */
+  /* Stops the feed, because its data is known to be outdated. */
+  invalidate() {
+    this.#stop({error: undefined});
+  }
+
+  /* Discards the data, because it was read with other credentials or parameters, and stops the feed. */
   reset() {
     this.#stop({data: undefined, error: undefined});
   }
@@ -58,13 +85,27 @@ class Feed {
     this.#publish({...changes, isCurrent: false});
   }
 
+  #expire() {
+    if (this.isCurrent && msSince(this.requested) > this.#ageMaxMs) {
+      this.#publish({error: OVERDUE, isCurrent: false});
+    }
+  }
+
   async #poll(signal) {
-    while (!signal.aborted) {
-      const changes = await this.read(signal).then(
-        data => ({data, updatedMs: Date.now(), error: undefined, isCurrent: true}),
-        error => ({error, isCurrent: false}));
-      if (!signal.aborted) this.#publish(changes);
-      await sleep(this.intervalMs);
+    for (let lastDurationMs = 0; !signal.aborted;) {
+      const requested = instantNow();
+      const {data, error} = await this.read(signal).then(data => ({data}), error => ({error}));
+      if (signal.aborted) return;
+
+      // A single slow response does not count as usual, so it is already overdue when it arrives.
+      const durationMs = error ? 0 : msSince(requested);
+      const usualMs = Math.min(durationMs, lastDurationMs);
+      const pauseMs = Math.max(this.intervalMs, Math.min(this.pauseFactor * usualMs, REQUEST_TIMEOUT_MS));
+      lastDurationMs = durationMs;
+      this.#ageMaxMs = pauseMs + 2 * usualMs + RESPONSE_GRACE_MS;
+      this.#publish(error ? {error, isCurrent: false} : {data, requested, error, isCurrent: true});
+      this.#expire();
+      await sleep(pauseMs);
     }
   }
 
@@ -84,9 +125,16 @@ class Feed {
 }
 
 async function readHealth(signal) {
-  const health = await requestJson("/health", signal, {timeoutMs: 3000, alsoAccept: 503});
+  const health = await requestJson("/health", signal, {timeoutMs: RESPONSE_GRACE_MS, alsoAccept: 503});
   if (!health.status) throw new RequestError(health.error, 503);
   return health;
+}
+
+/* Returns the cluster view. Its `clusterId` is null if the gateway has not reported an ID. */
+async function readClusterView(signal) {
+  let clusterId;
+  const onHeaders = headers => clusterId = headers.get("Norikv-Cluster");
+  return {...await requestJson("/meta/cluster", signal, {onHeaders}), clusterId};
 }
 
 /* Polling stops once the credentials are rejected, because the browser would prompt for a password
@@ -107,7 +155,7 @@ const feeds = {
   health: new Feed("health", 500, readHealth, () => true),
   user: metaFeed("user", 2000, isSignedIn),
   load: metaFeed("load", 2000, isSignedIn),
-  cluster: metaFeed("cluster", 1000, isOverview),
+  cluster: new Feed("cluster", 1000, readClusterView, () => isSignedIn() && route.view !== "keys"),
   problems: metaFeed("problems", 1000, isOverview),
   placement: metaFeed("placement", 2000, isOverview),
   backup: metaFeed("backup", 5000, isOverview),

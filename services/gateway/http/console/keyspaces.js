@@ -3,7 +3,7 @@
 /* Puts fail only above the quota, so a keyspace is highlighted before it gets there. */
 const QUOTA_WARNING_FRACTION = 0.8;
 
-const keyspaceLink = name => link(keysUrl({keyspace: name}), code(name));
+const keyspaceLink = name => link(keysUrl({keyspace: name}), renderName(name));
 
 function createQuotaCell({bytes, quota_bytes}) {
   if (!quota_bytes) return numberCell("no quota", "muted");
@@ -26,7 +26,7 @@ function explainKeyspaces(user, listing) {
   }
   return listing.unavailable_shards.length === 0 && [
     "There are no keyspaces yet. The first write of an etcd client creates one. To add a tenant, run ",
-    code("norikvctl user add NAME --keyspace NAME"), "."];
+    renderCommand(["norikvctl", "user", "add", "NAME", "--keyspace", "NAME"]), "."];
 }
 
 function showKeyspaces() {
@@ -39,9 +39,10 @@ function showKeyspaces() {
   const rates = new Map(hot?.map(item => [item.key, formatRate(operationsPerS(item))]));
   $("keyspace-table").hidden = keyspaces.length === 0;
   setChildren($("keyspace-count"), keyspaces.length > 0 && joinFacts(
-    plural(keyspaces.length, "keyspace"), formatBytes(sum(keyspaces, keyspace => keyspace.bytes))));
+    plural(keyspaces.length, "keyspace"), formatBytes(sum(keyspaces, keyspace => keyspace.bytes)),
+    `as of ${formatClock(feeds.keyspaces.updatedMs)}`));
   setChildren($("keyspace-rows"), keyspaces.map(keyspace => row(
-    keyspace.name === user.keyspace?.name ? keyspaceLink(keyspace.name) : code(keyspace.name),
+    keyspace.name === user.keyspace?.name ? keyspaceLink(keyspace.name) : renderName(keyspace.name),
     numberCell(keyspace.shard, "wide"),
     numberCell(formatCount(BigInt(keyspace.revision)), "wide"),
     numberCell(formatCount(keyspace.keys)),
@@ -54,6 +55,6 @@ function showKeyspaces() {
     `The list omits the keyspaces of ${plural(listing.unavailable_shards.length, "unavailable shard")}.`);
 }
 
-subscribe([feeds.keyspaces, feeds.hotKeys, feeds.user],
+subscribe([feeds.keyspaces, feeds.hotKeys, feeds.user, feeds.cluster],
   () => route.view === "keyspaces" && showKeyspaces());
 

@@ -15,7 +15,7 @@ function showState() {
   document.body.classList.toggle("unreachable", Boolean(error));
   setMessage("connection", error && [
     html("b", {}, "The state of the cluster is unknown"), `, because ${error.message}. `,
-    data && `The data below is from ${formatClock(updatedMs)}. `,
+    data && `The gateway last responded at ${formatClock(updatedMs)}. `,
     "Check that this node is running, or open the console of another node."], "unhealthy");
   setChildren($("gateway"), data && joinFacts(`Gateway ${data.node_id}`,
     `cluster version ${data.cluster_version ?? "unknown"}${data.cluster_version_held ? " (held)" : ""}`));

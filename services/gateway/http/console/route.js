@@ -1,19 +1,25 @@
-/* Keeps the view, the prefix and the selected key in the fragment of the URL, as in
+/* Keeps the view, the prefix, the page and the selected key in the fragment of the URL, as in
  * #/keys?prefix=users/&key=users/alice. Browsers do not send the fragment, so keys do not appear in
  * the logs of a proxy because of a shared link. */
 
 const VIEWS = {overview: "Overview", keys: "Keys", keyspaces: "Keyspaces"};
 
+/* A page of the list has a number, and begins at the key `prefix + start`. If it has a `pageToken`,
+ * it continues the scan from that key instead. */
+const FIRST_PAGE = {page: "1", start: "", pageToken: ""};
+
 /* The parameters of a route are byte strings. An empty `keyspace` selects the native keys. */
-const ROUTE_DEFAULTS = {keyspace: "", prefix: "", separator: "/", key: ""};
+const ROUTE_DEFAULTS = {keyspace: "", prefix: "", separator: "/", ...FIRST_PAGE, key: ""};
 
 function parseRoute() {
   const [, view, query] = location.hash.match(/^#?\/?(\w*)\??(.*)/);
   const parsed = {view: Object.hasOwn(VIEWS, view) ? view : "overview", ...ROUTE_DEFAULTS};
   for (const [, name, value] of query.matchAll(/(\w+)=([^&]*)/g)) {
-    if (Object.hasOwn(ROUTE_DEFAULTS, name)) parsed[name] = percentDecode(value);
+    if (Object.hasOwn(ROUTE_DEFAULTS, name)) parsed[name] = percentDecode(encodeUtf8(value));
   }
   if (!["", ":"].includes(parsed.separator)) parsed.separator = "/";
+  if (!parsed.start && !parsed.pageToken) parsed.page = "1";
+  else if (!/^([2-9]|[1-9]\d{1,8})$/.test(parsed.page)) parsed.page = "2";
   return parsed;
 }
 

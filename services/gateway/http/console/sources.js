@@ -1,21 +1,21 @@
 /* Reads and writes keys. A source is either the native API or the user's keyspace, and has these
  * methods:
  *
- *   scan(prefix, start, pageToken, limit, signal)
- *     Returns {items, pageToken}. An item is {key, version, expiresMs}. The last token is empty.
+ *   scan({prefix, start, end, reverse, pageToken, limit}, signal)
+ *     Returns {items, pageToken}. An item is {key, version, ttlMs, expiresMs}. The last token is
+ *     empty. `start` and `end` are optional, and must begin with the prefix.
  *   get(keys, signal)
- *     Returns an entry {key, version, value, expiresMs, lease} for each key, or null if it is missing.
- *   watch(prefix, start, signal)
- *     Returns the response of a stream. parseWatchLine converts a line to {isActive, hasEnded}.
+ *     Returns for each key an entry, which is an item with `value` and `lease`, or null if the key
+ *     is missing.
  *   write({key, version, value, ttlMs})
  *     Puts the value, or deletes the key if `value` is null, provided that the key has the version.
  *     The version null requires that the key be missing. Without ttlMs, a put keeps the TTL.
- *     Returns false if the condition was not met. */
+ *     Returns false if the condition was not met.
+ *
+ * All reads are linearizable, so a response proves that the data was current after the request. */
 
 const formatVersion = ({term, index}) => `${term}.${index}`;
-const expiryOf = ({ttl_ms}) => ttl_ms && Date.now() + ttl_ms;
-const rangeQuery = (prefix, start) =>
-  `prefix=${percentEncode(prefix)}&start=${percentEncode(start)}&keys_only=true`;
+const lifetimeOf = ({ttl_ms}) => ({ttlMs: ttl_ms, expiresMs: ttl_ms && Date.now() + ttl_ms});
 
 /* Maps the gRPC status of an operation that was rejected without effect to an HTTP status. */
 const HTTP_STATUSES = {3: 400, 7: 403, 8: 429, 16: 401};
@@ -23,16 +23,21 @@ const CONFLICT_CODES = [6, 9];
 const errorOfResult = result =>
   new RequestError(result.message, HTTP_STATUSES[result.code] ?? 503);
 
-/* Keys are sent in batches rather than under /kv/, because browsers normalize paths such as "..". */
+/* Keys are sent in bodies, because browsers normalize paths such as "..", and because gateways and
+ * proxies limit the length of a URL. */
 const nativeSource = {
   supportsTtl: true,
 
-  async scan(prefix, start, pageToken, limit, signal) {
-    const page = await requestJson(
-      `/kv?${rangeQuery(prefix, start)}&limit=${limit}&page_token=${pageToken}`, signal);
+  async scan({pageToken = "", ...range}, signal) {
+    const form = Object.entries({...range, page_token: pageToken, keys_only: true, consistency: "linearizable"})
+      .map(([name, value]) => `${name}=${percentEncode(String(value))}`).join("&");
+
+    // During an upgrade, a load balancer may select a gateway of version 0.12, which requires GET.
+    const page = await requestJson("/kv", signal, {form}).catch(
+      error => error.status === 405 ? requestJson(`/kv?${form}`, signal) : Promise.reject(error));
     return {
       items: page.items.map(item => (
-        {key: bytesOf(item, "key"), version: formatVersion(item.version), expiresMs: expiryOf(item)})),
+        {key: bytesOf(item, "key"), version: formatVersion(item.version), ...lifetimeOf(item)})),
       pageToken: page.next_page_token,
     };
   },
@@ -42,24 +47,17 @@ const nativeSource = {
 
     // Gets fail if their values do not fit in the response, so they are repeated while others succeed.
     for (let pending = keys; pending.length > 0; pending = keys.filter(key => !entries.has(key))) {
-      const body = {ops: pending.map(key => ({get: {key_base64: btoa(key)}}))};
+      const body = {ops: pending.map(key => ({get: {key_base64: btoa(key), consistency: "linearizable"}}))};
       const {results} = await requestJson("/batch", signal, {body});
       if (results.every(result => result.code !== 0)) throw errorOfResult(results[0]);
       results.forEach(({get}, i) => get && entries.set(pending[i], get.version ? {
         key: pending[i],
         version: formatVersion(get.version),
         value: bytesOf(get, "value"),
-        expiresMs: expiryOf(get),
+        ...lifetimeOf(get),
       } : null));
     }
     return keys.map(key => entries.get(key));
-  },
-
-  watch: (prefix, start, signal) => openRequest(`/watch?${rangeQuery(prefix, start)}`, signal),
-
-  parseWatchLine(line) {
-    const {synced, events, error} = line.startsWith("data:") ? JSON.parse(line.slice(5)) : {};
-    return {isActive: synced, hasEnded: error || events?.length > 0};
   },
 
   async write({key, version, value, ttlMs}) {
@@ -78,21 +76,23 @@ const nativeSource = {
   },
 };
 
-/* etcd's API rejects an empty key, and uses the end "\0" for a range without an upper bound. */
-const keyspaceRange = (prefix, start) => ({
-  key: btoa((start > prefix ? start : prefix) || "\0"),
-  range_end: btoa(endOfPrefix(prefix) || "\0"),
-});
-
 /* The version of a key in a keyspace is the revision of its last change. */
 const keyspaceSource = {
   supportsTtl: false,
 
-  async scan(prefix, start, pageToken, limit, signal) {
-    const body = {...keyspaceRange(prefix, pageToken || start), limit, keys_only: true};
+  /* The page token is the bound that replaces `start` or, in reverse, `end`. */
+  async scan({prefix, start, end, reverse, pageToken, limit}, signal) {
+    // etcd's API rejects an empty key, and uses the end "\0" for a range without an upper bound.
+    const body = {
+      key: btoa(!reverse && pageToken || start || prefix || "\0"),
+      range_end: btoa(reverse && pageToken || end || endOfPrefix(prefix) || "\0"),
+      sort_order: reverse ? "DESCEND" : "NONE",
+      limit,
+      keys_only: true,
+    };
     const {kvs = [], more} = await requestJson("/v3/kv/range", signal, {body});
     const items = kvs.map(kv => ({key: atob(kv.key), version: kv.mod_revision}));
-    return {items, pageToken: more ? `${items.at(-1).key}\0` : ""};
+    return {items, pageToken: more ? items.at(-1).key + (reverse ? "" : "\0") : ""};
   },
 
   async get(keys, signal) {
@@ -101,14 +101,6 @@ const keyspaceSource = {
     const {responses} = await requestJson("/v3/kv/txn", signal, {body});
     return responses.map(({response_range: {kvs: [kv] = []}}, i) => kv
       ? {key: keys[i], version: kv.mod_revision, value: atob(kv.value ?? ""), lease: kv.lease} : null);
-  },
-
-  watch: (prefix, start, signal) =>
-    openRequest("/v3/watch", signal, {body: {create_request: keyspaceRange(prefix, start)}}),
-
-  parseWatchLine(line) {
-    const {result, error} = JSON.parse(line);
-    return {isActive: result?.created, hasEnded: error || result.canceled || result.events};
   },
 
   async write({key, version, value}) {

@@ -115,7 +115,7 @@ subscribe([feeds.hotKeys, feeds.user], () => {
   setChildren($("hot-keys"), hotKeys.map(hot => {
     const key = bytesOf(hot, "key");
     const share = Math.min(1, operationsPerS(hot) / total);
-    return row(link(keysUrl({prefix: folderOf(key, "/"), key}), code(toPrintable(key))),
+    return row(link(keysUrl({prefix: folderOf(key, "/"), key}), renderName(key)),
       numberCell(hot.shard, "wide"), numberCell(formatRate(hot.reads_per_s)),
       numberCell(formatRate(hot.writes_per_s)), meterCell(share, formatPercent(share), "wide"));
   }));

@@ -51,7 +51,10 @@ function renderJson(text) {
 
 function renderText(value, limit) {
   const text = decodeUtf8(value, limit);
-  return text === null ? toPrintableLines(value.slice(0, limit)) : escapeInvisible(text);
+  if (text === null) return toPrintableLines(value.slice(0, limit));
+
+  // The limit may have separated a joiner from the character that follows it.
+  return escapeInvisible(value.length > limit ? text.replace(/\p{Cf}{1,8}$/u, "") : text);
 }
 
 function renderHex(value) {
@@ -78,9 +81,9 @@ function renderValue(value, format) {
 const previewValue = value => renderText(value, PREVIEW_BYTES).replace(/\s*\n\s*/g, " ") +
   (value.length > PREVIEW_BYTES ? "…" : "");
 
-/* Describes when an entry expires, or returns "" if it does not expire. */
-function formatExpiration({expiresMs, lease}) {
+/* Describes the lifetime that an entry had left when it was read, or returns "" if it does not expire. */
+function formatExpiration({ttlMs, lease}) {
   if (lease) return "lease";
-  return expiresMs ? formatDuration(expiresMs - Date.now()) : "";
+  return ttlMs ? formatDuration(ttlMs) : "";
 }
 

@@ -331,7 +331,7 @@ Test(gateway_http, serves_cluster_metadata, .init = open_joined, .fini = close_f
                        (const char *)test_call.body.data);
     cr_expect_not_null(strstr((const char *)test_call.body.data, "{\"id\":\"n1\""));
     send_request("HEAD", "/meta/targets", NULL, "");
-    expect_response(200, "",
+    expect_response(200, "Norikv-Cluster: 0100000000000000\n",
                     "[{\"targets\":[\"localhost:8180\"],"
                     "\"labels\":{\"role\":\"shardhost\",\"node_id\":\"n1\"}}]\n");
 }
