@@ -213,6 +213,8 @@ HTTP = (
       for path in ("/batch", "/txn") for admitted, operation in OPERATIONS),
     ("GET", "/kv?prefix=k", READERS, None),
     ("GET", "/kv", ADMINS, None),
+    ("POST", "/kv", READERS, "prefix=k"),
+    ("POST", "/kv", ADMINS, "limit=1"),
     ("GET", "/watch?key=k", READERS, None),
     ("GET", "/time", VIEWERS, None),
     ("GET", "/", VIEWERS, None),
