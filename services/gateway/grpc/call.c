@@ -11,6 +11,7 @@
 #include "common/base/utf8.h"
 #include "services/gateway/etcd/errors.h"
 #include "services/gateway/grpc/batch.h"
+#include "services/gateway/grpc/stream.h"
 #include "services/gateway/request/status.h"
 
 /* The gateway's deadline is earlier than the client's by up to this margin, so that a descriptive
@@ -476,8 +477,31 @@ static bool is_stalled(const struct frontend_call *call)
     return connection == NULL || !connection->base->is_blocked;
 }
 
+/* Returns whether gRPC has asked the client to leave the call's connection. gRPC varies the maximum
+ * age by up to a tenth. */
+static bool has_old_connection(const struct frontend_call *call, uint64_t now_us)
+{
+    uint64_t age_us = call->worker->frontend->options.connection_age_ms * NK_US_PER_MS;
+    const struct http2_connection *connection = age_us > 0 ? connection_of(call) : NULL;
+    return connection != NULL && now_us > connection->opened_us + age_us + age_us / 8;
+}
+
+/* Returns whether a call is a stream that its client resumes without a loss. A waiter would lose
+ * its place in the queue, and several clients of etcd never resume a stream. */
+static bool is_movable_stream(const struct frontend_call *call)
+{
+    return call->drain != NULL && !call->method->is_etcd &&
+           call->method->watch_kind != GATEWAY_WATCH_LOCK;
+}
+
 static void check_call(struct frontend_call *call, uint64_t now_us)
 {
+    if (is_movable_stream(call) && has_old_connection(call, now_us)) {
+        /* A pipeline first completes its calls, whereas the task of a watch never completes. */
+        (call->frames.carries_requests ? frontend_stream_drain : frontend_stream_fail)(
+            NK_CONTAINER_OF(call, struct frontend_stream, call), NK_INTERRUPTED,
+            "the connection has reached its maximum age; open the stream again");
+    }
     if (call->state == FRONTEND_CALL_REVOKED) {
         cancel_call(call, NK_UNAUTHENTICATED, "the credentials are no longer valid");
     }

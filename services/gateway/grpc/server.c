@@ -19,9 +19,6 @@
 #define KEEPALIVE_TIME_MS       60000
 #define KEEPALIVE_TIMEOUT_MS    20000
 
-/* The time that calls have to finish after their connection reaches its maximum age. */
-#define CONNECTION_GRACE_MS     60000
-
 /* Clients that send pings more often than this are disconnected. */
 #define CLIENT_PING_INTERVAL_MS 5000
 
@@ -78,8 +75,6 @@ static grpc_server *create_server(const struct gateway_grpc_options *options)
         {GRPC_ARG_KEEPALIVE_TIME_MS, KEEPALIVE_TIME_MS},
         {GRPC_ARG_KEEPALIVE_TIMEOUT_MS, KEEPALIVE_TIMEOUT_MS},
         {GRPC_ARG_KEEPALIVE_PERMIT_WITHOUT_CALLS, 1},
-        {GRPC_ARG_MAX_CONNECTION_AGE_MS, age_ms > 0 ? (int)age_ms : INT_MAX},
-        {GRPC_ARG_MAX_CONNECTION_AGE_GRACE_MS, CONNECTION_GRACE_MS},
         {GRPC_ARG_HTTP2_MIN_RECV_PING_INTERVAL_WITHOUT_DATA_MS, CLIENT_PING_INTERVAL_MS},
         {GRPC_ARG_HTTP2_BDP_PROBE, options->adaptive_window},
         {GRPC_ARG_HTTP2_MAX_FRAME_SIZE, FRAME_BYTES_MAX},
@@ -87,6 +82,10 @@ static grpc_server *create_server(const struct gateway_grpc_options *options)
         /* The gateway enforces the deadlines of running requests itself. Streams rely on the
          * client, which cancels a call when it expires. */
         {GRPC_ARG_ENABLE_DEADLINE_CHECKS, 0},
+
+        /* There is no grace period, because it would end the calls that wait for a lock. The gateway
+         * itself ends the streams that can move to another connection. */
+        {GRPC_ARG_MAX_CONNECTION_AGE_MS, age_ms > 0 ? (int)age_ms : INT_MAX},
 
         /* The gateway does not serve channelz. */
         {GRPC_ARG_ENABLE_CHANNELZ, 0},

@@ -49,7 +49,8 @@ static void attach_connection(void *ctx, struct nk_connection *base, int fd)
 {
     struct http2_connections *all = ctx;
     struct http2_connection *connection = nk_alloc(sizeof *connection);
-    *connection = (struct http2_connection){.base = base, .all = all};
+    *connection =
+        (struct http2_connection){.base = base, .all = all, .opened_us = nk_mono_us(&all->clock)};
     do {
         ssize_t size = getrandom(&connection->id, sizeof connection->id, 0);
         NK_ASSERT(size == (ssize_t)sizeof connection->id);

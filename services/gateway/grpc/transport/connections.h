@@ -45,6 +45,7 @@ struct http2_connection {
     struct nk_connection *base;
     struct http2_connections *all;
     uint64_t id;
+    uint64_t opened_us;
     struct frames frames;
 
     /* The unsent responses of canceled calls, which gRPC keeps while the client is blocked. */
