@@ -48,7 +48,12 @@ static void set_last_error(struct nk_call *call, const char *error)
 void nk_call_begin(struct nk_calls *calls, struct nk_call *call)
 {
     call->attempt = (struct nk_rpc_request){
-        .id = ++calls->last_id, .shard = call->shard, .op = call->op, .message = call->request};
+        .id = ++calls->last_id,
+        .shard = call->shard,
+        .op = call->op,
+        .message = call->request,
+        .token = call->token,
+    };
     call->started_us = nk_mono_us(&calls->env->clock);
     call->due_us = call->started_us;
     call->attempts = 0;

@@ -28,6 +28,9 @@ struct nk_call {
     /* Borrowed for the duration of the call. */
     struct nk_bytes request;
 
+    /* The value of nk_rpc_request.token. */
+    uint64_t token;
+
     /* The overall timeout, or UINT64_MAX to retry forever. */
     uint64_t timeout_us;
 

@@ -40,12 +40,16 @@ struct nk_rpc_request {
     /* The size of the largest response that the target may send, or 0 for no limit. */
     uint32_t response_bytes_max;
 
+    /* A random number that makes a target drop an attempt that arrives after a later one, or 0. */
+    uint64_t token;
+
     /* The remaining time until this deadline is sent to the target. The client itself does not
      * enforce the deadline. */
     uint64_t deadline_us;
 
     /* The client writes the remaining fields, which must be zero initially. */
     enum nk_rpc_request_state state;
+    uint32_t sent_count;
     struct nk_rpc_link *link;
     struct nk_list node;
 };

@@ -9,6 +9,9 @@
 #define BATCH_REQUESTS_MAX     ((size_t)8192)
 /* An upper bound on the encoded size of a request, excluding its payload. */
 #define REQUEST_OVERHEAD_BYTES ((size_t)32)
+
+/* The same bound for the token and the attempt number, which few requests have. */
+#define TOKEN_BYTES            ((size_t)16)
 #define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
 #define PING_INTERVAL_US_MIN   ((uint64_t)(2 * NK_US_PER_MS))
 
@@ -752,6 +755,7 @@ static enum nk_err send_batch(struct nk_rpc_client *client, struct nk_rpc_link *
             nk_list_remove(&request->node);
             nk_list_append(&link->sent, &request->node);
             request->state = NK_RPC_SENT;
+            request->sent_count++;
             count--;
         }
     }
@@ -817,7 +821,8 @@ static size_t collect_batch(struct nk_rpc_client *client, const struct nk_rpc_li
         if (!is_in_class(queued, class)) {
             continue;
         }
-        bytes += queued->message.size + REQUEST_OVERHEAD_BYTES;
+        bytes +=
+            queued->message.size + REQUEST_OVERHEAD_BYTES + (queued->token != 0 ? TOKEN_BYTES : 0);
         if (count == BATCH_REQUESTS_MAX || (count > 0 && bytes > bytes_max)) {
             break;
         }
@@ -826,6 +831,8 @@ static size_t collect_batch(struct nk_rpc_client *client, const struct nk_rpc_li
         request.shard = queued->shard;
         request.op = queued->op;
         request.response_bytes_max = queued->response_bytes_max;
+        request.token = queued->token;
+        request.attempt = queued->token != 0 ? queued->sent_count : 0;
         request.request =
             (ProtobufCBinaryData){queued->message.size, (uint8_t *)queued->message.data};
         uint64_t remaining_us = queued->deadline_us > now_us ? queued->deadline_us - now_us : 0;

@@ -11,6 +11,7 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
+#include "common/base/attempts.h"
 #include "common/bus/bus.h"
 #include "common/base/hash.h"
 #include "common/registry/users.h"
@@ -38,6 +39,7 @@ typedef Norikv__Internal__V1__JobRecord job_record;
 
 struct api {
     struct nk_list requests;
+    struct nk_attempts attempts;
 };
 
 struct request {
@@ -1049,7 +1051,7 @@ void api_tick(struct admin *admin)
 
 struct api *api_new(void)
 {
-    struct api *api = nk_alloc(sizeof *api);
+    struct api *api = nk_alloc_zero(1, sizeof *api);
     nk_list_init(&api->requests);
     return api;
 }
@@ -1178,10 +1180,14 @@ bool api_receive(struct admin *admin, nk_peer from, struct nk_bytes message)
         nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));
     }
     for (size_t i = 0; incarnation_matches && i < batch->n_requests; i++) {
+        const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
+        if (!nk_attempts_admit(&admin->api->attempts, request->token, request->attempt)) {
+            continue;
+        }
         const char *text;
-        enum nk_err err = accept_request(admin, from, batch->requests[i], &arena, &text);
+        enum nk_err err = accept_request(admin, from, request, &arena, &text);
         if (err != NK_OK) {
-            send_reply(admin, from, batch->requests[i]->id, err, text, (struct nk_bytes){0});
+            send_reply(admin, from, request->id, err, text, (struct nk_bytes){0});
         }
     }
     nk_arena_deinit(&arena);

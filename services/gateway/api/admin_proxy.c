@@ -160,6 +160,7 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
         .callee = NK_CALLEE_ACTIVE_ADMIN,
         .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN,
         .request = nk_buf_bytes(&call->message),
+        .token = gateway_op_is_admin(request->op) ? message.token : 0,
         .timeout_us = request->deadline_us == UINT64_MAX
                           ? proxy->options.timeout_us
                           : request->deadline_us - nk_min_u64(now_us, request->deadline_us),

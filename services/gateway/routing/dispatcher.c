@@ -63,7 +63,7 @@ struct gateway_dispatcher {
     /* The operations of the most recently validated transaction. */
     struct gateway_txn txn;
 
-    /* Generates the IDs of internal errors. */
+    /* Generates the IDs of internal errors, and the tokens of administrative calls. */
     struct nk_prng prng;
 
     /* The time that was passed to the most recent call. */
@@ -584,6 +584,11 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
 
 static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
+    /* Repeating an administrative call is harmless only until another call has reverted it. */
+    if (gateway_op_is_admin(entry->request->op) ||
+        client_request_of(entry)->op == GATEWAY_OP_IMPORT_KEYSPACE) {
+        entry->rpc.token = nk_prng_next(&dispatcher->prng);
+    }
     if (entry->rpc.deadline_us <= dispatcher->now_us) {
         expire_entry(dispatcher, entry);
     } else if (!is_for_one_node(entry)) {

@@ -192,6 +192,9 @@ static bool is_overloaded(const struct host *host, const struct request *request
 static void dispatch_request(struct host *host, struct caller caller,
                              const Norikv__Internal__V1__ShardRequest *request)
 {
+    if (!nk_attempts_admit(&host->attempts, request->token, request->attempt)) {
+        return;
+    }
     const struct operation *operation = operation_of(request->op);
     if (operation->always_served) {
         operation->serve_host(host, caller, request);

@@ -4,6 +4,7 @@
  * is private to its source file, and the host holds only a pointer to it. Everything here belongs
  * to the event loop thread. */
 
+#include "common/base/attempts.h"
 #include "common/base/prng.h"
 #include "common/view/gossip_client.h"
 #include "services/shardhost/store/group_commit.h"
@@ -119,6 +120,7 @@ struct host {
     struct replies *replies;
     struct relay *relay;
     struct pending_table pending;
+    struct nk_attempts attempts;
 
     /* `total_shards` is the number of data shards. `shard_count` also includes the system shard,
      * which has the highest ID. */

@@ -378,6 +378,22 @@ static struct test_request transfer_request(void)
                                              .deadline_us = UINT64_MAX}};
 }
 
+Test(gateway_dispatcher, numbers_the_attempts_of_an_administrative_call)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request test_request = transfer_request();
+    dispatch(&fixture, &test_request);
+    uint64_t token = last_batch(&fixture)->requests[0]->token;
+    cr_expect_neq(token, 0);
+    cr_expect_eq(last_batch(&fixture)->requests[0]->attempt, 0);
+    announce_single_node(&fixture, 8);
+    tick(&fixture);
+    cr_expect_eq(last_batch(&fixture)->requests[0]->token, token);
+    cr_expect_eq(last_batch(&fixture)->requests[0]->attempt, 1);
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, transfer_goes_to_the_leader_and_then_the_target)
 {
     struct fixture fixture;

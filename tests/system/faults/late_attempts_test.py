@@ -1,0 +1,61 @@
+"""Tests requests that a gateway retries during a partition. The kernel delivers their first attempt
+on the closed connection after the partition, when a later request has reverted their effect."""
+
+import subprocess
+import unittest
+
+from support import etcd, harness, network
+from support.cluster import Cluster
+
+
+def has_undelivered_data(source, destination):
+    """Returns whether the kernel is still retransmitting on a connection that has been closed."""
+    return bool(subprocess.run(
+        [*source.machine.wrapper, "ss", "-Htn", "state", "fin-wait-1", "dst", destination.address],
+        capture_output=True, check=True).stdout)
+
+
+class LateAttempts(unittest.TestCase):
+    def start_cluster(self, *flags):
+        cluster = Cluster(self, *flags, shards=1, network=network.Network(self))
+        cluster.bootstrap()
+        return cluster
+
+    def deliver_late_attempts(self, gateway, receiver):
+        harness.wait_for(lambda: has_undelivered_data(gateway, receiver), "a closed connection")
+        network.heal(gateway, receiver)
+        harness.wait_for(lambda: not has_undelivered_data(gateway, receiver), "the late attempts")
+
+    def test_a_deleted_schedule_does_not_come_back(self):
+        target = harness.make_directory("late-attempts-backups")
+        cluster = self.start_cluster("--set", f"backup.target={target}")
+        admin = harness.wait_for(lambda: next((node for node in cluster.nodes if node.metric(
+            "admin_active", "admin") == 1), None), "an active admin process")
+        gateway = next(node for node in cluster.nodes if node is not admin)
+
+        def schedule(*words):
+            return cluster.json("backup", "schedule", *words, via=gateway)
+        schedule("set", "kept", "@weekly")
+        network.cut(gateway, admin)
+        schedule("set", "deleted", "@weekly")
+        schedule("delete", "deleted")
+        self.deliver_late_attempts(gateway, admin)
+        self.assertEqual([each["name"] for each in schedule("list")["schedules"]], ["kept"])
+
+    def test_a_released_lock_does_not_come_back(self):
+        cluster = self.start_cluster()
+        leader = next(node for node in cluster.nodes if node.node_id == cluster.leaders()[0])
+        gateway = next(node for node in cluster.nodes if node is not leader)
+        client, observer = (etcd.Client(self, node.rpc_address) for node in (gateway, leader))
+        lease = client.call("LeaseGrant", TTL=600).ID
+        network.cut(gateway, leader)
+        client.call("Unlock", key=client.call("Lock", name=b"l", lease=lease).key)
+        self.deliver_late_attempts(gateway, leader)
+
+        # The put follows the late attempts in the log.
+        observer.call("Put", key=b"k")
+        self.assertEqual(observer.call("Range", **etcd.prefix(b"l/")).count, 0)
+
+
+if __name__ == "__main__":
+    network.main()
