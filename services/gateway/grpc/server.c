@@ -83,8 +83,8 @@ static grpc_server *create_server(const struct gateway_grpc_options *options)
          * client, which cancels a call when it expires. */
         {GRPC_ARG_ENABLE_DEADLINE_CHECKS, 0},
 
-        /* There is no grace period, because it would end the calls that wait for a lock. The gateway
-         * itself ends the streams that can move to another connection. */
+        /* There is no grace period, because it would end the calls that wait for a lock. The
+         * gateway itself ends the streams that can move to another connection. */
         {GRPC_ARG_MAX_CONNECTION_AGE_MS, age_ms > 0 ? (int)age_ms : INT_MAX},
 
         /* The gateway does not serve channelz. */
