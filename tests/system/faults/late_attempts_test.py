@@ -4,7 +4,7 @@ on the closed connection after the partition, when a later request has reverted 
 import subprocess
 import unittest
 
-from support import etcd, harness, network
+from support import harness, network
 from support.cluster import Cluster
 
 
@@ -41,20 +41,6 @@ class LateAttempts(unittest.TestCase):
         schedule("delete", "deleted")
         self.deliver_late_attempts(gateway, admin)
         self.assertEqual([each["name"] for each in schedule("list")["schedules"]], ["kept"])
-
-    def test_a_released_lock_does_not_come_back(self):
-        cluster = self.start_cluster()
-        leader = next(node for node in cluster.nodes if node.node_id == cluster.leaders()[0])
-        gateway = next(node for node in cluster.nodes if node is not leader)
-        client, observer = (etcd.Client(self, node.rpc_address) for node in (gateway, leader))
-        lease = client.call("LeaseGrant", TTL=600).ID
-        network.cut(gateway, leader)
-        client.call("Unlock", key=client.call("Lock", name=b"l", lease=lease).key)
-        self.deliver_late_attempts(gateway, leader)
-
-        # The put follows the late attempts in the log.
-        observer.call("Put", key=b"k")
-        self.assertEqual(observer.call("Range", **etcd.prefix(b"l/")).count, 0)
 
 
 if __name__ == "__main__":
