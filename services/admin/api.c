@@ -203,19 +203,13 @@ static enum nk_err start_operation(struct request *request, Norikv__V1__Operatio
     return err == NK_OK ? respond(request, &job_queue_progress(request->admin, entry)->base) : err;
 }
 
-static enum nk_err parse_shard_request(struct request *request, job_record *out_template)
-{
-    *out_template = (job_record)NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
-    out_template->one_shard = true;
-    out_template->shard = ((const Norikv__V1__ShardInfo *)request->message)->id;
-    return validate_shard_id(request, out_template->shard);
-}
-
 static enum nk_err snapshot_shard(struct request *request)
 {
-    job_record job_template;
+    job_record job_template = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
+    job_template.one_shard = true;
+    job_template.shard = ((const Norikv__V1__ShardInfo *)request->message)->id;
     job_record *entry;
-    enum nk_err err = parse_shard_request(request, &job_template);
+    enum nk_err err = validate_shard_id(request, job_template.shard);
     err =
         err == NK_OK ? find_or_add_job(request, KIND(BACKUP), "", "", &job_template, &entry) : err;
     if (err != NK_OK) {
@@ -244,13 +238,6 @@ static enum nk_err snapshot_shard(struct request *request)
         list[info.n_replicas++] = &replicas[i];
     }
     return respond(request, &info.base);
-}
-
-static enum nk_err flush_shard(struct request *request)
-{
-    job_record job_template;
-    enum nk_err err = parse_shard_request(request, &job_template);
-    return err == NK_OK ? start_operation(request, KIND(FLUSH), "", "", &job_template) : err;
 }
 
 static enum nk_err compact_shards(struct request *request)
@@ -784,7 +771,6 @@ static const struct method methods[] = {
     {"Restore", &norikv__v1__restore_request__descriptor, start_restore, false},
     {"RestoreShards", &norikv__internal__v1__restore_shards_request__descriptor,
      start_shard_restore, false},
-    {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShards", &norikv__v1__compact_shards_request__descriptor, compact_shards, false},
     {"Recover", &norikv__v1__recover_request__descriptor, recover_cluster, false},
     {"GetOperation", &norikv__v1__operation_request__descriptor, get_operation, false},

@@ -77,9 +77,7 @@ struct round {
 struct maintenance {
     const char *name;
     const char *help;
-
-    /* The Admin method for one shard. */
-    void (*process_one)(struct ctl_admin *command, uint32_t shard);
+    bool flush_only;
 
     /* Removes the next round of --all from `pending`, runs it and returns it. */
     struct round (*process_round)(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
@@ -106,14 +104,6 @@ static void run_round(struct ctl_admin *command, const struct round *round, bool
     request.n_shards = round->count;
     request.flush_only = flush_only;
     ctl_admin_operate(command, "CompactShards", &request.base);
-    (void)fflush(stdout);
-}
-
-static void flush_shard(struct ctl_admin *command, uint32_t shard)
-{
-    Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
-    request.id = shard;
-    ctl_admin_operate(command, "FlushShard", &request.base);
     (void)fflush(stdout);
 }
 
@@ -179,13 +169,6 @@ static struct round take_round(const Norikv__V1__ShardInfo **pending, size_t *pe
         }
     }
     return round;
-}
-
-static void compact_shard(struct ctl_admin *command, uint32_t shard)
-{
-    Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
-    info.id = shard;
-    run_round(command, &(struct round){.shards = {&info}, .count = 1}, false);
 }
 
 static struct round compact_round(struct ctl_admin *command, const Norikv__V1__ShardInfo **pending,
@@ -348,8 +331,10 @@ static enum ctl_exit run_maintenance(const struct maintenance *maintenance, int 
         process_all_shards(&command, maintenance);
     }
     for (int i = 0; i < command.argument_count && command.exit == CTL_OK; i++) {
-        (void)parse_shard_id(argv[i], &shard);
-        maintenance->process_one(&command, shard);
+        Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
+        (void)parse_shard_id(argv[i], &info.id);
+        run_round(&command, &(struct round){.shards = {&info}, .count = 1},
+                  maintenance->flush_only);
     }
     if (command.exit == CTL_BAD) {
         (void)fprintf(stderr,
@@ -362,13 +347,12 @@ static enum ctl_exit run_maintenance(const struct maintenance *maintenance, int 
 
 enum ctl_exit ctl_flush(int argc, char **argv)
 {
-    static const struct maintenance flush = {"flush", flush_help, flush_shard, flush_round};
+    static const struct maintenance flush = {"flush", flush_help, true, flush_round};
     return run_maintenance(&flush, argc, argv);
 }
 
 enum ctl_exit ctl_compact(int argc, char **argv)
 {
-    static const struct maintenance compact = {"compact", compact_help, compact_shard,
-                                               compact_round};
+    static const struct maintenance compact = {"compact", compact_help, false, compact_round};
     return run_maintenance(&compact, argc, argv);
 }

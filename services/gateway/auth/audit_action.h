@@ -6,7 +6,7 @@
 #include "common/base/err.h"
 #include "services/gateway/request/operations.h"
 
-/* Appends a NUL-terminated description of an Admin call to `out`, such as "FlushShard 3" or
+/* Appends a NUL-terminated description of an Admin call to `out`, such as "SnapshotShard 3" or
  * "AddUser app read=orders/". The description includes every permission that the call grants.
  * Spaces, backslashes and bytes outside printable ASCII in the arguments are escaped as \xNN.
  *

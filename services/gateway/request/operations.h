@@ -349,8 +349,6 @@ struct gateway_operation {
     ROW(GET_BACKUP_STATUS, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetBackupStatus)) \
     ROW(RESTORE, ALL_KEYSPACES, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, Restore), .audit_field = 2) \
-    ROW(FLUSH_SHARD, OPERATE, NEEDS_KEY, ADMIN_PROXY, \
-        GATEWAY_METHOD(Admin, FlushShard), .audit_field = 1) \
     ROW(COMPACT_SHARDS, OPERATE, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, CompactShards)) \
     ROW(GET_OPERATION, OPERATE, IDEMPOTENT, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, GetOperation), .audit_field = 1) \

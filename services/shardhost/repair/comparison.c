@@ -237,7 +237,6 @@ static void send_to_members(const struct replica *replica, peer_digest *message)
     const struct raft_configuration *group = raft_current_configuration(replica->raft);
     message->shard = replica->shard_id;
     message->from = replica->replica_id;
-    message->hashes_data = true;
     for (size_t i = 0; i < group->count; i++) {
         if (peers_is_reachable(peers, group->members[i].store)) {
             peers_send_digest(peers, group->members[i].store, message);
@@ -307,8 +306,6 @@ static void record_yield(struct replica *replica, raft_id id)
     replica->comparison.data.yielded_members |= 1u << raft_member_position(group, id);
 }
 
-/* The message is also a progress report, because version 0.11.0 would otherwise take it for a
- * sample. */
 static void publish_yield(struct replica *replica)
 {
     peer_digest message = NORIKV__INTERNAL__V1__PEER_DIGEST__INIT;

@@ -133,8 +133,9 @@ class SharedNode(Case, harness.NodeTest):
         keys = [b"{big}%03d" % i for i in range(128)]
         value = bytes(range(256)) * 125
         versions = [pair(self.client.put(key=key, value=value).version) for key in keys]
-        self.client.method("Admin", "FlushShard")(self.client.request(
-            "Admin", "FlushShard", {"id": sharding.shard_of(b"big", 4)}), timeout=60)
+        self.client.method("Admin", "CompactShards")(self.client.request(
+            "Admin", "CompactShards",
+            {"shards": [sharding.shard_of(b"big", 4)], "flush_only": True}), timeout=60)
         self.assertEqual(self.node.stop(), 0)
         self.client = clients.connect(self, self.node.start().rpc_address)
         self.assertEqual(self.values(*keys), [value] * 128)

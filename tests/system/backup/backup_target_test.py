@@ -227,7 +227,7 @@ class HungTarget(S3Test):
             for listing in listings:
                 self.expect_error(listing.result(), 1, "is not responding (timed out after")
 
-            cluster.json("operations", cluster.admin("FlushShard", id=0).id)
+            cluster.json("flush", "0")
             cluster.json("user", "set", "anonymous", "--admin", "--secret-file", self.secret_file)
             cluster.json("user", "add", "reader", "--secret-file", self.secret_file)
             self.assertEqual(cluster.admin("GetOperation", id=operation["id"]).ended_ms, 0)

@@ -132,9 +132,9 @@ class Commands(backups.Test):
             return lambda: [sum(path.stat().st_size for path in node.data_dir.glob("lsm/shard-0/*"))
                             // 100000 for node in cluster.nodes]
         cluster.fill(values)
-        self.assertEqual(table_bytes("FlushShard", id=0)(), [3, 3, 3])
+        self.assertEqual(table_bytes("CompactShards", shards=[0], flush_only=True)(), [3, 3, 3])
         cluster.fill(values)
-        self.assertEqual(table_bytes("FlushShard", id=0)(), [6, 6, 6])
+        self.assertEqual(table_bytes("CompactShards", shards=[0], flush_only=True)(), [6, 6, 6])
         sizes = table_bytes("CompactShards", shards=[0])
         harness.wait_for(lambda: sizes() == [3, 3, 3], "the replaced tables to be deleted")
         self.assertEqual(cluster.mismatched_keys(values), [])
@@ -302,7 +302,7 @@ class Corruption(backups.Test):
         cluster = self.start_cluster(3, 1)
         values = Values(30, 10000)
         cluster.fill(values)
-        cluster.json("operations", cluster.admin("FlushShard", id=0).id)
+        cluster.json("flush", "0")
         first = cluster.back_up()
         source = cluster.json("backup", "show", first)["shards"][0]["node_id"]
         cluster.json("backup", "delete", first)
@@ -362,7 +362,7 @@ class Targets(backups.Test):
         (self.target / "backups").mkdir()
         cluster.nodes[0].data_dir = self.target / "data"
         cluster.start().fill(Values(200, 100000))
-        cluster.json("operations", cluster.admin("FlushShard", id=0).id)
+        cluster.json("flush", "0")
 
         def leave_40_mib():
             """Grows the ballast file to leave 40 MiB free. This must be repeated, because the Raft

@@ -149,7 +149,6 @@ GRPC = (
     ("Admin/DecommissionNode", OPERATORS, NODE),
     ("Admin/RemoveNode", OPERATORS, NODE),
     ("Admin/PausePlacement", OPERATORS, {}),
-    ("Admin/FlushShard", OPERATORS, SHARD),
     ("Admin/CompactShards", OPERATORS, {}),
     ("Admin/HoldClusterVersion", OPERATORS, {}),
     ("Admin/SnapshotShard", OPERATORS, SHARD),

@@ -350,9 +350,11 @@ static bool was_just_compared(struct swarm *swarm, uint32_t shard, const struct 
 static bool corrupt_shard(struct swarm *swarm, uint32_t shard)
 {
     struct scenario *scenario = &swarm->scenario;
-    Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
-    request.id = shard;
-    (void)swarm_call(swarm, GATEWAY_OP_FLUSH_SHARD, &request.base,
+    Norikv__V1__CompactShardsRequest request = NORIKV__V1__COMPACT_SHARDS_REQUEST__INIT;
+    request.shards = &shard;
+    request.n_shards = 1;
+    request.flush_only = true;
+    (void)swarm_call(swarm, GATEWAY_OP_COMPACT_SHARDS, &request.base,
                      &norikv__v1__operation__descriptor);
     (void)scenario_wait_random(scenario, 200, 400);
     machine_set hosts = replicas_hosts(swarm, shard);

@@ -254,15 +254,14 @@ void jobs_maintain_shard(struct swarm *swarm)
     bool flush = swarm_chance(swarm, 50);
     plan_interruption(swarm, flush ? PHASE_FLUSH_WAITING : PHASE_COMPACT_WAITING,
                       flush ? PHASE_FLUSH_RUNNING : PHASE_COMPACT_RUNNING);
-    Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
-    request.id = swarm_draw_shard(swarm);
-    swarm->trap.shard = request.id;
-    Norikv__V1__CompactShardsRequest compaction = NORIKV__V1__COMPACT_SHARDS_REQUEST__INIT;
-    compaction.shards = &request.id;
-    compaction.n_shards = 1;
+    uint32_t shard = swarm_draw_shard(swarm);
+    swarm->trap.shard = shard;
+    Norikv__V1__CompactShardsRequest request = NORIKV__V1__COMPACT_SHARDS_REQUEST__INIT;
+    request.shards = &shard;
+    request.n_shards = 1;
+    request.flush_only = flush;
     struct machine *via = machines_draw_running(&swarm->scenario);
-    struct call *call = flush ? call_submit(via, GATEWAY_OP_FLUSH_SHARD, &request.base)
-                              : call_submit(via, GATEWAY_OP_COMPACT_SHARDS, &compaction.base);
+    struct call *call = call_submit(via, GATEWAY_OP_COMPACT_SHARDS, &request.base);
     (void)scenario_wait(&swarm->scenario, SCENARIO_STEP_US);
     interruptions_run(swarm, WAIT_MS / 3);
     call_close(&call);
