@@ -2,7 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/service/copy_string.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 
@@ -102,11 +101,6 @@ struct shard_plan *recovery_reports_plan_shards(const struct recovery_reports *r
     struct shard_plan *plans = nk_alloc_zero(reports->total_shards + 1, sizeof *plans);
     struct shard_survivor *survivors = nk_alloc_zero(reports->count, sizeof *survivors);
     size_t *next = nk_alloc_zero(reports->count, sizeof *next);
-
-    /* A salvaged replica comes from a disk that has corrupted data, so an equal member is
-     * preferred. That must wait until no admin process of 0.11 can choose differently. */
-    const struct nk_cluster_registry *registry = recovery_reports_registry(reports);
-    bool prefers_members = registry != NULL && registry->cluster_version >= NK_VERSION_0_12;
     for (uint32_t shard = 0; shard <= reports->total_shards; shard++) {
         for (size_t i = 0; i < reports->count; i++) {
             const Norikv__Internal__V1__RecoveryReport *message = reports->items[i].message;
@@ -117,8 +111,10 @@ struct shard_plan *recovery_reports_plan_shards(const struct recovery_reports *r
                 .highest_id = message->highest_replica_ids[shard],
                 .replica = has_replica ? message->replicas[next[i]++] : NULL,
             };
-            survivors[i].is_last_resort =
-                prefers_members && has_replica && survivors[i].replica->salvaged;
+
+            /* A salvaged replica comes from a disk that has corrupted data, so an equal member is
+             * preferred. */
+            survivors[i].is_last_resort = has_replica && survivors[i].replica->salvaged;
         }
         plans[shard] = shard_plan_make(survivors, reports->count);
     }

@@ -126,7 +126,7 @@ static void serve_renewal(struct request renewal, const struct lease_write *pars
     }
 
     /* The table does not know the revision of a keyspace that does not exist. */
-    if (keyspace == NULL || (lease != NULL && lease_table_commits_renewals(replica->host))) {
+    if (keyspace == NULL) {
         renewal.is_memory_renewal = false;
         renewal.read_index_applied = false;
         write_serve(&renewal);

@@ -7,9 +7,7 @@
 #include "services/shardhost/maintenance/keyspace_review.h"
 
 #include "common/base/alloc.h"
-#include "common/service/version.h"
 #include "services/shardhost/maintenance/expiration.h"
-#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/disk_pressure.h"
 
 struct keyspace_review {
@@ -157,8 +155,7 @@ bool keyspace_review_awaits_collection(const struct host *host)
 /* Returns whether early_bytes_min might be nonzero for any shard. This check is cheap. */
 static bool may_collect_early(const struct host *host)
 {
-    return (lsm_engine_is_filling_up(host->engine) || disk_pressure_is_restricted(host)) &&
-           cluster_version_current(host) >= NK_VERSION_0_12;
+    return lsm_engine_is_filling_up(host->engine) || disk_pressure_is_restricted(host);
 }
 
 /* Returns the size from which a keyspace is collected early, or 0 for no keyspace. An early

@@ -10,10 +10,8 @@
 
 #include "common/base/alloc.h"
 #include "common/base/map.h"
-#include "common/service/version.h"
 #include "proto/binary.h"
 #include "services/shardhost/maintenance/expiration.h"
-#include "services/shardhost/membership/cluster_version.h"
 
 /* An *outage* is a period in which a shard accepts no renewals, and that is longer than the
  * shortest TTL. Shorter interruptions, such as a leader transfer, do not restart the TTLs. */
@@ -298,11 +296,6 @@ bool lease_table_is_full(const struct host *host, const struct lease_keyspace *k
 
 /* ---- Handovers ---- */
 
-bool lease_table_commits_renewals(const struct host *host)
-{
-    return cluster_version_current(host) < NK_VERSION_0_12;
-}
-
 static void discard_handover(struct replica *replica)
 {
     if (replica->leases.handover != NULL) {
@@ -424,7 +417,7 @@ void lease_table_hand_over(struct replica *replica, uint64_t store)
 {
     apply_handover(replica);
     const struct lease_table *table = current_table(replica);
-    if (table != NULL && table->is_loaded && !lease_table_commits_renewals(replica->host)) {
+    if (table != NULL && table->is_loaded) {
         struct lease_handover handover;
         collect_times(replica, table, &handover);
         send_times(replica, store, &handover);
@@ -578,11 +571,7 @@ static bool accepts_renewals(struct replica *replica, uint64_t now_us)
 {
     struct raft_status status;
     raft_get_status(replica->raft, now_us / NK_US_PER_MS, &status);
-    uint64_t proposed_us = replica->log.proposed_at_us;
-    return (status.lease_valid || (status.confirmed && status.applied >= status.commit)) &&
-           (!lease_table_commits_renewals(replica->host) ||
-            (expiration_may_propose(replica) &&
-             (proposed_us == 0 || now_us < proposed_us + OUTAGE_US / 2)));
+    return status.lease_valid || (status.confirmed && status.applied >= status.commit);
 }
 
 /* A failed proposal is repeated after the next check. So is an expiration that has had no effect,
@@ -597,9 +586,7 @@ static void propose_expiration(struct replica *replica, struct lease_keyspace *k
     command.keyspace = nk_binary_of(name_of(&keyspace->state));
     command.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_EXPIRE_LEASES;
     command.expire_leases = &expired;
-    if (cluster_version_current(replica->host) >= NK_VERSION_0_12) {
-        command.step_keys = replica->host->config->limits.step_keys;
-    }
+    command.step_keys = replica->host->config->limits.step_keys;
     struct nk_buf packed = {0};
     nk_pack(&command.base, &packed);
     if (replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&packed),

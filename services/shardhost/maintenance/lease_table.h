@@ -77,10 +77,6 @@ struct lease *lease_table_find_lease(const struct lease_keyspace *keyspace, int6
 /* Restarts the TTL of a lease whose deadline is not 0. */
 void lease_table_renew(const struct replica *replica, struct lease *lease);
 
-/* Returns whether renewals must also be committed, because the next leader may run version 0.11.0,
- * which relies on the stored deadlines. */
-bool lease_table_commits_renewals(const struct host *host);
-
 /* Returns whether the keyspace must not receive more leases, because the host's tables exceed their
  * part of the block cache, and the keyspace has at least an equal share of them. */
 bool lease_table_is_full(const struct host *host, const struct lease_keyspace *keyspace);

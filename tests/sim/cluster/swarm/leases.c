@@ -2,7 +2,6 @@
  * at which it ends against both guarantees. The clients of the keyspace can check only the lower
  * bound, because random faults may postpone an expiration for any length of time. */
 
-#include "common/service/version.h"
 #include "tests/sim/cluster/swarm/keyspace.h"
 
 /* The TTL exceeds the allowed delay, so that one needless restart of the TTL fails the check. */
@@ -186,10 +185,7 @@ void leases_check(struct swarm *swarm)
     } else if (disturbance != DISTURBANCE_TRANSFERS) {
         cause_outage(&lease, disturbance);
     }
-
-    /* The hold of the previous version remains if the request to release it has failed. */
-    bool hands_over = oracle_registry(swarm->scenario.oracle)->cluster_version >= NK_VERSION_0_12;
-    bool transfers = disturbance == DISTURBANCE_TRANSFERS && hands_over;
+    bool transfers = disturbance == DISTURBANCE_TRANSFERS;
     profile->frame_loss_chance = transfers ? 0 : frame_loss_chance;
     await_end(&lease, transfers);
     profile->frame_loss_chance = frame_loss_chance;

@@ -2,7 +2,6 @@
 
 #include <criterion/criterion.h>
 
-#include "common/service/version.h"
 #include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/copy_space.h"
@@ -88,38 +87,18 @@ static uint64_t count_leases(struct test_cluster *cluster)
     return read_leader(cluster, test_read_status())->status->leases;
 }
 
-/* A host never lowers the version that it has announced, so the registry is bypassed. */
-static void use_previous_version(struct test_cluster *cluster)
-{
-    for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-        struct host *host = cluster->hosts[at].role;
-        struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
-        self.cluster_version = nk_version_oldest();
-        nk_gossip_client_set_self(host->gossip_client, &self);
-    }
-}
-
-Test(shardhost_leases, long_keys_require_the_current_cluster_version)
+Test(shardhost_leases, a_key_of_the_maximum_size_can_have_a_lease)
 {
     static char key[NK_KEYSPACE_KEY_BYTES_MAX + 1];
-    for (int is_current = 0; is_current < 2; is_current++) {
-        struct test_cluster cluster;
-        test_cluster_open(&cluster);
-        if (!is_current) {
-            use_previous_version(&cluster);
-        }
-        struct test_host *leader = &cluster.hosts[0];
-        (void)send_write(leader, test_write_grant(1, 60));
-        const size_t sizes[] = {1000, 1001, NK_KEYSPACE_KEY_BYTES_MAX};
-        for (size_t i = 0; i < NK_COUNT_OF(sizes); i++) {
-            memset(key, 'k', sizes[i]);
-            key[sizes[i]] = '\0';
-            uint64_t id = send_write(leader, WRITE({.put = key, .value = "1", .lease = 1}));
-            test_cluster_run(&cluster, 100);
-            cr_expect_eq(test_host_err(leader, id), is_current || i == 0 ? NK_OK : NK_INVALID);
-        }
-        test_cluster_close(&cluster);
-    }
+    memset(key, 'k', NK_KEYSPACE_KEY_BYTES_MAX);
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *leader = &cluster.hosts[0];
+    (void)send_write(leader, test_write_grant(1, 60));
+    uint64_t id = send_write(leader, WRITE({.put = key, .value = "1", .lease = 1}));
+    test_cluster_run(&cluster, 100);
+    cr_expect_eq(test_host_err(leader, id), NK_OK);
+    test_cluster_close(&cluster);
 }
 
 /* ---- Renewals ---- */
@@ -150,24 +129,6 @@ Test(shardhost_leases, renewing_ten_thousand_leases_writes_nothing)
     run_for(&node, 400);
     cr_expect_eq(count_local_leases(&node), 0);
     test_host_close(&node);
-}
-
-Test(shardhost_leases, the_previous_cluster_version_commits_renewals)
-{
-    struct test_cluster cluster;
-    test_cluster_open(&cluster);
-    use_previous_version(&cluster);
-    struct test_host *leader = &cluster.hosts[0];
-    (void)send_write(leader, test_write_grant(1, 5));
-    test_cluster_run(&cluster, 100);
-    cluster.disk_stalled[1] = cluster.disk_stalled[2] = true;
-    uint64_t id = send_write(leader, RENEW(1));
-    test_cluster_run(&cluster, 300);
-    cr_expect_null(test_host_reply(leader, id));
-    cluster.disk_stalled[1] = cluster.disk_stalled[2] = false;
-    test_cluster_run(&cluster, 100);
-    cr_expect_eq(response_of(leader, id)->lease->granted_ttl_s, 5);
-    test_cluster_close(&cluster);
 }
 
 Test(shardhost_leases, an_isolated_leader_acknowledges_no_renewal_after_its_own_lease)
@@ -369,29 +330,6 @@ Test(shardhost_leases, live_clients_keep_their_leases_after_an_outage)
     }
     test_cluster_run(&cluster, 11000);
     cr_expect_eq(count_leases(&cluster), 200);
-    test_cluster_close(&cluster);
-}
-
-/* Only the commit of a renewal can stall, so this is a cluster of the previous version. */
-Test(shardhost_leases, live_clients_keep_their_leases_while_the_leader_cannot_commit)
-{
-    struct test_cluster cluster;
-    test_cluster_open(&cluster);
-    use_previous_version(&cluster);
-    struct test_host *leader = &cluster.hosts[0];
-    (void)send_write(leader, test_write_grant(1, 3));
-    (void)send_write(leader, test_write_grant(2, 3));
-    test_cluster_run(&cluster, 1000);
-    for (size_t second = 0; second < 40; second++) {
-        /* The disks stall, and one renewal then waits for its timeout. */
-        cluster.disk_stalled[1] = cluster.disk_stalled[2] = second >= 12 && second < 27;
-        if (second < 13 || second >= 17) {
-            (void)send_write(leader, RENEW(1));
-        }
-        test_cluster_run(&cluster, 1000);
-    }
-    cr_expect_eq(test_cluster_leader(&cluster, 0), 0);
-    cr_expect_eq(count_leases(&cluster), 1);
     test_cluster_close(&cluster);
 }
 

@@ -215,7 +215,7 @@ struct kv_keyspace_review {
     uint64_t history_ms;
 
     /* If this is not 0, the keyspaces of at least this size are collected after
-     * KV_EARLY_COLLECTION_DELAY_MS. Replicas of version 0.11.0 would ignore such a collection. */
+     * KV_EARLY_COLLECTION_DELAY_MS. */
     uint64_t early_bytes_min;
 
     /* The requests of the KV_OP_KEYSPACE commands to propose, which the caller frees. Each command
