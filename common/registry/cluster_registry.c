@@ -1,6 +1,7 @@
 #include "common/registry/cluster_registry.h"
 
 #include "common/base/alloc.h"
+#include "common/service/version.h"
 #include "proto/frame.h"
 #include "common/service/copy_string.h"
 
@@ -19,6 +20,13 @@ static void *duplicate_array(const void *array, size_t count, size_t element_siz
 {
     return array != NULL ? memcpy(nk_alloc_zero(count, element_size), array, count * element_size)
                          : NULL;
+}
+
+void nk_cluster_registry_make_writable(struct nk_cluster_registry *registry)
+{
+    if (nk_version_needs_migration(registry->cluster_version)) {
+        registry->cluster_version = nk_version_oldest();
+    }
 }
 
 void nk_cluster_registry_copy(const struct nk_cluster_registry *registry,

@@ -107,6 +107,10 @@ struct nk_cluster_registry {
 
 void nk_cluster_registry_deinit(struct nk_cluster_registry *registry);
 
+/* Raises a cluster version that needs a migration to nk_version_oldest, even if it is held. A
+ * recovery calls it, because the earlier release cannot read the commands of that recovery. */
+void nk_cluster_registry_make_writable(struct nk_cluster_registry *registry);
+
 /* Makes a deep copy. The caller must release it with nk_cluster_registry_deinit. */
 void nk_cluster_registry_copy(const struct nk_cluster_registry *registry,
                               struct nk_cluster_registry *out_copy);

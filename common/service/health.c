@@ -96,6 +96,11 @@ void nk_health_close(struct nk_health **health)
 
 /* ---- Updates (event loop thread) ---- */
 
+void nk_health_clear_heartbeat(struct nk_health *health)
+{
+    atomic_store(&health->heartbeat_us, NO_HEARTBEAT);
+}
+
 void nk_health_heartbeat(struct nk_health *health)
 {
     atomic_store_explicit(&health->heartbeat_us, nk_mono_us(&health->clock), memory_order_relaxed);

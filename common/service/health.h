@@ -130,6 +130,9 @@ void nk_health_close(struct nk_health **health);
 /* Records an event loop heartbeat. Call it at least once a second. */
 void nk_health_heartbeat(struct nk_health *health);
 
+/* Reports the process as starting until the next heartbeat, however long the event loop blocks. */
+void nk_health_clear_heartbeat(struct nk_health *health);
+
 /* Sets the status. `reason` must be a static string holding a short code, such as "starting" or
  * "no-gossip", or an empty string. */
 void nk_health_set(struct nk_health *health, enum nk_health_status status, const char *reason);

@@ -10,19 +10,9 @@ uint32_t nk_version_oldest(void)
     return nk_version_parse(nk_version_oldest_text());
 }
 
-enum nk_err nk_version_check_supported(uint32_t cluster_version, struct nk_text *reason)
+bool nk_version_needs_migration(uint32_t cluster_version)
 {
-    if (cluster_version == NK_VERSION_UNKNOWN || cluster_version >= nk_version_oldest()) {
-        return NK_OK;
-    }
-    nk_text_add(reason, "the cluster version is ");
-    nk_version_format(reason, cluster_version);
-    nk_text_printf(reason,
-                   ", but an upgrade must pass through every minor release; run %s on this "
-                   "node and all others until the cluster version is %s, and release any hold with "
-                   "norikvctl cluster-version release (docs/how-to/upgrade.md)",
-                   nk_version_oldest_text(), nk_version_oldest_text());
-    return NK_INVALID;
+    return cluster_version != NK_VERSION_UNKNOWN && cluster_version < nk_version_oldest();
 }
 
 uint32_t nk_version_parse(const char *text)

@@ -2,7 +2,6 @@
 
 /* Encodes releases as comparable integers. For example, 0.3.1 is 0x000301. */
 
-#include "common/base/err.h"
 #include "common/base/text.h"
 
 #define NK_VERSION_UNKNOWN ((uint32_t)0)
@@ -17,15 +16,14 @@
 uint32_t nk_version_current(void);
 const char *nk_version_text(void);
 
-/* Return the oldest cluster version at which this program runs, which is the previous minor
- * release, as a number and as a static string. */
+/* Return the oldest cluster version at which this program accepts writes and runs beside other
+ * releases, which is the previous minor release, as a number and as a static string. */
 uint32_t nk_version_oldest(void);
 const char *nk_version_oldest_text(void);
 
-/* Returns NK_INVALID and writes instructions to `reason` if `cluster_version` is known and is below
- * nk_version_oldest. The process must then exit. */
-NK_MUST_CHECK enum nk_err nk_version_check_supported(uint32_t cluster_version,
-                                                     struct nk_text *reason);
+/* Returns whether `cluster_version` is known and is below nk_version_oldest. This program cannot
+ * write the formats of such a version, so the cluster is read-only until the version advances. */
+bool nk_version_needs_migration(uint32_t cluster_version);
 
 /* Parses a version such as "0.3.1". Returns NK_VERSION_UNKNOWN if the text is malformed. */
 uint32_t nk_version_parse(const char *text);

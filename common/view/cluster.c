@@ -5,6 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/service/version.h"
 
 struct nk_cluster {
     uint64_t publisher;
@@ -336,6 +337,38 @@ uint32_t nk_cluster_version(const struct nk_cluster *cluster)
                       : version;
     }
     return version;
+}
+
+/* A process of the previous release counts only if it has confirmed the outdated cluster version.
+ * Otherwise, this process may merely have missed an advance of that version. */
+static bool runs_incompatible_release(const struct nk_cluster_member *member)
+{
+    uint32_t minor_release = nk_version_current() & ~(uint32_t)UINT8_MAX;
+    return member->state == NK_MEMBER_ALIVE && member->version != NK_VERSION_UNKNOWN &&
+           member->version < (member->cluster_version != NK_VERSION_UNKNOWN ? minor_release
+                                                                            : nk_version_oldest());
+}
+
+enum nk_err nk_cluster_check_releases(const struct nk_cluster *cluster, uint32_t cluster_version,
+                                      struct nk_text *reason)
+{
+    for (size_t i = 0; nk_version_needs_migration(cluster_version) && i < cluster->member_count;
+         i++) {
+        const struct nk_cluster_member *member = cluster->members[i];
+        if (runs_incompatible_release(member)) {
+            nk_text_add(reason, "the cluster version is ");
+            nk_version_format(reason, cluster_version);
+            nk_text_printf(reason, " and node %s runs ", member->node_id);
+            nk_version_format(reason, member->version);
+            nk_text_printf(reason,
+                           ", but a rolling upgrade cannot skip a minor release; stop all nodes "
+                           "and start them with %s, or run %s until the cluster version is %s and "
+                           "release any hold (docs/how-to/upgrade.md)",
+                           nk_version_text(), nk_version_oldest_text(), nk_version_oldest_text());
+            return NK_INVALID;
+        }
+    }
+    return NK_OK;
 }
 
 /* ---- Publisher interface ---- */

@@ -222,6 +222,13 @@ bool nk_cluster_member_has_joined(const struct nk_cluster_member *member);
  * unknown. */
 uint32_t nk_cluster_version(const struct nk_cluster *cluster);
 
+/* Returns NK_INVALID and writes instructions to `reason` if `cluster_version` needs a migration
+ * while an earlier release still runs in the cluster. This process must then exit, because the
+ * upgrade would skip a release without a full stop. */
+NK_MUST_CHECK enum nk_err nk_cluster_check_releases(const struct nk_cluster *cluster,
+                                                    uint32_t cluster_version,
+                                                    struct nk_text *reason);
+
 /* ---- External views (cluster_view.c) ---- */
 
 /* How a client has reached the serving process. */

@@ -841,5 +841,5 @@ enum nk_err nk_gossip_client_fault(const struct nk_gossip_client *client)
 enum nk_err nk_gossip_client_check_version(const struct nk_gossip_client *client,
                                            struct nk_text *reason)
 {
-    return nk_version_check_supported(client->cluster_version, reason);
+    return nk_cluster_check_releases(client->cluster, client->cluster_version, reason);
 }

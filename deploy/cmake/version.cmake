@@ -1,5 +1,5 @@
-# Sets NK_VERSION_DEFINITIONS for common/service/version_text.c. An upgrade passes through every
-# minor release, so the oldest supported cluster version is the last minor release before this one.
+# Sets NK_VERSION_DEFINITIONS for common/service/version_text.c. A rolling upgrade cannot skip a
+# minor release, so the oldest writable cluster version is the last minor release before this one.
 block(PROPAGATE NK_VERSION_DEFINITIONS)
   set(list_file ${PROJECT_SOURCE_DIR}/deploy/releases.txt)
   set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${list_file})

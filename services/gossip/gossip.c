@@ -384,11 +384,7 @@ static void follow_bans(struct gossip *gossip)
     }
     uint64_t store = gossip_local_store(cluster, gossip->context->config->node_id);
     gossip->store = store != 0 ? store : gossip->store;
-
-    /* Version 0.10.0 drops packets with stores, so this process could not learn its version. */
-    if (nk_cluster_version(cluster) >= nk_version_oldest()) {
-        gossip_swim_driver_set_store(gossip->swim_driver, gossip->store);
-    }
+    gossip_swim_driver_set_store(gossip->swim_driver, gossip->store);
 }
 
 static enum nk_err gossip_init(const struct nk_service_context *context, void **out_role,
@@ -968,8 +964,8 @@ static bool gossip_stopped(void *role)
     return ((struct gossip *)role)->stopping;
 }
 
-/* Only a node ID conflict and an unsupported cluster version are fatal. After any other error, the
- * process keeps running, because a stale cluster view is more useful than no view. */
+/* Only a node ID conflict and an incompatible peer are fatal. After any other error, the process
+ * keeps running, because a stale cluster view is more useful than no view. */
 static enum nk_err gossip_fault(void *role, struct nk_text *reason)
 {
     const struct gossip *gossip = role;
@@ -978,8 +974,8 @@ static enum nk_err gossip_fault(void *role, struct nk_text *reason)
     /* The view may describe another cluster until this process has joined one, and it may have only
      * outdated registrations until the startup delay is over. */
     if (err == NK_OK && nk_bus_has_cluster(gossip->bus) && gossip->hold_until_us == 0) {
-        err = nk_version_check_supported(nk_cluster_version(gossip_view_cluster(view_of(gossip))),
-                                         reason);
+        const struct nk_cluster *cluster = gossip_view_cluster(view_of(gossip));
+        err = nk_cluster_check_releases(cluster, nk_cluster_version(cluster), reason);
     }
     return err;
 }

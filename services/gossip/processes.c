@@ -186,11 +186,11 @@ enum nk_err gossip_processes_register(struct gossip_processes *processes,
 enum nk_err gossip_processes_restore(struct gossip_processes *processes,
                                      const struct nk_cluster_member *member, uint64_t now_us)
 {
-    /* An unsupported cluster version is dropped, because the version may have advanced while this
-     * process was down, and every process that sees it in the view exits. */
+    /* An earlier release is dropped, because the process may have been upgraded while this one was
+     * down, and a process that sees such a release in the view may exit. */
     struct nk_cluster_member restored = *member;
-    if (restored.cluster_version < nk_version_oldest()) {
-        restored.cluster_version = NK_VERSION_UNKNOWN;
+    if (restored.version < nk_version_current()) {
+        restored.version = NK_VERSION_UNKNOWN;
     }
     enum nk_err err = gossip_process_table_restore(&processes->table, &restored, now_us);
     if (err == NK_OK) {

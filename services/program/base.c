@@ -11,7 +11,7 @@
 #include "common/registry/registry_file.h"
 #include "common/service/version.h"
 
-/* The data directories of earlier versions cannot be upgraded, even in several steps. */
+/* The data of earlier versions can be migrated only through a backup. */
 #define FIRST_UPGRADABLE_VERSION "0.10.0"
 
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
@@ -112,13 +112,13 @@ static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *re
     static const char *const roles[] = {"shardhost", "gossip", "admin", "gateway"};
     struct nk_fs files = env_posix_fs(fs);
     uint32_t version = read_cluster_version(&files);
-    bool needs_migration =
+    bool is_unsupported =
         version != NK_VERSION_UNKNOWN && version < nk_version_parse(FIRST_UPGRADABLE_VERSION);
-    for (size_t i = 0; i < NK_COUNT_OF(roles) && !needs_migration; i++) {
-        needs_migration = has_unsupported_metadata(&files, roles[i]);
+    for (size_t i = 0; i < NK_COUNT_OF(roles) && !is_unsupported; i++) {
+        is_unsupported = has_unsupported_metadata(&files, roles[i]);
     }
-    if (!needs_migration) {
-        return nk_version_check_supported(version, reason);
+    if (!is_unsupported) {
+        return NK_OK;
     }
     nk_text_add(reason,
                 "data_dir was written by a version before " FIRST_UPGRADABLE_VERSION " and was not "

@@ -11,7 +11,7 @@ add_subdirectory(control/bootstrap/discovery)
 
 nk_library(shardhost LAYER 8
   SOURCES
-    housekeeping.c inspect.c shardhost.c shutdown.c
+    housekeeping.c inspect.c release_gate.c shardhost.c shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/host_problems.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
       api/comparison_ops.c api/load.c api/release_data.c api/retry_window.c

@@ -7,7 +7,7 @@ int main(int argc, char **argv)
 {
     static const struct program program = {
         .name = "norikv-shardhost",
-        .role = &shardhost_role_ops,
+        .role = &shardhost_gated_role_ops,
         .has_bus = true,
         .bus_port_offset = 1,
         .meta_is_replaceable = shardhost_is_replaceable,

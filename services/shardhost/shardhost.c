@@ -162,7 +162,6 @@ static const struct host_hooks hooks = {
 static bool notify_durable_replicas(struct host *host);
 static bool has_failed(const struct shardhost *shardhost);
 static void open_engine(struct host *host);
-static void open_member(struct shardhost *shardhost);
 static void shardhost_deinit(void **ctx);
 
 /* ---- The tick ---- */
@@ -339,7 +338,8 @@ static uint64_t destroy_next_us(const struct host *host)
 /* No compaction starts during a shutdown. */
 static uint64_t compaction_next_us(const struct host *host)
 {
-    return host->stopping ? UINT64_MAX : lsm_engine_next_us(host->engine);
+    return host->stopping || compaction_is_suspended(host) ? UINT64_MAX
+                                                           : lsm_engine_next_us(host->engine);
 }
 
 /* ---- The module table ---- */
@@ -642,7 +642,8 @@ static enum nk_err shardhost_init(const struct nk_service_context *outer_context
         open_engine(host);
         metrics_open(&host->metrics, context->metrics, lsm_engine_stats(host->engine));
         replies_open(context, &host->metrics, &host->replies);
-        open_member(shardhost);
+        const struct nk_cluster_member self = shardhost_member(context, &host->identity);
+        nk_gossip_client_open(context, &self, &host->gossip_client);
         relay_open(context, host->gossip_client, &host->relay);
         cluster_version_announce(host, membership_registry(host));
         peers_open(context, &host->identity, previous_support_ms, &host->peers);
@@ -735,26 +736,28 @@ static void open_engine(struct host *host)
     disk_set_engine(&host->disk, host->engine);
 }
 
-static void open_member(struct shardhost *shardhost)
+struct nk_cluster_member shardhost_member(const struct nk_service_context *context,
+                                          const struct identity *identity)
 {
-    struct host *host = &shardhost->host;
+    const struct nk_config *config = context->config;
+    const struct nk_net *net = &context->env->net;
     struct nk_cluster_member self = {0};
-    (void)snprintf(self.node_id, sizeof self.node_id, "%s", host->config->node_id);
+    (void)snprintf(self.node_id, sizeof self.node_id, "%s", config->node_id);
     (void)snprintf(self.role, sizeof self.role, "%s", shardhost_role_ops.name);
-    self.incarnation = host->context->incarnation;
+    self.incarnation = context->incarnation;
     (void)snprintf(self.bus_address, sizeof self.bus_address, "%s",
-                   host->env->net.ops->bus_address(host->env->net.ctx));
-    self.bus_port = host->env->net.ops->bus_port(host->env->net.ctx);
-    (void)snprintf(self.http_address, sizeof self.http_address, "%s", host->context->http_address);
+                   net->ops->bus_address(net->ctx));
+    self.bus_port = net->ops->bus_port(net->ctx);
+    (void)snprintf(self.http_address, sizeof self.http_address, "%s", context->http_address);
     self.state = NK_MEMBER_ALIVE;
-    self.total_shards = host->total_shards;
-    self.store = host->identity.store;
+    self.total_shards = config->cluster.total_shards;
+    self.store = identity->store;
     self.version = nk_version_current();
-    memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
-    self.promised_to = host->identity.promised_to;
-    self.settings = nk_cluster_settings_of(host->config);
-    (void)snprintf(self.zone, sizeof self.zone, "%s", host->config->node.zone);
-    nk_gossip_client_open(host->context, &self, &host->gossip_client);
+    memcpy(self.cluster_id, identity->cluster_id, sizeof self.cluster_id);
+    self.promised_to = identity->promised_to;
+    self.settings = nk_cluster_settings_of(config);
+    (void)snprintf(self.zone, sizeof self.zone, "%s", config->node.zone);
+    return self;
 }
 
 static void shardhost_deinit(void **ctx)

@@ -6,7 +6,17 @@
 #include "common/service/shard_condition.h"
 #include "services/shardhost/metrics/log_messages.h"
 
+struct identity;
+struct nk_cluster_member;
+
 extern const struct nk_role_ops shardhost_role_ops;
+
+/* The same role, preceded by a check of the peers' releases (release_gate.c). */
+extern const struct nk_role_ops shardhost_gated_role_ops;
+
+/* Returns the record with which the shardhost of a store registers with gossip. */
+struct nk_cluster_member shardhost_member(const struct nk_service_context *context,
+                                          const struct identity *identity);
 
 /* Salvages the data directory of a shardhost that is not running. See salvage/salvage.h. */
 NK_MUST_CHECK enum nk_err shardhost_salvage(const struct nk_service_context *context,

@@ -248,6 +248,7 @@ static enum nk_err issue_registry(struct recovery_plan *plan, struct nk_text *re
                     "the admin process");
         return NK_CONFLICT;
     }
+    nk_cluster_registry_make_writable(registry);
     registry->recovery_term = (uint32_t)term;
     registry->version = (struct nk_registry_version){.recovery = registry->version.recovery + 1};
     activate_survivors(registry);

@@ -4,6 +4,7 @@
 
 #include "common/base/utf8.h"
 #include "common/service/node_condition.h"
+#include "common/service/version.h"
 #include "proto/frame.h"
 #include "services/gateway/health/advice.h"
 
@@ -416,7 +417,14 @@ static void find_placement_risks(const struct problem_facts *facts, struct nk_pr
 static void find_admin_problems(const struct problem_facts *facts, struct nk_problem_list *list)
 {
     const Norikv__V1__BackupStatus *backup = facts->backup;
-    if (has_registry(facts) && (backup == NULL || facts->placement == NULL)) {
+    const struct nk_cluster_registry *registry = &facts->reports->registry;
+    if (nk_version_needs_migration(registry->cluster_version)) {
+        /* No admin process can become active, because its lease is a write. */
+        (void)nk_problem_add(list,
+                             registry->version_held ? NK_PROBLEM(MIGRATION_HELD)
+                                                    : NK_PROBLEM(MIGRATION_PENDING),
+                             "");
+    } else if (has_registry(facts) && (backup == NULL || facts->placement == NULL)) {
         (void)nk_problem_add(list, NK_PROBLEM(ADMIN_UNAVAILABLE), "");
     }
     if (backup == NULL) {

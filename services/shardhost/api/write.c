@@ -14,12 +14,12 @@
 
 #include "common/base/limits.h"
 #include "common/base/round_trip.h"
-#include "common/service/version.h"
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/replica/table_read.h"
@@ -289,6 +289,14 @@ static enum nk_err check_write_admission(const struct request *write, const char
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
     }
+    if (cluster_version_is_read_only(host)) {
+        /* Without a hold, the migration is imminent, so the gateway may retry the write. */
+        const struct nk_cluster_registry *registry = membership_registry(host);
+        bool is_held = registry != NULL && registry->version_held;
+        *out_message = "the cluster is read-only until its data has been migrated from an earlier "
+                       "release; run norikvctl status";
+        return is_held ? NK_RESTORING : NK_UNAVAILABLE;
+    }
     enum nk_err err = replica_check_open(write->replica, out_message);
     if (err != NK_OK && op_of(write) != KV_OP_RESTORE) {
         return err;
@@ -476,11 +484,6 @@ static void propose_write(const struct request *write)
     if (kv_request_decode(replica->kv, op_of(write), write->bytes, &decoded) != NK_OK) {
         /* The state machine validates requests more strictly than the gateway does. */
         reject_write(write, NK_INVALID, "the request is malformed or exceeds a size limit");
-        return;
-    }
-    if (decoded.has_long_key && cluster_version_current(replica->host) < NK_VERSION_0_12) {
-        reject_write(write, NK_INVALID,
-                     "a key of more than 1,000 bytes requires cluster version 0.12.0");
         return;
     }
     if (!ownership_require_keys(write, decoded.keys, decoded.key_count) ||

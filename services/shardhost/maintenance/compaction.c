@@ -3,6 +3,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "services/shardhost/maintenance/disk_space.h"
+#include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/scan_snapshots.h"
 
 /* Work is divided into slices, so that a long compaction does not delay the flushes of other
@@ -27,11 +29,20 @@ static void set_tree_full(struct replica *replica, bool full)
 static void compaction_job_run(struct nk_job *job);
 static void compaction_job_done(struct nk_job *job);
 
+/* Without a hold, the migration itself may depend on a snapshot, if the quorum of the system shard
+ * includes a replica that is far behind. */
+bool compaction_is_suspended(const struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    return cluster_version_is_read_only(host) &&
+           (registry == NULL || registry->version_held || work_queue_is_empty(host, WORK_SNAPSHOT));
+}
+
 static void start_jobs(struct host *host,
                        struct lsm_db *(*pick)(struct lsm_engine *engine, uint64_t now_us))
 {
     struct lsm_db *db;
-    while ((db = pick(host->engine, host_now_us(host))) != NULL) {
+    while (!compaction_is_suspended(host) && (db = pick(host->engine, host_now_us(host))) != NULL) {
         struct compaction_job *work = nk_alloc_zero(1, sizeof *work);
         work->job.run = compaction_job_run;
         work->job.done = compaction_job_done;

@@ -5,6 +5,9 @@
 
 #include "services/shardhost/replica/replica.h"
 
+/* Returns whether no work may start, because the cluster is read-only. */
+bool compaction_is_suspended(const struct host *host);
+
 /* Starts pending work on the idle workers, unless the host is stopping. */
 uint64_t compaction_begin(struct host *host);
 

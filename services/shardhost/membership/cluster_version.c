@@ -10,10 +10,15 @@ uint32_t cluster_version_current(const struct host *host)
     return announced > gossiped ? announced : gossiped;
 }
 
+bool cluster_version_is_read_only(const struct host *host)
+{
+    return nk_version_needs_migration(cluster_version_current(host));
+}
+
 enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason)
 {
     if (version <= nk_version_current()) {
-        return nk_version_check_supported(version, reason);
+        return NK_OK;
     }
     nk_text_add(reason, "the cluster runs version ");
     nk_version_format(reason, version);
@@ -36,19 +41,27 @@ const struct nk_cluster_member *cluster_version_find_older(const struct host *ho
 
 bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry)
 {
-    uint32_t version = nk_version_current();
-    if (registry->version_held || registry->cluster_version >= version ||
-        cluster_version_find_older(host, version) != NULL) {
-        return false;
-    }
+    size_t store_count = 0;
+    size_t upgraded_count = 0;
     for (size_t i = 0; i < registry->store_count; i++) {
         const struct nk_store_record *record = &registry->stores[i];
         const struct nk_cluster_member *member = nk_cluster_member(
             nk_gossip_client_cluster(host->gossip_client), record->node_id, "shardhost");
-        if (nk_store_in_service(record->state) &&
-            (member == NULL || member->store != record->store || member->version < version)) {
-            return false;
+        if (nk_store_in_service(record->state)) {
+            store_count++;
+            upgraded_count += member != NULL && member->store == record->store &&
+                              member->version >= nk_version_current();
         }
+    }
+
+    /* A majority suffices to end the read-only state, so that a lost node cannot prevent it. */
+    uint32_t version = upgraded_count == store_count ? nk_version_current() : nk_version_oldest();
+    if (cluster_version_find_older(host, version) != NULL) {
+        version = nk_version_oldest();
+    }
+    if (registry->version_held || registry->cluster_version >= version ||
+        upgraded_count <= store_count / 2 || cluster_version_find_older(host, version) != NULL) {
+        return false;
     }
     registry->cluster_version = version;
     return true;

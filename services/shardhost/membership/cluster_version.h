@@ -16,9 +16,12 @@ struct host;
 /* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
 uint32_t cluster_version_current(const struct host *host);
 
-/* Checks that this program may run in a cluster of the given version. Returns NK_FORMAT_TOO_NEW if
- * the program is older, or NK_INVALID if the cluster is too old, and writes a message to
- * `reason`. */
+/* Returns whether the cluster version needs a migration. The host must then write nothing that the
+ * release of that version cannot read, so it rejects writes, and neither flushes nor compacts. */
+bool cluster_version_is_read_only(const struct host *host);
+
+/* Returns NK_FORMAT_TOO_NEW and writes a message to `reason` if this program is older than the
+ * given cluster version. */
 NK_MUST_CHECK enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason);
 
 /* Returns a running process of any role that is older than `version` according to gossip, or NULL
@@ -26,9 +29,9 @@ NK_MUST_CHECK enum nk_err cluster_version_check(uint32_t version, struct nk_text
 const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
                                                            uint32_t version);
 
-/* Raises the version in `registry` to this program's version if the version is not held, and every
- * store in service and every other running process has announced at least that version. Returns
- * whether the registry has changed. */
+/* Raises the version in `registry` unless it is held: to this program's version if every store in
+ * service has announced that version, and otherwise to nk_version_oldest if a majority has. The
+ * version never exceeds that of a running process. Returns whether the registry has changed. */
 bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry);
 
 /* Announces the cluster version through gossip. `registry` is the host's copy, or NULL. */

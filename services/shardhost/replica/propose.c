@@ -4,6 +4,7 @@
 
 #include "services/shardhost/replica/replica_internal.h"
 
+#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 
 static enum nk_err propose_command(struct replica *replica, enum kv_op op,
@@ -47,6 +48,14 @@ enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,
                                      struct nk_bytes request, raft_index *out_index)
 {
     struct kv_stamp stamp = replica_stamp(replica);
+    if (cluster_version_is_read_only(replica->host)) {
+        /* Reads of expired keys need CLOCK commands, and a put of the cluster registry ends the
+         * read-only state. Every release applies these two commands in the same way. */
+        if (op != KV_OP_CLOCK && op != KV_OP_PUT) {
+            return NK_BUSY;
+        }
+        stamp.uses_0_10_format = true;
+    }
     return propose_command(replica, op, &stamp, request, out_index);
 }
 

@@ -184,6 +184,7 @@ static enum nk_err issue_salvage_registry(struct salvage *salvage, struct nk_tex
         return NK_CONFLICT;
     }
     replace_cluster_id(salvage);
+    nk_cluster_registry_make_writable(registry);
     registry->recovery_term = (uint32_t)term;
     registry->version = (struct nk_registry_version){.recovery = registry->version.recovery + 1};
     nk_free(registry->recreated_shards);

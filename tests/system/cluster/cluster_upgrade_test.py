@@ -2,6 +2,7 @@
 
 capture_cluster.py describes the recorded data."""
 
+import random
 import time
 import unittest
 
@@ -46,23 +47,37 @@ class Fixture(unittest.TestCase):
         shift_s = self.manifest["captured_at"] + HOUR_MS // 1000 - int(time.time())
         node.shift_clock(shift_s)
 
-    def start_recorded_nodes(self, while_held=lambda cluster: None):
+    def load_recorded_nodes(self):
+        """Returns a cluster whose nodes have the recorded data, and have not been started."""
         cluster = Cluster(self, *self.flags, shards=self.manifest["total_shards"],
                           network=network.Network(self))
         for node in cluster.nodes:
             (self.recorded / node.node_id).rename(node.data_dir)
             self.shift_clock(node)
-        self.grant_anonymous(cluster.start())
-        cluster.wait_healthy()
-        status = cluster.json("status")
-        self.assertEqual((status["version"], status["version_held"]), (self.version, True))
-        while_held(cluster)
-        self.ctl(cluster, "cluster-version", "release", "--yes")
+        return cluster
+
+    def release_hold(self, cluster):
+        cluster.wait_for_success("cluster-version", "release", "--yes", "--secret-file",
+                                 self.keys.secret_file)
+
+    def start_recorded_nodes(self):
+        cluster = self.load_recorded_nodes().start()
+
+        def is_held():
+            status = self.status(cluster)
+            return (status.get("version"), status.get("version_held")) == (self.version, True)
+        harness.wait_for(is_held, f"the hold at {self.version}")
+        self.release_hold(cluster)
+        self.grant_anonymous(cluster)
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
+        cluster.wait_healthy()
         return cluster
 
     def ctl(self, cluster, *words):
         return cluster.json(*words, "--secret-file", self.keys.secret_file)
+
+    def status(self, cluster):
+        return cluster.json("status", "--secret-file", self.keys.secret_file, code=None)
 
     def grant_anonymous(self, cluster):
         """Before version 0.13.0, anonymous was an administrator beside the recorded users without
@@ -73,11 +88,11 @@ class Fixture(unittest.TestCase):
             cluster.wait_for_success("user", "set", "anonymous", "--admin",
                                      "--secret-file", self.keys.secret_file)
 
-    def expect_keys(self, node, entries, elapsed_ms, same_versions=True):
+    def expect_keys(self, node, entries, elapsed_ms, same_versions=True, headers=None):
         """Checks the keys of the manifest. At least `elapsed_ms` have passed since the capture."""
         for key, entry in entries.items():
-            node.value_of(key)
-            response = node.http("gateway", "GET", f"/kv/{key}")
+            node.value_of(key, headers)
+            response = node.http("gateway", "GET", f"/kv/{key}", headers=headers)
             if entry is None or 0 < entry["ttl_ms"] <= elapsed_ms:
                 self.assertEqual(response.status, 404, key)
                 continue
@@ -126,10 +141,11 @@ class RecordedReleases(Fixture):
     # The shifted clocks are accurate only to a few seconds.
     ELAPSED_MS = HOUR_MS - 60 * 1000
 
-    def for_each_release(self, check, excluded=()):
-        versions = sorted(path.stem for path in releases.GOLDEN.glob("*.json"))
-        self.assertLessEqual({"0.9.0", *releases.versions()}, set(versions))
-        for version in (version for version in versions if version not in excluded):
+    def for_each_release(self, check, first="0.9.0"):
+        versions = releases.versions()
+        recorded = {path.stem for path in releases.GOLDEN.glob("*.json")}
+        self.assertEqual(recorded - {CURRENT_VERSION}, set(versions) - {CURRENT_VERSION})
+        for version in versions[versions.index(first):] + sorted(recorded - set(versions)):
             with self.subTest(version):
                 self.unpack(version)
                 check()
@@ -190,8 +206,7 @@ class RecordedReleases(Fixture):
                 self.assertEqual((lease.grantedTTL, lease.keys), (24 * HOUR_MS // 1000, [each.key]))
         self.assertGreater(client.call("Put", key=b"new").header.revision, recorded["revision"])
 
-    def check_recorded_nodes(self):
-        cluster = self.start_recorded_nodes()
+    def check_recorded_nodes(self, cluster):
         node, entries = cluster.nodes[0], self.manifest["keys"]
 
         # The expiration index must find these keys before any client reads them.
@@ -227,26 +242,101 @@ class RecordedReleases(Fixture):
         self.expect_keyspace(cluster.nodes[0], restored=True)
 
     def test_all_state_survives(self):
-        # unsupported_version_test.py checks that the other data directories are rejected.
-        self.for_each_release(self.check_recorded_nodes, excluded=["0.9.0", "0.10.0"])
+        # The data of 0.9.0 is migrated through its backup.
+        self.for_each_release(lambda: self.check_recorded_nodes(self.start_recorded_nodes()),
+                              first="0.10.0")
 
-    def test_an_import_from_etcd_requires_the_new_cluster_version(self):
-        snapshot = harness.SOURCE / "tests/fuzz/corpus/etcd_snapshot/snapshot_with_inline_buckets"
-        words = ("import", "--keyspace", "imported", snapshot)
+    def test_old_data_is_served_but_not_rewritten_while_the_version_is_held(self):
+        self.unpack("0.10.0")
+        cluster = self.load_recorded_nodes()
+
+        def describe_tables():
+            return {path: path.read_bytes() for node in cluster.nodes
+                    for path in node.data_dir.glob("lsm/*/*")}
+        tables = describe_tables()
+        node = cluster.start().nodes[0]
+        self.expect_keys(node, self.manifest["keys"], self.ELAPSED_MS,
+                         headers=keys.bearer(self.manifest["tokens"]["operator"]))
+        harness.wait_for(lambda: "MIGRATION_HELD" in str(self.status(cluster).get("problems")),
+                         "status to report the hold")
+        result = cluster.ctl("put", "key", "value", "--secret-file", self.keys.secret_file)
+        self.assertEqual(result.returncode, 2, result)
+        self.assertIn("the cluster is read-only", result.stderr)
+        for node in cluster.nodes:
+            self.assertEqual(node.stop(), 0)
+        self.assertEqual(describe_tables(), tables)
+
+    def test_a_migration_survives_crashes(self):
+        self.unpack("0.10.0")
+        cluster = self.load_recorded_nodes().start()
+
+        # The kills fall into the release of the hold, and into the restarts that follow it.
+        def release_or_kill(node):
+            if node is None:
+                cluster.ctl("cluster-version", "release", "--yes", "--secret-file",
+                            self.keys.secret_file, via=cluster.nodes[0])
+            else:
+                time.sleep(random.uniform(0, limit_s))
+                node.kill()
+        limit_s = 0.1
+        harness.concurrently(release_or_kill, [None, *cluster.nodes])
+        self.release_hold(cluster.start())
+        for limit_s in (0.1, 1, 3):
+            harness.concurrently(release_or_kill, cluster.nodes)
+            for node in cluster.nodes:
+                node.start(wait=False)
+        for node in cluster.nodes:
+            node.wait_ready()
+        self.grant_anonymous(cluster)
+        cluster.wait_healthy()
+        wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
+        self.expect_keys(cluster.nodes[0], self.manifest["keys"], self.ELAPSED_MS)
+        self.expect_retries_to_be_detected(cluster.nodes[0], self.manifest["idempotent_calls"])
+        self.expect_users_and_schedules(cluster)
+
+    def test_a_majority_migrates_without_a_hold_and_the_other_node_follows(self):
         self.unpack("0.11.0")
-        cluster = self.start_recorded_nodes(lambda held: self.assertIn(
-            "requires cluster version 0.12.0",
-            held.ctl(*words, "--secret-file", self.keys.secret_file).stderr))
-        self.assertEqual(self.ctl(cluster, *words)["imported"], 1)
+        cluster = self.load_recorded_nodes()
+        *majority, late = cluster.nodes
+        self.release_hold(cluster.start(*majority))
+        self.grant_anonymous(cluster)
+        wait_for_cluster_version(releases.versions()[-1], majority)
+
+        # The next release finds a cluster version that needs a migration, and no hold.
+        cluster.kill()
+        for node in cluster.nodes:
+            node.command_path = NEXT_SERVER
+        cluster.start(*majority).write_every_shard()
+        wait_for_cluster_version(CURRENT_VERSION, majority)
+
+        cluster.start(late).wait_healthy()
+        wait_for_cluster_version(NEXT_VERSION, cluster.nodes)
+        majority[0].kill()
+        cluster.expect_acknowledged_writes()
+        self.expect_keys(late, self.manifest["keys"], self.ELAPSED_MS)
+
+    def test_the_old_data_of_a_single_survivor_can_be_recovered(self):
+        self.unpack("0.10.0")
+        cluster = self.load_recorded_nodes()
+        cluster.nodes[0].start(wait=False)
+        secret = ("--secret-file", self.keys.secret_file)
+        cluster.wait_for_success("recover", "--lost", "n1,n2", "--confirm", *secret)
+        cluster.wait_for_success("accept", "--shards", f"0-{cluster.shards - 1}", "--yes", *secret)
+        cluster.wait_for_success("put", "key", "value", *secret)
+        for key, entry in self.manifest["keys"].items():
+            if entry and not entry["ttl_ms"]:
+                self.assertEqual(cluster.ctl("get", key, *secret).stdout.strip(),
+                                 (entry["text"] * entry["repeat"]).strip(), key)
 
     def test_the_backup_is_restored_into_a_new_cluster(self):
         self.for_each_release(lambda: self.check_backup(self.manifest["backup_id"]))
 
     def test_the_encrypted_backup_is_restored_into_a_new_cluster(self):
+        # Release 0.9.0 cannot encrypt a backup.
         def check():
             backup = self.manifest["encrypted_backup"]
             self.check_backup(backup["id"], *self.keys.backup_key(backup["key"]))
-        self.for_each_release(check, excluded=["0.9.0"])
+        self.for_each_release(check, first="0.10.0")
 
 
 class RollingUpgrade(unittest.TestCase):

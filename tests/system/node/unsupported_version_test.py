@@ -1,6 +1,5 @@
 """Checks that data directories, nodes and clusters of unsupported versions are rejected."""
 
-import hashlib
 import shutil
 import socket
 import struct
@@ -12,13 +11,6 @@ from support import harness, releases, sst_reader
 GUIDE = "docs/how-to/migrate.md"
 
 
-def describe_tree(root):
-    """Returns the mode, the modification time and the hash of every file and directory."""
-    return {path: (path.stat().st_mode, path.stat().st_mtime_ns,
-                   path.is_file() and hashlib.sha256(path.read_bytes()).digest())
-            for path in (root, *root.rglob("*"))}
-
-
 def old_swim_ping():
     """Returns a ping in packet format 1 from the node "old" to the node "node0"."""
     head = struct.pack("<HBB", 0x534E, 1, 1)
@@ -27,14 +19,14 @@ def old_swim_ping():
 
 
 class UnsupportedVersion(unittest.TestCase):
-    def unpack(self, version="0.9.0"):
+    def unpack(self):
         """Returns a copy of the data directory of the recorded node n1."""
-        directory, _ = releases.unpack(version, self._testMethodName)
+        directory, _ = releases.unpack("0.9.0", self._testMethodName)
         self.assertTrue((directory / "n1/meta/shardhost/data.mdb").exists())
         return directory / "n1"
 
-    def expect_rejection(self, directory, instructions=GUIDE):
-        before = describe_tree(directory)
+    def expect_rejection(self, directory):
+        before = releases.describe_trees(directory)
         for name, *flags in (["server"], ["server", "--salvage"], *zip(harness.ROLES)):
             with self.subTest(name, flags=flags):
                 result = subprocess.run(
@@ -43,8 +35,8 @@ class UnsupportedVersion(unittest.TestCase):
                      "--http-addr", "127.0.0.1:0"],
                     capture_output=True, text=True, check=False, timeout=harness.TIMEOUT_S)
                 self.assertEqual(result.returncode, 78, result)
-                self.assertIn(instructions, result.stderr)
-                self.assertEqual(describe_tree(directory), before)
+                self.assertIn(GUIDE, result.stderr)
+                self.assertEqual(releases.describe_trees(directory), before)
 
     def test_every_program_rejects_the_data_directory_without_modifying_it(self):
         self.expect_rejection(self.unpack())
@@ -63,15 +55,7 @@ class UnsupportedVersion(unittest.TestCase):
         (directory / "registry").unlink()
         self.expect_rejection(directory)
 
-    def test_a_data_directory_that_would_skip_a_minor_release_is_rejected(self):
-        last = releases.versions()[-1].rsplit(".", 1)[0] + ".0"
-        self.expect_rejection(
-            self.unpack("0.10.0"),
-            "the cluster version is 0.10.0, but an upgrade must pass through every minor release; "
-            f"run {last} on this node and all others until the cluster version is {last}, and "
-            "release any hold")
-
-    def test_a_new_process_does_not_join_a_cluster_that_is_two_releases_behind(self):
+    def test_a_rolling_upgrade_cannot_skip_a_release(self):
         releases.expect_to_be_too_old(self, releases.versions()[-1], releases.current(),
                                       releases.future())
 

@@ -1,5 +1,6 @@
 """Provides the programs and the recorded data of the releases that deploy/releases.txt names."""
 
+import hashlib
 import json
 import os
 import pathlib
@@ -94,20 +95,36 @@ def unpack(version, name):
     return directory, json.loads((GOLDEN / f"{version}.json").read_text("utf-8"))
 
 
+def describe_trees(*roots):
+    """Returns the mode, the modification time and the hash of every file and directory."""
+    return {path: (path.stat().st_mode, path.stat().st_mtime_ns,
+                   path.is_file() and hashlib.sha256(path.read_bytes()).digest())
+            for root in roots for path in (root, *root.rglob("*"))}
+
+
+def describe_store(node):
+    """Returns the modification times and hashes of a node's tables, log and registry. Every start
+    may restrict their modes, and records the node's listeners in its metadata."""
+    trees = describe_trees(*(node.data_dir / name for name in ("lsm", "raft", "registry")))
+    return {path: description[1:] for path, description in trees.items()}
+
+
 def expect_to_be_too_old(case, version, old, new):
     """Runs the recorded cluster of `version`, whose cluster version is held, with the release
-    `old`. Checks that a new node and a separate gateway of the release `new` exit instead of
-    joining it, and that they join once their instructions have been followed."""
+    `old`. Checks that a member, a new node and a separate gateway of the release `new` exit without
+    changing anything, and that they join once their instructions have been followed."""
     recorded, manifest = unpack(version, f"{case.id()}-recorded")
 
     # The recorded cluster has users, so its gateways are ready only with a secret.
     credentials = keys.Keys()
     cluster = Cluster(case, *credentials.secret, shards=manifest["total_shards"])
-
-    def prepare(node):
+    nodes = list(cluster.nodes)
+    for node in nodes:
         (recorded / node.node_id).rename(node.data_dir)
         node.command_path = old.server
-    nodes = cluster.bootstrap(prepare)
+    cluster.start().wait_for_success("user", "set", "anonymous", "--admin",
+                                     "--secret-file", credentials.secret_file)
+    cluster.wait_healthy()
 
     def registry_index():
         return max(node.metric("shardhost_registry_index") for node in nodes)
@@ -115,13 +132,25 @@ def expect_to_be_too_old(case, version, old, new):
     gateway = harness.Role(harness.make_directory(f"{case.id()}-gateway"), "gateway",
                            *cluster.seed_flags(), *cluster.flags, node_id="gateway")
     case.addCleanup(gateway.kill)
-    node = cluster.add_node()
-    node.command_path, gateway.command_path = new.server, new.gateway
-    for process in (node, gateway):
+
+    def expect_exit(process, path):
+        process.command_path = path
         process.start(wait=False)
         case.assertEqual(process.wait_for_exit(), 78, process.log_tail())
-        case.assertRegex(process.log_tail(100), f"the cluster version is {version}, .* until the "
-                                                f"cluster version is {old.version}, .* any hold")
+        case.assertRegex(process.log_tail(100),
+                         f"the cluster version is {version} and node n. runs {old.version}, .* "
+                         f"until the cluster version is {old.version} and release any hold")
+    member = nodes[0]
+    member.kill()
+    store = describe_store(member)
+    expect_exit(member, new.server)
+    case.assertEqual(describe_store(member), store)
+    member.command_path = old.server
+    cluster.start(member)
+
+    node = cluster.add_node()
+    expect_exit(node, new.server)
+    expect_exit(gateway, new.gateway)
     harness.wait_healthy(*nodes)
     case.assertEqual(registry_index(), index)
 

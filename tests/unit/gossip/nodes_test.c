@@ -56,6 +56,7 @@ struct node {
     uint8_t cluster_id[16];
 
     /* The cluster version and the banned store that the shardhost publishes, or zeros. */
+    uint32_t release;
     uint32_t cluster_version;
     uint64_t banned_store;
 
@@ -245,6 +246,7 @@ static void register_shardhost(const struct node *owner, const struct node *regi
     member.bus_address = text("ipc://run/shardhost.bus");
     member.bus_port = 9001;
     member.store = owner->data;
+    member.version = owner->release;
     member.cluster_version = owner->cluster_version;
     uint64_t banned_store = owner->banned_store;
     member.removed_stores = &banned_store;
@@ -787,13 +789,12 @@ Test(gossip_nodes, new_node_does_not_confuse_its_seed_with_a_node_of_another_clu
 
 /* Node 0 is lost behind a partition, but keeps running and leading shard 0. Node 1 has banned its
  * store. */
-static struct cluster *open_cluster_with_a_banned_node(uint32_t cluster_version)
+static struct cluster *open_cluster_with_a_banned_node(void)
 {
     struct cluster *cluster = open_cluster();
     for (size_t i = 0; i < NODES; i++) {
         cluster->nodes[i].data = (uint8_t)(i + 1);
         cluster->nodes[i].cluster_id[0] = 'A';
-        cluster->nodes[i].cluster_version = cluster_version;
     }
     advance(cluster, 5000);
     cluster->partitioned = true;
@@ -808,7 +809,7 @@ static struct cluster *open_cluster_with_a_banned_node(uint32_t cluster_version)
 
 Test(gossip_nodes, banned_node_does_not_displace_its_replacement)
 {
-    struct cluster *cluster = open_cluster_with_a_banned_node(nk_version_oldest());
+    struct cluster *cluster = open_cluster_with_a_banned_node();
     struct node *banned = &cluster->nodes[0];
     struct node *survivor = &cluster->nodes[1];
     struct node *replacement = &cluster->nodes[2];
@@ -834,19 +835,16 @@ Test(gossip_nodes, banned_node_does_not_displace_its_replacement)
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, reports_of_a_banned_node_are_ignored_with_either_packet_format)
+Test(gossip_nodes, reports_of_a_banned_node_are_ignored)
 {
-    const uint32_t versions[] = {NK_VERSION_UNKNOWN, nk_version_oldest()};
-    for (size_t i = 0; i < NK_COUNT_OF(versions); i++) {
-        struct cluster *cluster = open_cluster_with_a_banned_node(versions[i]);
-        cluster->partitioned = false;
-        advance(cluster, 10000);
-        for (size_t k = 1; k < NODES; k++) {
-            cr_expect_neq(state_in(&cluster->nodes[k], "n1"), NK_MEMBER_ALIVE);
-            cr_expect_null(leader_in(&cluster->nodes[k], 0));
-        }
-        close_cluster(cluster);
+    struct cluster *cluster = open_cluster_with_a_banned_node();
+    cluster->partitioned = false;
+    advance(cluster, 10000);
+    for (size_t k = 1; k < NODES; k++) {
+        cr_expect_neq(state_in(&cluster->nodes[k], "n1"), NK_MEMBER_ALIVE);
+        cr_expect_null(leader_in(&cluster->nodes[k], 0));
     }
+    close_cluster(cluster);
 }
 
 static enum nk_err fault_of(const struct node *node)
@@ -857,20 +855,20 @@ static enum nk_err fault_of(const struct node *node)
     return ops->fault(node->role, &reason);
 }
 
-/* Node 0 has no shardhost. It saves the registrations at an unsupported cluster version, and
- * restarts behind a partition after the other nodes have reached `cluster_version`. */
-static struct cluster *open_cluster_with_outdated_registrations(uint32_t cluster_version)
+/* Node 0 has no shardhost. It saves the registrations of an old release, and restarts behind a
+ * partition after the other nodes have changed to `release`. */
+static struct cluster *open_cluster_with_outdated_registrations(uint32_t release)
 {
     struct cluster *cluster = open_cluster();
     cluster->nodes[0].shardhost = 0;
     for (size_t i = 1; i < NODES; i++) {
         cluster->nodes[i].cluster_id[0] = 'A';
-        cluster->nodes[i].cluster_version = nk_version_oldest() - 1;
+        cluster->nodes[i].release = cluster->nodes[i].cluster_version = nk_version_oldest() - 1;
     }
     advance(cluster, 5000);
     stop(&cluster->nodes[0]);
     for (size_t i = 1; i < NODES; i++) {
-        cluster->nodes[i].cluster_version = cluster_version;
+        cluster->nodes[i].release = release;
     }
     cluster->partitioned = true;
     start(&cluster->nodes[0]);
@@ -878,22 +876,22 @@ static struct cluster *open_cluster_with_outdated_registrations(uint32_t cluster
     return cluster;
 }
 
-Test(gossip_nodes, saved_registrations_do_not_prove_an_unsupported_cluster_version)
+Test(gossip_nodes, saved_registrations_do_not_prove_an_old_release)
 {
-    struct cluster *cluster = open_cluster_with_outdated_registrations(nk_version_oldest());
+    struct cluster *cluster = open_cluster_with_outdated_registrations(nk_version_current());
     struct node *node = &cluster->nodes[0];
     cr_expect_eq(fault_of(node), NK_OK);
 
-    /* The gateway of the node would exit if the view had the saved version. */
-    cr_expect_eq(shardhost_in(node, "n2")->cluster_version, NK_VERSION_UNKNOWN);
+    /* The gateway of the node would exit if the view had the saved release. */
+    cr_expect_eq(shardhost_in(node, "n2")->version, NK_VERSION_UNKNOWN);
     cluster->partitioned = false;
     advance(cluster, 10000);
     cr_expect_eq(fault_of(node), NK_OK);
-    cr_expect_eq(shardhost_in(node, "n2")->cluster_version, nk_version_oldest());
+    cr_expect_eq(shardhost_in(node, "n2")->version, nk_version_current());
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, fails_once_a_peer_confirms_an_unsupported_cluster_version)
+Test(gossip_nodes, fails_once_a_peer_confirms_an_old_release)
 {
     struct cluster *cluster = open_cluster_with_outdated_registrations(nk_version_oldest() - 1);
     cluster->partitioned = false;

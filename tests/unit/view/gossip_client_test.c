@@ -412,8 +412,10 @@ Test(gossip_client, gateway_joins_the_cluster_of_its_gossip_process)
     tear_down(&fixture);
 }
 
-/* Delivers a view with one shardhost, and returns the result of the version check. */
-static enum nk_err check_version_in_view(struct fixture *fixture, uint32_t version, bool has_joined)
+/* Delivers a view with one shardhost of the given release, and returns the result of the version
+ * check. */
+static enum nk_err check_release_in_view(struct fixture *fixture, uint32_t release,
+                                         uint32_t version, bool has_joined)
 {
     uint8_t id[NK_CLUSTER_ID_BYTES] = {1};
     uint64_t sequence = nk_cluster_sequence(nk_gossip_client_cluster(fixture->gossip_client)) + 1;
@@ -421,6 +423,7 @@ static enum nk_err check_version_in_view(struct fixture *fixture, uint32_t versi
         update_builder_new(fixture->response.publisher, sequence, 100 + sequence, true);
     (void)update_builder_member(builder, "n1", "gossip");
     update_builder_member(builder, "n2", "shardhost")->cluster_version = version;
+    builder->members[1].version = release;
     builder->members[0].incarnation = fixture->response.publisher;
     builder->members[0].cluster_id = (ProtobufCBinaryData){has_joined ? sizeof id : 0, id};
     update(fixture, builder);
@@ -428,6 +431,25 @@ static enum nk_err check_version_in_view(struct fixture *fixture, uint32_t versi
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     return nk_gossip_client_check_version(fixture->gossip_client, &reason);
+}
+
+static enum nk_err check_version_in_view(struct fixture *fixture, uint32_t version, bool has_joined)
+{
+    return check_release_in_view(fixture, nk_version_oldest(), version, has_joined);
+}
+
+Test(gossip_client, rejects_an_outdated_version_only_beside_an_earlier_release)
+{
+    struct fixture fixture;
+    set_up(&fixture, "gateway");
+    complete_registration(&fixture, 1);
+    uint32_t outdated = nk_version_oldest() - 1;
+    cr_expect_eq(check_release_in_view(&fixture, nk_version_current(), outdated, true), NK_OK);
+    cr_expect_eq(check_release_in_view(&fixture, NK_VERSION_UNKNOWN, outdated, true), NK_OK);
+    cr_expect_eq(check_release_in_view(&fixture, nk_version_oldest(), NK_VERSION_UNKNOWN, true),
+                 NK_OK);
+    cr_expect_eq(check_release_in_view(&fixture, outdated, NK_VERSION_UNKNOWN, true), NK_INVALID);
+    tear_down(&fixture);
 }
 
 Test(gossip_client, rejects_only_a_known_version_of_its_own_cluster)

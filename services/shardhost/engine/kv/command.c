@@ -448,7 +448,6 @@ static void describe_request(const struct kv_command *command, struct kv_request
     }
     const write_message *write = command->keyspace;
     out_request->is_chunk = write != NULL && write->command_case == KEYSPACE_COMMAND(CHUNK);
-    out_request->has_long_key = write != NULL && keyspace_request_has_long_key(write);
     if (write != NULL) {
         out_request->key_count = 1;
         out_request->keys[0] = nk_bytes_of_binary(write->keyspace);

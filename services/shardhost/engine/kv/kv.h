@@ -178,9 +178,6 @@ struct kv_request {
     /* Whether the request imports a chunk of a keyspace. */
     bool is_chunk;
 
-    /* Whether it stores a key of more than NK_KEYSPACE_KEY_BYTES_MAX_0_11 in a keyspace. */
-    bool has_long_key;
-
     /* The request's `retry_until_ms` field, or 0. The state machine ignores the field, because the
      * leader enforces it and derives the stamp from it. */
     uint64_t retry_until_ms;

@@ -45,20 +45,3 @@ Test(shardhost_versions, a_running_host_exits_when_it_receives_a_newer_cluster_v
     cr_expect_not_null(strstr(reason, "the cluster runs version"), "%s", reason);
     test_cluster_close(&cluster);
 }
-
-static void select_unsupported_version(struct nk_cluster_registry *registry)
-{
-    registry->cluster_version = nk_version_oldest() - 1;
-    registry->version_held = true;
-}
-
-Test(shardhost_versions, a_running_host_exits_when_it_receives_an_unsupported_cluster_version)
-{
-    struct test_cluster cluster;
-    const char *reason;
-    test_cluster_open_bootstrapped(&cluster);
-    test_cluster_change_registry(&cluster, select_unsupported_version);
-    cr_assert_eq(test_host_fault(&cluster.hosts[0], &reason), NK_INVALID);
-    cr_expect_not_null(strstr(reason, "every minor release"), "%s", reason);
-    test_cluster_close(&cluster);
-}

@@ -133,22 +133,6 @@ bool keyspace_request_is_valid(const write_message *request, size_t packed_size,
     }
 }
 
-bool keyspace_request_has_long_key(const write_message *request)
-{
-    size_t bytes = 0;
-    if (request->command_case == KEYSPACE_COMMAND(TXN)) {
-        for (size_t i = 0; i < request->txn->n_ops; i++) {
-            const op_message *op = request->txn->ops[i];
-            bytes = nk_max_size(bytes, op->op_case == KEYSPACE_OP(PUT) ? op->put->key.len : 0);
-        }
-    } else if (request->command_case == KEYSPACE_COMMAND(CHUNK)) {
-        for (size_t i = 0; i < request->chunk->n_kvs; i++) {
-            bytes = nk_max_size(bytes, request->chunk->kvs[i]->key.len);
-        }
-    }
-    return bytes > NK_KEYSPACE_KEY_BYTES_MAX_0_11;
-}
-
 bool keyspace_read_is_valid(const read_message *request, size_t packed_size)
 {
     return (name_is_valid(request->keyspace) ||

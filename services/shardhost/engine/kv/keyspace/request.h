@@ -17,8 +17,5 @@ const write_message *keyspace_request_decode(struct nk_bytes packed, struct nk_a
  * request is part of a RestoreCommand. */
 bool keyspace_request_is_valid(const write_message *request, size_t packed_size, bool in_restore);
 
-/* Implements kv_request.has_long_key. */
-bool keyspace_request_has_long_key(const write_message *request);
-
 /* Returns whether a KeyspaceRead satisfies those rules. */
 bool keyspace_read_is_valid(const read_message *request, size_t packed_size);
