@@ -71,9 +71,32 @@ class Documentation(harness.NodeTest):
             kv.get("visits").then(entry => console.log(`${entry?.value}`)).then(() => kv.close());
             """)
         node_client.compile_typescript(project, "manual.mts", "common.cts")
+
+        # Keyv 5.6 writes these entries. The manual replaces that of alice before it renames them.
+        old_entries = {"keyv/keyv/keyv:a": '{"value":":base64:YmFy"}',
+                       "keyv/profiles/profiles:alice": '{"value":"outdated"}',
+                       "keyv/profiles/profiles:bob": '{"value":"::b"}'}
+        for key, value in old_entries.items():
+            self.assertEqual(self.node.ctl("put", "--ttl", "1h", key, value).returncode, 0)
+        self.save(project / "keyv.mjs", """
+            import assert from "node:assert/strict";
+            import {Keyv} from "keyv";
+            import {Client} from "norikv-client";
+            import {KeyvStore} from "norikv-client/keyv";
+            using kv = new Client({endpoints: "127.0.0.1:7447"});
+            const list = namespace =>
+              Array.fromAsync(new Keyv({store: new KeyvStore(kv), namespace}).iterator());
+            assert.deepEqual(await list(), [["a", Buffer.from("bar")]]);
+            assert.deepEqual(await list("keyv"), []);
+            const {alice, ...others} = Object.fromEntries(await list("profiles"));
+            assert.notEqual(alice, "outdated");
+            assert.deepEqual(others, {bob: ":b"});
+            assert.ok((await kv.get("keyv/profiles/bob")).ttlMs <= 3_600_000);
+            """)
         self.assertEqual(run(project, "node", "manual.mjs"),
                          "colors/green = green\ncolors/red = red\n")
         self.assertEqual(run(project, "node", "common.cjs"), "1\n")
+        run(project, "node", "keyv.mjs")
 
 
 class Adapters(unittest.TestCase):
