@@ -86,8 +86,6 @@ static const struct {
                                "rejected peer: frame is addressed to another process"},
     [NK_BUS_WRONG_SENDER] = {"wrong_sender", NK_LOG_WARN,
                              "rejected peer: unexpected process at this address"},
-    [NK_BUS_OLD_VERSION] = {"old_version", NK_LOG_WARN,
-                            "rejected peer: it runs a version before 0.10.0"},
     [NK_BUS_BANNED_STORE] = {"banned_store", NK_LOG_WARN,
                              "rejected peer: its store was declared lost; wipe its data directory"},
     [NK_BUS_NOT_JOINED] = {"not_joined", NK_LOG_INFO,
@@ -408,12 +406,6 @@ enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes fram
     struct nk_frame parsed;
     enum nk_err err = nk_frame_decode(frame, &parsed);
     struct remote *remote = find_remote(bus, from);
-    if (err == NK_UNSUPPORTED) {
-        struct nk_frame_identity claimed = {.cluster_id = {0}};
-        claimed.sender = remote != NULL ? remote->name : claimed.sender;
-        nk_bus_reject(bus, NK_BUS_OLD_VERSION, &claimed);
-        return NK_CONFLICT;
-    }
     if (err != NK_OK || !parsed.has_identity) {
         return err != NK_OK ? err : NK_CORRUPT;
     }

@@ -26,8 +26,6 @@ enum nk_bus_rejection {
     NK_BUS_WRONG_RECEIVER,
     /* The sender is not the process that the link was opened to. */
     NK_BUS_WRONG_SENDER,
-    /* The sender uses the wire formats of a version before 0.10.0. */
-    NK_BUS_OLD_VERSION,
     /* The sending store was declared lost in a recovery. */
     NK_BUS_BANNED_STORE,
     /* The sender or the receiver has not joined a cluster yet, and the frame is not a discovery

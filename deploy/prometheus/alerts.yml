@@ -455,7 +455,7 @@ groups:
           runbook: deploy/docs/troubleshooting.md#a-listener-is-insecure
 
       - alert: NorikvPeerRejected
-        expr: sum by (node_id, reason) (rate(norikv_bus_identity_rejections_total{reason=~"wrong_.*|old_version"}[5m])) > 0
+        expr: sum by (node_id, reason) (rate(norikv_bus_identity_rejections_total{reason=~"wrong_.*"}[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

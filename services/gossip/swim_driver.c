@@ -250,10 +250,6 @@ static void receive_swim_packet(struct gossip_swim_driver *driver, const struct 
                                 struct nk_bytes packet, uint64_t now_us,
                                 struct swim_output *out_output)
 {
-    if (swim_is_old_packet(packet)) {
-        struct nk_frame_identity claimed = identity_of_address(from);
-        nk_bus_reject(driver->context->bus, NK_BUS_OLD_VERSION, &claimed);
-    }
     struct swim_member sender;
     struct nk_endpoint address = *from;
     bool resolving =

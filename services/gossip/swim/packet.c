@@ -105,12 +105,6 @@ static bool checksum_valid(struct nk_bytes packet)
     return nk_get_u32(packet.data + CRC_OFFSET) == compute_checksum(packet);
 }
 
-bool swim_is_old_packet(struct nk_bytes packet)
-{
-    return packet.size >= SENDER_OFFSET && nk_get_u16(packet.data) == MAGIC &&
-           packet.data[VERSION_OFFSET] < VERSION_MIN && checksum_valid(packet);
-}
-
 bool swim_packet_decode(struct nk_bytes packet, struct swim_header *out_header,
                         struct nk_reader *out_members)
 {

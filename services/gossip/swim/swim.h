@@ -178,9 +178,6 @@ void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_outpu
  * `advertised` option. Returns false if the packet is malformed. */
 bool swim_read_sender(struct nk_bytes packet, struct swim_member *out_sender);
 
-/* Returns whether an untrusted datagram is an intact packet in an earlier, unsupported format. */
-bool swim_is_old_packet(struct nk_bytes packet);
-
 /* Processes an untrusted datagram. `address` is stored as the sender's address in the member table,
  * and any response is sent to `from`. If `address` is NULL, a known sender keeps its current
  * address, and an unknown sender is not added to the table. */

@@ -1,21 +1,12 @@
 """Checks that data directories, nodes and clusters of unsupported versions are rejected."""
 
 import shutil
-import socket
-import struct
 import subprocess
 import unittest
 
-from support import harness, releases, sst_reader
+from support import harness, releases
 
 GUIDE = "docs/how-to/migrate.md"
-
-
-def old_swim_ping():
-    """Returns a ping in packet format 1 from the node "old" to the node "node0"."""
-    head = struct.pack("<HBB", 0x534E, 1, 1)
-    body = struct.pack("<IB", 1, 0) + b"\1\3old" + struct.pack("<QI28x", 1, 0) + b"\5node0"
-    return head + struct.pack("<I", sst_reader.crc32c(head + body)) + body
 
 
 class UnsupportedVersion(unittest.TestCase):
@@ -58,18 +49,6 @@ class UnsupportedVersion(unittest.TestCase):
     def test_a_rolling_upgrade_cannot_skip_a_release(self):
         releases.expect_to_be_too_old(self, releases.versions()[-1], releases.current(),
                                       releases.future())
-
-    def test_a_node_is_reported_and_does_not_join(self):
-        node = harness.Node(harness.make_directory("node"), "--total-shards", "1",
-                            keep_ports=True).start()
-        self.addCleanup(node.kill)
-        with socket.socket(type=socket.SOCK_DGRAM) as old:
-            old.sendto(old_swim_ping(), ("127.0.0.1", node.rpc_port))
-            rejection, = harness.wait_for(
-                lambda: node.log_fields("rejected peer: it runs a version before 0.10.0"),
-                "the rejection to be logged")
-            self.assertIn(f"127.0.0.1:{old.getsockname()[1]}", rejection["sender"])
-        self.assertEqual(node.metric("swim_cluster_size", "gossip"), 1)
 
 
 if __name__ == "__main__":

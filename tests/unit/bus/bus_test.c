@@ -234,24 +234,6 @@ Test(bus, rejects_a_frame_without_an_identity)
     tear_down(&fixture);
 }
 
-Test(bus, reports_a_frame_of_an_earlier_version)
-{
-    struct fixture fixture;
-    set_up(&fixture, no_cluster);
-    struct nk_buf frame = {0};
-    pack(NK_FRAME_REGISTER, &frame);
-    frame.data[2] = NK_FRAME_VERSION - 1;
-    struct nk_bytes message =
-        nk_bytes_of(frame.data + NK_FRAME_HEADER_BYTES, frame.size - NK_FRAME_HEADER_BYTES);
-    nk_put_u32(frame.data + 8, nk_crc32c_extend(nk_crc32c(nk_bytes_of(frame.data, 8)), message));
-    enum nk_frame_type type;
-    cr_expect_eq(nk_bus_accept(fixture.bus, fixture.caller, nk_buf_bytes(&frame), &type, &message),
-                 NK_CONFLICT);
-    cr_expect_eq(rejected(&fixture, "old_version"), 1);
-    nk_buf_deinit(&frame);
-    tear_down(&fixture);
-}
-
 Test(bus, saves_the_cluster_id_once_the_cluster_version_is_known)
 {
     struct fixture fixture;
