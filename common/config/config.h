@@ -171,12 +171,10 @@ struct nk_config {
         uint64_t request_max_bytes;
         uint32_t max_staleness_ms;
         uint64_t idempotency_ttl_ms;
-        uint32_t idempotency_max_per_shard;
         uint32_t request_timeout_ms;
         uint32_t http_idle_timeout_ms;
         uint32_t connection_age_ms;
         bool adaptive_window;
-        uint32_t inflight_max;
         uint32_t user_requests_per_s;
 
         /* How long a shardhost serves requests, or applies entries, before its event loop processes

@@ -449,13 +449,6 @@ static const struct config_key keys[] = {
      .max = NK_IDEMPOTENCY_TTL_MS_MAX,
      .help = "Default and maximum time for which a write with an idempotency key can be retried. "
              "After the cluster is bootstrapped, change it with norikvctl idempotency --set-ttl"},
-    {.name = "limits.idempotency_max_per_shard",
-     .type = CONFIG_NUMBER,
-     FIELD(limits.idempotency_max_per_shard),
-     .default_text = "0",
-     .max = 100000000,
-     .help = "This setting is accepted for compatibility but has no effect. Idempotency records "
-             "expire by time only"},
     {.name = "limits.request_timeout_ms",
      .type = CONFIG_MS,
      FIELD(limits.request_timeout_ms),
@@ -486,13 +479,6 @@ static const struct config_key keys[] = {
      .help = "Let the HTTP/2 flow control window of a gRPC connection grow beyond 64 KiB. This "
              "increases the write throughput of distant clients, but weakens backpressure during "
              "an overload"},
-    {.name = "limits.inflight_max",
-     .type = CONFIG_NUMBER,
-     FIELD(limits.inflight_max),
-     .default_text = "0",
-     .max = UINT32_MAX,
-     .help = "This setting is accepted for compatibility but has no effect. A gateway derives its "
-             "budget from memory.limit_bytes"},
     {.name = "limits.user_requests_per_s",
      .type = CONFIG_NUMBER,
      FIELD(limits.user_requests_per_s),

@@ -159,17 +159,6 @@ static void warn_about_obsolete_settings(const struct program_base *base)
                     "telemetry.prometheus.port has no effect; /metrics is served at http_addr",
                     NK_LOG_TEXT("http_addr", config->http_addr));
     }
-    if (config->limits.inflight_max != 0) {
-        nk_log_warn(&base->log, base->role,
-                    "limits.inflight_max has no effect; memory.limit_bytes determines the budget",
-                    NK_LOG_NUMBER("configured", config->limits.inflight_max));
-    }
-    if (config->limits.idempotency_max_per_shard != 0) {
-        nk_log_warn(&base->log, base->role,
-                    "limits.idempotency_max_per_shard has no effect; idempotency records expire by "
-                    "time only",
-                    NK_LOG_NUMBER("configured", config->limits.idempotency_max_per_shard));
-    }
 }
 
 /* Returns whether a directory looks like a Kubernetes volume with fsGroup. A pod cannot change the

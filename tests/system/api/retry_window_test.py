@@ -11,7 +11,6 @@ from unittest import mock
 import grpc
 
 from support import clients, harness
-from support.keys import settings
 from support.norikvctl import ctl, ctl_bytes, ctl_json
 
 sys.path.insert(0, str(harness.SOURCE / "proto/clients/python"))
@@ -65,7 +64,7 @@ class Recorder(grpc.GenericRpcHandler):
 
 
 class RetryWindows(clients.Assertions, harness.NodeTest):
-    flags = ("--total-shards", "2", *settings(limits__idempotency_max_per_shard=1))
+    flags = ("--total-shards", "2")
 
     def setUp(self):
         self.client = clients.connect(self, self.node.rpc_address)
@@ -92,11 +91,9 @@ class RetryWindows(clients.Assertions, harness.NodeTest):
             self.assertTrue(0 < write.retry_until_ms <= now_ms + longest_ms, write)
         writes.clear()
 
-    def test_the_former_count_limit_has_no_effect(self):
+    def test_the_records_are_retained_and_counted(self):
         self.assertEqual([self.client.increment(key=b"hot", delta=1, idempotency_key=key).value
                           for key in "abca"], [1, 2, 3, 1])
-        self.assertTrue(any(line["level"] == "WARN" and "idempotency_max_per_shard has no effect"
-                            in line["message"] for line in self.node.log()))
         harness.wait_for(lambda: self.node.metric("kv_idempotency_records") >= 3
                          and self.node.metric("kv_idempotency_bytes") > 0, "the records to count")
 

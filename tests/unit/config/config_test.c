@@ -54,7 +54,6 @@ Test(config, has_documented_defaults)
     cr_expect_eq(config.limits.request_max_bytes, 2 * NK_MIB);
     cr_expect_eq(config.limits.max_staleness_ms, 1000);
     cr_expect_eq(config.limits.idempotency_ttl_ms, 86400000);
-    cr_expect_eq(config.limits.idempotency_max_per_shard, 0);
     cr_expect_eq(config.limits.request_timeout_ms, 5000);
     cr_expect_eq(config.limits.http_idle_timeout_ms, 75000);
     cr_expect_eq(config.disk.reserve_bytes, 256 * NK_MIB);
