@@ -43,9 +43,6 @@ struct call {
     const Etcdserverpb__PutRequest *leased_put;
     size_t next_op;
 
-    /* Set once a revocation has deleted a part of its keys, as at cluster version 0.11.0. */
-    bool is_revoking;
-
     /* The packed response, and the link in etcd_calls.packing. */
     struct nk_buf response;
     struct nk_list packing_link;
@@ -100,7 +97,7 @@ static void fail_call(struct call *call, struct etcd_error error)
 
     /* A write that has been applied fails with a timeout, because any other error would imply that
      * the request has had no effect. */
-    if ((call->txn.has_writes && call->first != NULL) || call->is_revoking) {
+    if (call->txn.has_writes && call->first != NULL) {
         error = ETCD_ERROR(NK_TIMEOUT, "the write was applied, but its response is unavailable");
     }
     gateway_request_set_error(call->request, error.err, error.text);
@@ -265,10 +262,7 @@ static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase
 static void send_write(struct call *call, keyspace_write *write)
 {
     const struct etcd_calls *calls = call->calls;
-    if (calls->step_keys > 0 &&
-        nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)) >= NK_VERSION_0_12) {
-        write->step_keys = calls->step_keys;
-    }
+    write->step_keys = calls->step_keys;
     if (call->fence != NULL &&
         nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)) >= NK_VERSION_0_13) {
         write->fence = call->fence;
@@ -485,10 +479,7 @@ static void start_revoke(struct call *call)
 static void continue_revoke(struct call *call, const keyspace_response *result)
 {
     const Etcdserverpb__LeaseRevokeRequest *request = call->message;
-    if (result->lease_has_keys) {
-        call->is_revoking = true;
-        send_revocation(call);
-    } else if (result->lease == NULL) {
+    if (result->lease == NULL) {
         respond_with_header(call, result);
     } else if (!authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, result->lease)) {
         return;
@@ -737,10 +728,7 @@ static void handle_shard_response(struct keyspace_call *shard, const keyspace_re
         error.err = NK_RESPONSE_FULL;
     }
 
-    /* A revocation in progress accepts a missing lease, because the leader may complete it before
-     * the gateway does. */
-    bool accepts_missing_lease =
-        method->accepts_missing_lease || call->is_revoking || call->leased_put != NULL;
+    bool accepts_missing_lease = method->accepts_missing_lease || call->leased_put != NULL;
     if (error.err != NK_OK && !(error.err == NK_NOT_FOUND && accepts_missing_lease)) {
         fail_call(call, error);
         return;

@@ -25,7 +25,7 @@ struct etcd_calls {
     /* The size of the largest response. */
     size_t response_bytes_max;
 
-    /* KeyspaceWrite.step_keys, for the cluster versions that support it, or 0. */
+    /* KeyspaceWrite.step_keys. */
     uint32_t step_keys;
 
     /* Generates lease IDs. */
