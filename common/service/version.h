@@ -6,9 +6,6 @@
 
 #define NK_VERSION_UNKNOWN ((uint32_t)0)
 
-/* The cluster version from which the commands, messages and files of 0.12.0 may be written. */
-#define NK_VERSION_0_12    ((uint32_t)0x000c00)
-
 /* The cluster version from which the commands, messages and files of 0.13.0 may be written. */
 #define NK_VERSION_0_13    ((uint32_t)0x000d00)
 

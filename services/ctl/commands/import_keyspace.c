@@ -5,7 +5,6 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
-#include "common/service/version.h"
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/client/interrupt.h"
@@ -190,19 +189,6 @@ static const Norikv__V1__Placement *fetch_placement(struct import *import)
                           &norikv__v1__placement__descriptor);
 }
 
-/* The gateways of 0.11.0 would ignore the revision of the source and the leases without keys. */
-static bool check_cluster_version(struct import *import)
-{
-    const Norikv__V1__Placement *placement = fetch_placement(import);
-    if (placement != NULL &&
-        (placement->cluster_version == NULL ||
-         nk_version_parse(placement->cluster_version->version) < NK_VERSION_0_12)) {
-        nk_text_add(&import->reason, "--keyspace requires cluster version 0.12.0 or later");
-        return false;
-    }
-    return placement != NULL;
-}
-
 static bool check_quota(struct import *import, uint64_t quota_bytes)
 {
     if (quota_bytes == 0 || import->bytes <= quota_bytes) {
@@ -311,8 +297,7 @@ static bool check_protection(struct import *import)
 static bool check_cluster(struct import *import)
 {
     const struct ctl_import_options *options = import->options;
-    return check_cluster_version(import) && send_step(import, STEP(CHECK)) &&
-           check_protection(import) &&
+    return send_step(import, STEP(CHECK)) && check_protection(import) &&
            (!options->dry_run || options->replace || check_keyspace_is_new(import)) &&
            check_quota(import, import->response.quota_bytes) &&
            check_space(import, import->response.shard);

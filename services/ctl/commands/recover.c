@@ -653,13 +653,6 @@ static void recover(struct ctl_admin *command, Norikv__V1__RecoverRequest *reque
     if (response == NULL) {
         return;
     }
-    if (!response->banned && response->n_lost_stores == 0 &&
-        (request->plan_id[0] != '\0' || request->after_term != 0)) {
-        (void)ctl_fail(command->name, "the active admin process runs version 0.10.0, which would "
-                                      "ignore --plan and --after-version; upgrade that process");
-        command->exit = CTL_BAD;
-        return;
-    }
     bool was_complete = is_complete(response);
     if (!command->common.json) {
         print_plan(response, confirm && request->plan_id[0] != '\0');

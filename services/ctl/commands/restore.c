@@ -71,14 +71,11 @@ static ProtobufCBinaryData to_binary_data(const char *text)
     return (ProtobufCBinaryData){text != NULL ? strlen(text) : 0, (uint8_t *)text};
 }
 
-/* Sends the request for shards or a keyspace, after a confirmation if it replaces data. The digest
- * is invalid on purpose. Supported releases ignore it, but it makes 0.10.0 reject the request
- * instead of restoring all shards. */
+/* Sends the request for shards or a keyspace, after a confirmation if it replaces data. */
 static void restore_selection(struct ctl_admin *command, Norikv__V1__RestoreRequest *request,
                               bool yes, const char *consequence)
 {
     if (!request->replace || ctl_admin_confirm(command, yes, consequence)) {
-        request->users_digest = to_binary_data("-");
         ctl_admin_operate(command, "Restore", &request->base);
     }
 }

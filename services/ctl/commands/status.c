@@ -97,8 +97,7 @@ static bool is_version_held(const struct status *status)
 }
 
 /* Derives the verdict from the problems, which are more recent than /health. If they are only
- * warnings, the verdict of /health remains, because the totals come from that document and because
- * a gateway of version 0.11.0 sends no severities. */
+ * warnings, the verdict of /health remains, because the totals come from that document. */
 static void apply_severities(struct status *status)
 {
     const char *reason;

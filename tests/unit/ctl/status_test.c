@@ -32,9 +32,6 @@ static struct node {
 
 static bool rejects_get_problems;
 
-/* Set to simulate a gateway of version 0.11.0. */
-static bool omits_severities;
-
 static const char *health_status = "degraded";
 
 /* Additional members of the /health object, each followed by a comma. */
@@ -121,10 +118,6 @@ static void find_problems(Norikv__V1__GetProblemsResponse *response)
     };
     nk_problem_list_init(&list);
     problems_find(&facts, &list);
-    for (size_t i = 0; omits_severities && i < list.count; i++) {
-        list.items[i]->severity = NK_SEVERITY(SEVERITY_UNSPECIFIED);
-        list.items[i]->reason = (char *)"";
-    }
     response->problems = list.items;
     response->n_problems = list.count;
 }
@@ -231,15 +224,6 @@ Test(ctl_status, succeeds_despite_warnings)
     cr_expect_eq(run_status(10), CTL_OK);
     expect_output("health  healthy\n");
     expect_output("n3 is above its high watermark");
-}
-
-Test(ctl_status, reports_the_health_of_a_gateway_that_sends_no_severities)
-{
-    omits_severities = true;
-    health_members = "\"reason\":\"disk-full\",";
-    nodes[3].disk_full = true;
-    cr_expect_eq(run_status(10), CTL_BAD);
-    expect_output("health  degraded: disk-full\n");
 }
 
 Test(ctl_status, names_an_isolated_node_first)
