@@ -1232,9 +1232,9 @@ static size_t count_user_restores(struct job *job)
             (job->admin->context->secret != NULL && !restored_permissions(job).admin));
 }
 
-/* Appends to the operation's warning, unless an earlier attempt has already done so. */
-/* A warning that recommends a command must end with it. */
-static void append_warning(struct job *job, const char *warning)
+/* Appends to the operation's warning, unless an earlier attempt has already done so. `command` is
+ * NULL, or completes the warning and is bound to this cluster. */
+static void append_warning(struct job *job, const char *warning, const char *command)
 {
     const char *previous = job->operation->warning;
     if (strstr(previous, warning) == NULL) {
@@ -1242,9 +1242,10 @@ static void append_warning(struct job *job, const char *warning)
         struct nk_text text;
         nk_text_init(&text, memory, sizeof memory);
         nk_text_printf(&text, "%s%s%s", previous, previous[0] != '\0' ? "; " : "", warning);
-        if (strstr(warning, "norikvctl") != NULL) {
+        if (command != NULL) {
             char option[NK_CLUSTER_OPTION_SIZE];
-            nk_text_add(&text, nk_cluster_option(job->admin->identity.cluster_id, option));
+            nk_text_printf(&text, " %s%s", command,
+                           nk_cluster_option(job->admin->identity.cluster_id, option));
         }
         message_set_text(&job->operation->warning, memory);
     }
@@ -1261,24 +1262,28 @@ static void add_restored_users(struct task *task)
     Norikv__Internal__V1__UserList *list = users_stored(job->admin);
     if (job->admin->context->secret == NULL) {
         /* A gateway without a secret would serve no data after its next restart. */
-        append_warning(job, "the users were not restored, because access control requires "
-                            "cluster.secret_file");
+        append_warning(job,
+                       "the users were not restored, because access control requires "
+                       "cluster.secret_file",
+                       NULL);
         return;
     }
     if (!trusts_users(job)) {
-        append_warning(job, "the users were not restored because the backup is not authenticated, "
-                            "and anonymous lost its default permissions; list the users with "
-                            "norikvctl user list --backup and add them again, or run norikvctl "
-                            "user set anonymous --admin");
+        append_warning(job,
+                       "the users were not restored because the backup is not authenticated, "
+                       "and anonymous lost its default permissions; list the users with "
+                       "norikvctl user list --backup and add them again, or run",
+                       "norikvctl user set anonymous --admin");
     } else if (!knows_source_permissions(job)) {
         append_warning(job,
                        "anonymous lost its default permissions because the backup does not record "
-                       "whether auth.required was set; to grant access, run norikvctl user set "
-                       "anonymous");
+                       "whether auth.required was set; to grant access, run",
+                       "norikvctl user set anonymous");
     } else if (source_permissions(job).admin && !restored_permissions(job).admin) {
-        append_warning(job, "anonymous is not an administrator, because the backup has users and "
-                            "does not grant that role; to grant access, run norikvctl user set "
-                            "anonymous with --secret-file");
+        append_warning(job,
+                       "anonymous is not an administrator, because the backup has users and "
+                       "does not grant that role; to grant access, use --secret-file to run",
+                       "norikvctl user set anonymous");
     }
 
     if (list->restored_through >= job->operation->id) {
