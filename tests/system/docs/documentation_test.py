@@ -22,7 +22,7 @@ ETCD_FLAGS = {"--cacert", "--cert", "--endpoints", "--key", "--user", "--quota-b
               "--initial-cluster", "--initial-advertise-peer-urls", "--bump-revision",
               "--mark-compacted", "--name"}
 # The changelog and the migration guide mention these settings.
-REMOVED_SETTINGS = {"cluster.hash_tags"}
+REMOVED_SETTINGS = {"cluster.hash_tags", "limits.idempotency_max_per_shard", "limits.inflight_max"}
 
 
 def without_former_names(text):
