@@ -157,9 +157,9 @@ static const struct config_key keys[] = {
      .type = CONFIG_BOOL,
      FIELD(cluster.ignore_former_peers),
      .default_text = "false",
-     .help = "Keep serving as a single-node cluster even if another cluster expects a member with "
-             "this node's ID and address. By default, the node exits, because its data directory "
-             "may not be mounted"},
+     .help = "Keep serving even if another cluster expects the IDs and addresses of all nodes of "
+             "this cluster. By default, the node exits, because its data directory may not be "
+             "mounted"},
 
     {.name = "server.http_port_step",
      .type = CONFIG_NUMBER,

@@ -7,9 +7,9 @@
 static const char key[] = "former_peers";
 
 static const char explanation[] =
-    "data_dir holds a single-node cluster, but another cluster expects a member with this node_id "
-    "at this address; mount the node's original data directory, or move this one aside and set "
-    "cluster.seed_nodes to rejoin that cluster; to serve the data in this directory instead, set "
+    "data_dir holds a separate cluster, but another cluster expects a member with this node_id at "
+    "this address; mount the node's original data directory, or move this one aside and add that "
+    "cluster's nodes to cluster.seed_nodes; to serve the data in this directory instead, set "
     "cluster.ignore_former_peers to true";
 
 /* Returns 0 if the host has no registry. */
@@ -21,6 +21,27 @@ static size_t count_members(const struct host *host)
         count += nk_store_in_service(registry->stores[i].state);
     }
     return count;
+}
+
+/* A member that is down counts with its last report, so that the first exit does not let the other
+ * members continue. */
+static bool all_members_are_expected_elsewhere(const struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct nk_cluster *view = nk_gossip_client_cluster(host->gossip_client);
+    bool has_member = false;
+    for (size_t i = 0; registry != NULL && i < registry->store_count; i++) {
+        if (!nk_store_in_service(registry->stores[i].state)) {
+            continue;
+        }
+        const struct nk_cluster_member *gossip =
+            nk_cluster_member(view, registry->stores[i].node_id, "gossip");
+        if (gossip == NULL || !gossip->expected_by_other_cluster) {
+            return false;
+        }
+        has_member = true;
+    }
+    return has_member;
 }
 
 enum nk_err former_peers_check(const struct host *host, struct nk_text *reason)
@@ -48,12 +69,7 @@ enum nk_err former_peers_check(const struct host *host, struct nk_text *reason)
 
 enum nk_err former_peers_fault(const struct host *host, struct nk_text *reason)
 {
-    if (host->config->cluster.ignore_former_peers || count_members(host) != 1) {
-        return NK_OK;
-    }
-    const struct nk_cluster_member *gossip = nk_cluster_member(
-        nk_gossip_client_cluster(host->gossip_client), host->config->node_id, "gossip");
-    if (gossip == NULL || !gossip->expected_by_other_cluster) {
+    if (host->config->cluster.ignore_former_peers || !all_members_are_expected_elsewhere(host)) {
         return NK_OK;
     }
 

@@ -1,11 +1,15 @@
 #pragma once
 
-/* Stops a single-node cluster that has taken the place of a member of another cluster.
+/* Stops a cluster whose members have all taken the places of members of another cluster.
  *
  * A node that starts with an empty data directory, for example because its volume is not mounted,
- * bootstraps a new cluster unless it has seeds or its peers contact it in time. It would then
- * report every key as missing. The former peers keep probing the node's address for its node ID,
- * and the local gossip process publishes these probes. The sole member of a cluster then exits.
+ * bootstraps a new cluster if it has no seeds or if they are empty as well, unless its peers
+ * contact it in time. It would then report every key as missing. The former peers keep probing the
+ * node's address for its node ID, and the local gossip process publishes these probes. The members
+ * of a cluster exit once all of them have been probed.
+ *
+ * Probes for only some members do not suffice, because the second cluster also probes a node whose
+ * volume has been mounted again, and must not stop the original cluster.
  *
  * The exit is recorded in the metadata store under the key "former_peers", so that the node does
  * not serve again if it is restarted while those peers are down. The setting

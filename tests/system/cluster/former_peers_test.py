@@ -1,4 +1,5 @@
-"""Tests the first node of a grown cluster, which has no seeds, when it starts without its data."""
+"""Tests nodes that start without their data and bootstrap a second cluster, because they have no
+seeds or because their seeds are empty as well."""
 
 import contextlib
 import shutil
@@ -115,6 +116,54 @@ class FormerPeers(unittest.TestCase):
         harness.start_all(*self.others)
         self.expect_first_to_survive_probes(
             lambda: self.first.metric("norikv_rejected_total", "gossip"))
+
+
+class EmptySeeds(unittest.TestCase):
+    def setUp(self):
+        """Lets both seeds of a three-node cluster bootstrap a second cluster without their volumes,
+        while the third node is down."""
+        self.cluster = Cluster(self, size=2, shards=2)
+        self.seeds = self.cluster.bootstrap()
+        self.third = self.cluster.add_node()
+        self.cluster.start().wait_ok_to_stop(self.seeds[0])
+        self.cluster.put("key", "value")
+        for node in self.cluster.nodes:
+            self.assertEqual(node.stop(), 0)
+        for node in self.seeds:
+            node.data_dir.rename(node.directory / "volume")
+        harness.start_all(*self.seeds)
+        self.assertEqual(self.seeds[0].request("GET", "key")[0], 404)
+
+    def mount_volume(self, node):
+        shutil.rmtree(node.data_dir)
+        (node.directory / "volume").rename(node.data_dir)
+
+    def test_seeds_exit_until_their_volumes_are_mounted(self):
+        self.third.start(wait=False)
+        for node in self.seeds:
+            self.assertEqual(node.wait_for_exit(), EXIT_CONFIG)
+            self.assertIn("another cluster expects a member", node.log_tail(100))
+            self.mount_volume(node)
+        self.cluster.start().wait_healthy()
+        self.assertEqual(self.seeds[0].value_of("key"), b"value")
+
+    def test_second_cluster_cannot_stop_the_original_cluster(self):
+        remounted, empty = self.seeds
+        self.assertEqual(remounted.stop(), 0)
+        self.mount_volume(remounted)
+        empty.kill()
+        empty.flags += OVERRIDE
+        empty.start(wait=False)
+        harness.start_all(remounted, self.third)
+
+        def rejections():
+            return remounted.metric("norikv_bus_identity_rejections_total", "gossip",
+                                    reason="wrong_cluster")
+
+        before = rejections()
+        harness.wait_for(lambda: rejections() >= before + 8, "the second cluster's probes")
+        for node in remounted, self.third:
+            self.assertEqual(node.value_of("key"), b"value")
 
 
 if __name__ == "__main__":
