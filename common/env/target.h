@@ -74,6 +74,10 @@ struct nk_target_ops {
     /* Interrupts all calls that are waiting for the server, and makes later calls fail promptly. It
      * is called during shutdown, and may be NULL. */
     void (*interrupt)(void *ctx);
+
+    /* Measures the free space of a target that may share a disk or a storage pool with data_dir. It
+     * is NULL for any other target. */
+    enum nk_err (*free_bytes)(void *ctx, uint64_t *out_bytes, struct nk_text *reason);
 };
 
 struct nk_secret;
@@ -85,7 +89,7 @@ struct nk_target {
     /* A name for use in messages. The struct does not own it. */
     const char *name;
 
-    /* Whether the target is on the same file system as data_dir. */
+    /* Whether the target is inside data_dir. */
     bool on_data_disk;
 
     /* The keys of the backups at this target, or NULL if backup.key_file is not set. The operations

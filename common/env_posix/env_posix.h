@@ -151,9 +151,10 @@ NK_MUST_CHECK enum nk_err env_posix_open_input(const char *path, int *out_fd,
 NK_MUST_CHECK enum nk_err env_posix_read_file(const char *path, size_t bytes_max,
                                               struct nk_buf *out, struct nk_text *reason);
 
-/* Returns whether two paths are on the same file system. A path that does not exist is represented
- * by its nearest existing ancestor. */
-bool env_posix_same_disk(const char *a, const char *b);
+/* Measures the space that is available at `path`. Returns NK_IO and appends to `reason` on
+ * failure. */
+NK_MUST_CHECK enum nk_err env_posix_free_bytes(const char *path, uint64_t *out_bytes,
+                                               struct nk_text *reason);
 
 struct env_posix_fs;
 

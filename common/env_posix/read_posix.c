@@ -2,10 +2,10 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <libgen.h>
 #include <limits.h>
 #include <stdio.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -68,18 +68,14 @@ enum nk_err env_posix_open_input(const char *path, int *out_fd, struct nk_text *
     return NK_OK;
 }
 
-static dev_t device_of(const char *path)
+enum nk_err env_posix_free_bytes(const char *path, uint64_t *out_bytes, struct nk_text *reason)
 {
-    char memory[PATH_MAX];
-    (void)snprintf(memory, sizeof memory, "%s", path);
-    struct stat status = {0};
-    for (char *at = memory; stat(at, &status) != 0 && strlen(at) > 1;) {
-        at = dirname(at);
+    struct statvfs status;
+    if (statvfs(path, &status) != 0) {
+        char memory[128];
+        nk_text_printf(reason, "%s: %s", path, strerror_r(errno, memory, sizeof memory));
+        return NK_IO;
     }
-    return status.st_dev;
-}
-
-bool env_posix_same_disk(const char *a, const char *b)
-{
-    return device_of(a) == device_of(b);
+    *out_bytes = (uint64_t)status.f_bavail * status.f_frsize;
+    return NK_OK;
 }

@@ -407,6 +407,22 @@ groups:
           action: "Stop any clone or give it another target, and then run `norikvctl backup resume-deletion`."
           runbook: deploy/docs/troubleshooting.md#backup-deletion-is-suspended
 
+      - alert: NorikvBackupUnreachable
+        expr: max(backup_missing) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "backups are missing from the target, so nothing is deleted"
+          action: "Run `norikvctl backup list`, and bring back or delete the unreachable backups."
+          runbook: deploy/docs/troubleshooting.md#backups-are-unreachable
+
+      - alert: NorikvBackupLifecycleRule
+        expr: max(backup_lifecycle_rule) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "a lifecycle rule of the target expires or archives the files of backups"
+          action: "Exclude the backup target from the rule, and create a backup."
+          runbook: deploy/docs/troubleshooting.md#a-lifecycle-rule-affects-the-backups
+
       - alert: NorikvBackupTargetDegraded
         # An operation retries for five minutes by default, so this fires before it fails.
         expr: backup_target_degraded == 1

@@ -727,6 +727,38 @@ tests:
               runbook: deploy/docs/troubleshooting.md#there-is-no-recent-backup
 
   - interval: 1m
+    name: NorikvBackupUnreachable
+    input_series:
+      - {series: 'backup_missing{node_id="n0"}', values: '0x5 1x5'}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: NorikvBackupUnreachable
+      - eval_time: 10m
+        alertname: NorikvBackupUnreachable
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "backups are missing from the target, so nothing is deleted"
+              action: "Run `norikvctl backup list`, and bring back or delete the unreachable backups."
+              runbook: deploy/docs/troubleshooting.md#backups-are-unreachable
+
+  - interval: 1m
+    name: NorikvBackupLifecycleRule
+    input_series:
+      - {series: 'backup_lifecycle_rule{node_id="n0"}', values: '0x5 1x5'}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: NorikvBackupLifecycleRule
+      - eval_time: 10m
+        alertname: NorikvBackupLifecycleRule
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "a lifecycle rule of the target expires or archives the files of backups"
+              action: "Exclude the backup target from the rule, and create a backup."
+              runbook: deploy/docs/troubleshooting.md#a-lifecycle-rule-affects-the-backups
+
+  - interval: 1m
     name: NorikvBackupDeletionSuspended
     input_series:
       - {series: 'backup_deletion_suspended{node_id="n0"}', values: '0x5 1x5'}

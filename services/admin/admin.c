@@ -296,6 +296,8 @@ static void update_health(struct role *role, enum target_health target_health)
                                                    : "backup-target-failing");
     } else if (admin_state(&role->admin) != NULL && admin_state(&role->admin)->deletion_suspended) {
         nk_health_set(health, NK_DEGRADED, "backup-deletion-suspended");
+    } else if (ownership_missing_count(&role->admin) > 0) {
+        nk_health_set(health, NK_DEGRADED, "backup-missing");
     } else {
         nk_health_set(health, NK_HEALTHY, "");
     }

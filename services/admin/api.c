@@ -311,6 +311,8 @@ static enum nk_err get_backup_status(struct request *request)
     status.target = codes[backup_target_health(request->admin)];
     const Norikv__Internal__V1__AdminState *state = admin_state(request->admin);
     status.deletion_suspended = state->deletion_suspended;
+    status.missing_backups = (uint32_t)ownership_missing_count(request->admin);
+    status.lifecycle_rule = ownership_has_lifecycle_rule(request->admin);
     status.last_backup_started_ms = state->good_backup_ms;
     status.last_backup_bytes = state->good_backup_bytes;
     return respond(request, &status.base);
@@ -627,8 +629,9 @@ static enum nk_err describe_backup(struct request *request)
     }
     archive_catalog_deinit(&catalog);
 
-    /* The backup's key is missing, which is not a problem with the caller's credentials. */
-    return err == NK_UNAUTHENTICATED ? NK_CONFLICT : err;
+    /* A missing key or an archived manifest is not a problem with the caller's credentials or with
+     * a shard. */
+    return err == NK_UNAUTHENTICATED || err == NK_AWAITING_RESTORE ? NK_CONFLICT : err;
 }
 
 /* Lists the users in a backup, so that an administrator can review them before a restore. */
@@ -652,7 +655,7 @@ static enum nk_err list_backup_users(struct request *request)
                               &request->response);
     }
     nk_arena_deinit(&arena);
-    return err == NK_UNAUTHENTICATED ? NK_CONFLICT : err;
+    return err == NK_UNAUTHENTICATED || err == NK_AWAITING_RESTORE ? NK_CONFLICT : err;
 }
 
 /* Checks that this process could take over the sender's backup. */
@@ -692,7 +695,8 @@ static void add_ownership(struct request *request)
     if (is_list) {
         Norikv__V1__ListBackupsResponse *list = (Norikv__V1__ListBackupsResponse *)response;
         list->deletion_suspended = admin_state(admin)->deletion_suspended;
-        locations_append_unreachable(admin, list);
+        struct archive archive = ownership_current_archive(admin);
+        locations_append_unreachable(admin, archive.cluster_id, list);
         sort_backups(list);
         backups = list->backups;
         count = list->n_backups;

@@ -5,38 +5,12 @@
 #include "services/program/program.h"
 
 /* Most worker threads spend their time waiting for the backup target. */
-#define BACKGROUND_THREADS    16
-
-#define DISK_CHECK_TIMEOUT_US UINT64_C(3000000)
+#define BACKGROUND_THREADS 16
 
 static struct env_posix_fs *root;
 static struct admin_target_system target_system;
 static struct admin_target *target;
 static struct nk_secret backup_keys;
-
-struct disk_check {
-    struct nk_detached_call call;
-    const struct nk_config *config;
-    bool same_disk;
-};
-
-static void run_disk_check(struct nk_detached_call *call)
-{
-    struct disk_check *check = NK_CONTAINER_OF(call, struct disk_check, call);
-    check->same_disk = env_posix_same_disk(check->config->backup.target, check->config->data_dir);
-}
-
-/* Returns whether the target is a directory on the same file system as data_dir. A hung mount must
- * not prevent startup. Such a mount is assumed to be a different file system, because this process
- * has just read data_dir successfully. */
-static bool is_on_data_disk(const struct nk_config *config, const struct nk_env *env)
-{
-    static struct disk_check check = {.call.run = run_disk_check};
-    check.config = config;
-    return config->backup.target[0] == '/' &&
-           nk_detached_start(&env->detached, &check.call) == NK_OK &&
-           nk_detached_wait(&env->detached, &check.call, DISK_CHECK_TIMEOUT_US) && check.same_disk;
-}
 
 static enum nk_err open_target(const struct nk_config *config, struct nk_env *env,
                                struct nk_text *reason)
@@ -46,13 +20,13 @@ static enum nk_err open_target(const struct nk_config *config, struct nk_env *en
     }
     enum nk_err err = env_posix_fs_open("/", &root, reason);
     if (err == NK_OK) {
-        target_system = (struct admin_target_system){env_posix_fs(root), env_posix_read_file,
-                                                     env->random_seed, env->clock};
+        target_system =
+            (struct admin_target_system){env_posix_fs(root), env_posix_read_file, env->random_seed,
+                                         env->clock, env_posix_free_bytes};
         err = admin_target_open(config, &target_system, &target, reason);
     }
     if (err == NK_OK) {
         env->target = admin_target(target);
-        env->target.on_data_disk = is_on_data_disk(config, env);
     }
     return err;
 }

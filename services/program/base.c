@@ -48,6 +48,10 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
     if (err == NK_OK) {
         err = program_lock(base->fs, base->role, &base->lock, reason);
     }
+    if (err == NK_OK) {
+        struct nk_fs fs = env_posix_fs(base->fs);
+        program_prepare_space(&fs, base->role, env_posix_random_seed());
+    }
     return err;
 }
 

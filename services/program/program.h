@@ -143,6 +143,16 @@ NK_MUST_CHECK enum nk_err program_run_file_read(const struct nk_fs *fs, const ch
 /* Removes the run file. A crashed process leaves its file behind, so readers must check the PID. */
 void program_run_file_remove(const struct nk_fs *fs, const char *role);
 
+/* ---- Spare space ---- */
+
+/* Deletes as many spare files as the process needs in order to start on a full disk, or replaces
+ * the deleted files if there is space. The caller must hold the lock of `role`. Errors are ignored,
+ * because the writes that follow report them. */
+void program_prepare_space(const struct nk_fs *fs, const char *role, uint64_t seed);
+
+/* Deletes one spare file. Returns false if there is none. */
+bool program_release_spare_space(const struct nk_fs *fs);
+
 /* ---- Readiness ---- */
 
 /* Returns whether GET /readyz at `http_address` (host:port) responds with status 200. `timeout_ms`

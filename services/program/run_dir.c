@@ -166,7 +166,8 @@ static void run_file_name(const char *role, const char *extension, const char *s
 }
 
 /* Replaces a file atomically. If the disk is full, the old file is renamed to <name>.new and
- * overwritten in order to reuse its block. */
+ * overwritten in order to reuse its block. A file system that cannot reuse blocks needs spare
+ * space. */
 static enum nk_err replace_file(const struct nk_fs *fs, const char *role, const char *extension,
                                 struct nk_bytes contents)
 {
@@ -176,6 +177,9 @@ static enum nk_err replace_file(const struct nk_fs *fs, const char *role, const 
     run_file_name(role, extension, ".new", new_name);
     enum nk_err err = overwrite_file(fs, new_name, contents);
     if (err == NK_NO_SPACE && nk_fs_rename(fs, name, new_name) == NK_OK) {
+        err = overwrite_file(fs, new_name, contents);
+    }
+    while (err == NK_NO_SPACE && program_release_spare_space(fs)) {
         err = overwrite_file(fs, new_name, contents);
     }
     return err == NK_OK ? nk_fs_rename(fs, new_name, name) : err;

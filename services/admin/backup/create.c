@@ -6,7 +6,8 @@
  *      verify them by reading them back. Finally, stage the manifest as an ordinary object.
  *   2. Publish. Claim the directory again, check that all objects of the manifest still exist, and
  *      write the manifest under the backup ID. The backup exists from this point on.
- *   3. Collect garbage. Apply the retention policy and delete unreferenced objects.
+ *   3. Collect garbage. Mark the objects that are missing or archived, apply the retention policy
+ *      and delete unreferenced objects.
  *
  * The hash of the staged manifest is saved in the admin state together with the transition to stage
  * 2. If two admin processes have both staged a manifest, only one of the manifests is therefore
@@ -103,6 +104,9 @@ struct backup {
     struct nk_buf manifest;
     uint8_t manifest_sha256[ARCHIVE_HASH_BYTES];
     struct gc gc;
+
+    /* The time at which the target deletes the marker file, or 0. */
+    uint64_t marker_expires_ms;
     struct transfer_windows *windows;
     uint32_t elapsed_seconds;
 };
@@ -226,7 +230,9 @@ static bool require_same_directory(struct task *task)
 
 static void marker_run(struct task *task)
 {
-    task->err = archive_marker_put(archive_of(task), task->job->operation->id, &task->reason);
+    struct backup *backup = task->job->state;
+    task->err = archive_marker_put(archive_of(task), task->job->operation->id,
+                                   &backup->marker_expires_ms, &task->reason);
 }
 
 static void write_marker(struct task *task)
@@ -618,41 +624,70 @@ static size_t object_size(const archived_file *file)
                               ARCHIVE_OBJECT_BYTES);
 }
 
-/* If the target is on the same disk as data_dir, checks that the free space is at least twice the
- * reserved space. Checkpoints apply the same limit. */
+/* Stops the backup if it may be using the last space of data_dir, which is twice the reserve.
+ * Checkpoints apply the same limit. Device numbers do not show whether the target shares that
+ * space, because each subvolume or dataset of a pool has its own number. A target that shares the
+ * space is as full as data_dir, whereas a target with more free space cannot share it. */
 static enum nk_err check_space(const struct admin *admin, struct nk_text *reason)
 {
+    const struct nk_target *target = backup_target(admin);
     uint64_t free_bytes;
     uint64_t total_bytes;
-    if (!backup_target(admin)->on_data_disk ||
-        nk_fs_space(&admin->env->fs, &free_bytes, &total_bytes) != NK_OK ||
-        free_bytes >= 2 * nk_config_reserve_bytes(admin->config, total_bytes)) {
+    if ((!target->on_data_disk && target->ops->free_bytes == NULL) ||
+        nk_fs_space(&admin->env->fs, &free_bytes, &total_bytes) != NK_OK) {
         return NK_OK;
     }
+    uint64_t limit_bytes = 2 * nk_config_reserve_bytes(admin->config, total_bytes);
+    enum nk_err err = free_bytes < limit_bytes && !target->on_data_disk
+                          ? target->ops->free_bytes(target->ctx, &free_bytes, reason)
+                          : NK_OK;
+    if (err != NK_OK || free_bytes >= limit_bytes) {
+        return err;
+    }
     nk_text_printf(reason,
-                   "the target shares a disk with the data_dir of %s, and that disk is nearly full",
+                   "the target may share a disk with the data_dir of %s, and both are nearly full",
                    admin->config->node_id);
     return NK_NO_SPACE;
 }
 
-/* Writes an object unless an intact copy exists. A corrupt or missing object is rewritten under its
- * original name, which also repairs the earlier backups that reference it. */
+static enum nk_err clear_marks(struct task *task, const struct archive_object *object)
+{
+    const struct archive_catalog *catalog = &((struct backup *)task->job->state)->catalog;
+    char name[ARCHIVE_NAME_SIZE];
+    archive_object_name(object, name);
+    enum nk_err err = NK_OK;
+    if (nk_map_get(&catalog->corrupt, nk_bytes_of_string(name)) != NULL) {
+        err =
+            archive_object_mark(archive_of(task), name, ARCHIVE_MARK_CORRUPT, false, &task->reason);
+    }
+    if (err == NK_OK && nk_map_get(&catalog->archived, nk_bytes_of_string(name)) != NULL) {
+        err = archive_object_mark(archive_of(task), name, ARCHIVE_MARK_ARCHIVED, false,
+                                  &task->reason);
+    }
+    return err;
+}
+
+/* Writes an object unless a usable copy exists. An unusable object is rewritten under its original
+ * name, which also repairs the earlier backups that reference it. If the target protects the
+ * object's mark from deletion, the object is also written under a new name, which has no mark. */
 static void store_run(struct task *task)
 {
     struct copy *copy = task->state;
     const struct archive *archive = archive_of(task);
-    copy->object = archive_object_for(archive, nk_buf_bytes(&copy->data));
+    struct nk_bytes data = nk_buf_bytes(&copy->data);
+    copy->object = archive_object_for(archive, data);
     const struct archive_reusable_object *found = reusable_object(task, copy->object.hash);
     copy->object.operation = found != NULL ? found->operation : task->job->operation->id;
     copy->uploaded = found == NULL || !found->usable || source_of(task)->rewrite_objects;
-    if (copy->uploaded && (task->err = check_space(task->job->admin, &task->reason)) == NK_OK) {
-        task->err =
-            archive_object_put(archive, &copy->object, nk_buf_bytes(&copy->data), &task->reason);
+    if (!copy->uploaded || (task->err = check_space(task->job->admin, &task->reason)) != NK_OK) {
+        return;
     }
-    if (task->err == NK_OK && found != NULL && !found->usable) {
-        char name[ARCHIVE_NAME_SIZE];
-        archive_object_name(&copy->object, name);
-        task->err = archive_object_mark(archive, name, false, &task->reason);
+    task->err = archive_object_put(archive, &copy->object, data, &task->reason);
+    task->err = task->err == NK_OK ? clear_marks(task, &copy->object) : task->err;
+    if (task->err == NK_CONFLICT) {
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        copy->object.operation = task->job->operation->id;
+        task->err = archive_object_put(archive, &copy->object, data, &task->reason);
     }
 }
 
@@ -775,7 +810,8 @@ static void handle_read_back(struct task *task)
         request_chunk(task, source->entry->files[copy->verified_count], true, handle_replica_check);
         return;
     }
-    if (task->err == NK_NOT_FOUND && !source->rewrite_objects) {
+    if ((task->err == NK_NOT_FOUND || task->err == NK_AWAITING_RESTORE) &&
+        !source->rewrite_objects) {
         source->rewrite_objects = true;
         try_next_replica(task);
         return;
@@ -984,7 +1020,7 @@ static enum nk_err check_staged_objects(struct task *task)
     } else {
         nk_text_add(&task->reason, "cannot decode the staged manifest; create the backup again");
     }
-    if (err == NK_NOT_FOUND) {
+    if (err == NK_NOT_FOUND || err == NK_AWAITING_RESTORE) {
         nk_text_add(&task->reason,
                     ", so the backup was not published; make sure that no other program or copy of "
                     "this cluster deletes files at the target, then create the backup again");
@@ -1020,6 +1056,14 @@ static void publish_run(struct task *task)
     task->err = err;
 }
 
+/* The confirmation is saved together with the next stage. */
+static void handle_publication(struct task *task)
+{
+    if (task_succeeded(task)) {
+        ownership_confirm_publication(task->job->admin, task->job->operation->backup_id);
+    }
+}
+
 static void publish_backup(struct task *task)
 {
     struct backup *backup = task->job->state;
@@ -1028,7 +1072,7 @@ static void publish_backup(struct task *task)
         memcpy(backup->manifest_sha256, hash->data, ARCHIVE_HASH_BYTES);
     }
     if (require_same_directory(task)) {
-        task_run_on_worker(task, publish_run, task_finish);
+        task_run_on_worker(task, publish_run, handle_publication);
     }
 }
 
@@ -1041,9 +1085,29 @@ static void claim_for_publishing(struct task *task)
 
 /* ---- Cleanup ---- */
 
-static void collect_garbage_run(struct task *task)
+static void add_warning(struct job *job, const char *prefix, const char *message)
 {
-    gc_run(task, &((struct backup *)task->job->state)->gc);
+    const char *previous = job->operation->warning;
+    char text[2 * ADMIN_TEXT_SIZE];
+    (void)snprintf(text, sizeof text, "%s%s%s%s", previous, previous[0] != '\0' ? "; " : "", prefix,
+                   message);
+    message_set_text(&job->operation->warning, text);
+}
+
+static void report_lifecycle_rule(struct job *job)
+{
+    const struct backup *backup = job->state;
+    const struct archive_survey *survey = &backup->gc.survey_result;
+    bool expires = survey->expires_ms != 0 || backup->marker_expires_ms != 0;
+    ownership_set_lifecycle_rule(job->admin, expires || survey->archives);
+    if (expires || survey->archives) {
+        add_warning(job,
+                    expires ? "a lifecycle rule of the target expires the files of backups, so "
+                              "every backup copies all data, and is lost when its files expire"
+                            : "a lifecycle rule of the target has archived files of older backups, "
+                              "and will archive files of this backup",
+                    "; exclude backup.target from the rule, and use a retention policy instead");
+    }
 }
 
 /* Reports the result. A failure to delete older backups is only a warning, because the new backup
@@ -1052,11 +1116,11 @@ static void report_backup_result(struct task *task)
 {
     struct job *job = task->job;
     const struct backup *backup = job->state;
+    if (backup->gc.surveyed) {
+        report_lifecycle_rule(job);
+    }
     if (task->err != NK_OK) {
-        char text[2 * ADMIN_TEXT_SIZE];
-        (void)snprintf(text, sizeof text, "the cleanup after the backup did not complete: %s",
-                       task->reason.data);
-        message_set_text(&job->operation->warning, text);
+        add_warning(job, "the cleanup after the backup did not complete: ", task->reason.data);
     }
     const char *outcome = job->record->missing_shard_count > 0 ? "incomplete" : "complete";
     if (backup->gc.expired_count > 0) {
@@ -1067,11 +1131,6 @@ static void report_backup_result(struct task *task)
     }
 }
 
-static void record_gc_result(struct task *task)
-{
-    gc_record(task, &((struct backup *)task->job->state)->gc, report_backup_result);
-}
-
 static void collect_garbage(struct task *task)
 {
     struct backup *backup = task->job->state;
@@ -1079,12 +1138,8 @@ static void collect_garbage(struct task *task)
         schedules_find(task->job->admin, task->job->operation->schedule);
     backup->gc.schedule = schedule != NULL ? message_copy(&schedule->base) : NULL;
     backup->gc.sweep = true;
-    task_run_on_worker(task, collect_garbage_run, record_gc_result);
-}
-
-static void record_discard(struct task *task)
-{
-    ownership_record(task, task_finish);
+    backup->gc.survey = true;
+    gc_start(task, &backup->gc, report_backup_result);
 }
 
 static void discard_backup(struct task *task)
@@ -1093,7 +1148,7 @@ static void discard_backup(struct task *task)
     notify_all_shardhosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
     backup->gc.backup_to_delete = task->job->operation->backup_id;
     backup->gc.sweep = true;
-    task_run_on_worker(task, collect_garbage_run, record_discard);
+    gc_start(task, &backup->gc, task_finish);
 }
 
 static void release_copy_task(struct task *task)
@@ -1117,6 +1172,7 @@ static void release_backup(struct job *job)
     archive_catalog_deinit(&backup->catalog);
     nk_buf_deinit(&backup->manifest);
     message_free(backup->gc.schedule);
+    gc_deinit(&backup->gc);
 }
 
 static const struct step steps[] = {

@@ -20,66 +20,121 @@ static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
     return ownership_includes(ownership, ownership_archive(ownership)->cluster_id, backup->id);
 }
 
+static void append_id(struct nk_buf *ids, const char *id)
+{
+    nk_buf_append(ids, nk_bytes_of(id, strlen(id) + 1));
+}
+
+/* Returns the ID at *offset and advances the offset, or returns NULL after the last ID. */
+static const char *next_id(const struct nk_buf *ids, size_t *offset)
+{
+    const char *id = *offset < ids->size ? (const char *)ids->data + *offset : NULL;
+    *offset += id != NULL ? strlen(id) + 1 : 0;
+    return id;
+}
+
+static enum nk_err reload_catalog(struct task *task)
+{
+    struct gc *gc = task->context;
+    archive_catalog_deinit(&gc->catalog);
+    return ownership_read_catalog(task->job->admin->ownership, &gc->catalog, &task->reason);
+}
+
 /* Applies the retention policy. Only backups that this cluster owns are considered. If this admin
  * process was superseded long ago, the same check also excludes backups created by later
  * operations. */
-static enum nk_err remove_expired(struct task *task, struct gc *gc)
+static void select_expired(struct task *task)
 {
+    struct gc *gc = task->context;
     struct ownership *ownership = task->job->admin->ownership;
-    struct archive_catalog catalog;
-    enum nk_err err = ownership_read_catalog(ownership, &catalog, &task->reason);
+    Norikv__V1__Backup **backups = nk_alloc_zero(gc->catalog.count + 1, sizeof *backups);
     size_t count = 0;
-    for (size_t i = 0; i < catalog.count; i++) {
-        if (is_owned(task, catalog.backups[i])) {
-            catalog.backups[count++] = catalog.backups[i];
+    for (size_t i = 0; i < gc->catalog.count; i++) {
+        if (is_owned(task, gc->catalog.backups[i])) {
+            backups[count++] = gc->catalog.backups[i];
         }
     }
     bool *expired = nk_alloc_zero(count + 1, sizeof *expired);
-    ownership_retain_before_recoveries(ownership, catalog.backups, count);
-    retention_select_expired(gc->schedule, catalog.backups, count, expired);
-    for (size_t i = 0; i < count && err == NK_OK; i++) {
-        if (expired[i] && !ownership_retains(ownership, catalog.backups[i]->id)) {
-            err = ownership_remove_backup(ownership, catalog.backups[i]->id, &task->reason);
-            gc->expired_count += err == NK_OK;
+    ownership_retain_before_recoveries(ownership, backups, count);
+    retention_select_expired(gc->schedule, backups, count, expired);
+    for (size_t i = 0; i < count; i++) {
+        if (expired[i] && !ownership_retains(ownership, backups[i]->id)) {
+            append_id(&gc->selected, backups[i]->id);
         }
     }
     nk_free(expired);
-    archive_catalog_deinit(&catalog);
-    return err;
+    nk_free(backups);
 }
 
-/* Deletes the selected backups, unless deletion is suspended. A suspension is not reported here,
- * because the check that precedes the sweep reports it. */
-static enum nk_err remove_backups(struct task *task, struct gc *gc)
+/* Reads the catalog and selects the backups to delete. If deletion is not allowed, nothing is
+ * selected, and the check that precedes the sweep reports the reason. */
+static void select_run(struct task *task)
 {
+    struct gc *gc = task->context;
     struct ownership *ownership = task->job->admin->ownership;
-    enum nk_err err = ownership_check_deletion(ownership, &task->reason);
-    if (err == NK_CONFLICT) {
-        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
-        return NK_OK;
+    enum nk_err err = reload_catalog(task);
+    if (err == NK_OK && gc->survey) {
+        err = archive_survey(ownership_archive(ownership), &gc->catalog, &gc->survey_result,
+                             &task->reason);
+        gc->surveyed = err == NK_OK;
+        err = err == NK_OK && gc->survey_result.marked ? reload_catalog(task) : err;
+    }
+    if (err == NK_OK && (gc->backup_to_delete != NULL || gc->schedule != NULL)) {
+        err = ownership_check_deletion(ownership, &task->reason);
     }
     if (err == NK_OK && gc->backup_to_delete != NULL) {
-        err = ownership_remove_backup(ownership, gc->backup_to_delete, &task->reason);
+        append_id(&gc->selected, gc->backup_to_delete);
     }
-    return err == NK_OK && gc->schedule != NULL ? remove_expired(task, gc) : err;
+    if (err == NK_OK && gc->schedule != NULL) {
+        select_expired(task);
+    }
+    if (err == NK_CONFLICT) {
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        err = NK_OK;
+    }
+    task->err = err;
 }
 
-void gc_run(struct task *task, struct gc *gc)
+/* Removes the manifests of the selected backups. A backup that the target protects is kept whole,
+ * and the last such error is appended to `out_protected`. */
+static enum nk_err remove_selected(struct task *task, struct nk_text *out_protected)
 {
+    struct gc *gc = task->context;
     struct ownership *ownership = task->job->admin->ownership;
-    struct archive_catalog catalog = {0};
-    enum nk_err err =
-        gc->backup_to_delete != NULL || gc->schedule != NULL ? remove_backups(task, gc) : NK_OK;
-    if (err == NK_OK) {
-        err = ownership_read_catalog(ownership, &catalog, &task->reason);
+    enum nk_err err = ownership_check_deletion(ownership, &task->reason);
+    size_t offset = 0;
+    for (const char *id; err == NK_OK && (id = next_id(&gc->selected, &offset)) != NULL;) {
+        err = ownership_remove_backup(ownership, id, &task->reason);
+        bool is_requested = gc->backup_to_delete != NULL && strcmp(id, gc->backup_to_delete) == 0;
+        gc->deleted |= err == NK_OK && is_requested;
+        gc->expired_count += err == NK_OK && !is_requested;
+        if (err == NK_CONFLICT) {
+            nk_text_init(out_protected, out_protected->data, out_protected->capacity);
+            nk_text_printf(out_protected, "%s is protected from deletion: %s", id,
+                           task->reason.data);
+            nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+            err = NK_OK;
+        }
     }
+    return err == NK_OK ? reload_catalog(task) : err;
+}
+
+static void collect_run(struct task *task)
+{
+    struct gc *gc = task->context;
+    struct ownership *ownership = task->job->admin->ownership;
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text protection;
+    nk_text_init(&protection, memory, sizeof memory);
+    enum nk_err err = gc->selected.size > 0 ? remove_selected(task, &protection) : NK_OK;
     gc->has_good_backup_result = err == NK_OK;
     uint64_t published_through = gc->published_through;
-    for (size_t i = 0; i < catalog.count; i++) {
-        const Norikv__V1__Backup *backup = catalog.backups[i];
+    for (size_t i = 0; i < gc->catalog.count && err == NK_OK; i++) {
+        const Norikv__V1__Backup *backup = gc->catalog.backups[i];
         if (!is_owned(task, backup)) {
             continue;
         }
+        append_id(&gc->present, backup->id);
         published_through = nk_max_u64(published_through, archive_operation_of(backup->id));
         if (backup->whole && backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
             gc->good_backup_ms = backup->began_ms;
@@ -94,23 +149,72 @@ void gc_run(struct task *task, struct gc *gc)
                         : ownership_inspect(ownership, &task->reason);
     }
     if (err == NK_OK && gc->sweep) {
-        err = archive_sweep(ownership_archive(ownership), &catalog,
+        err = archive_sweep(ownership_archive(ownership), &gc->catalog,
                             ownership_sweep_limit(ownership, published_through), &task->reason);
     }
-    archive_catalog_deinit(&catalog);
+    if (protection.size > 0 && (err == NK_OK || err == NK_CONFLICT)) {
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        nk_text_add(&task->reason, memory);
+        err = NK_CONFLICT;
+    }
     task->err = err;
 }
 
-void gc_record(struct task *task, const struct gc *gc, task_function *next)
+/* The results are saved together with the result of the operation. */
+static void record_collection(struct task *task)
 {
-    Norikv__Internal__V1__AdminState *record = admin_state(task->job->admin);
-
-    /* These fields are saved together with the result of the operation. */
+    struct gc *gc = task->context;
+    struct admin *admin = task->job->admin;
     if (gc->has_good_backup_result) {
-        record->good_backup_ms = gc->good_backup_ms;
-        record->good_backup_bytes = gc->good_backup_bytes;
+        admin_state(admin)->good_backup_ms = gc->good_backup_ms;
+        admin_state(admin)->good_backup_bytes = gc->good_backup_bytes;
     }
-    ownership_record(task, next);
+    size_t offset = 0;
+    for (const char *id; (id = next_id(&gc->present, &offset)) != NULL;) {
+        ownership_confirm(admin, id);
+    }
+    ownership_record(task, gc->next);
+}
+
+static void start_collection(struct task *task)
+{
+    task_run_on_worker(task, collect_run, record_collection);
+}
+
+/* Saves the intention to delete the selected backups. After a crash, a backup that has been deleted
+ * would otherwise count as missing. */
+static void save_selection(struct task *task)
+{
+    struct gc *gc = task->context;
+    struct admin *admin = task->job->admin;
+    if (task->err != NK_OK) {
+        record_collection(task);
+        return;
+    }
+    bool changed = false;
+    size_t offset = 0;
+    for (const char *id; (id = next_id(&gc->selected, &offset)) != NULL;) {
+        changed |= ownership_give_up(admin, id);
+    }
+    if (changed) {
+        task_save(task, start_collection);
+    } else {
+        start_collection(task);
+    }
+}
+
+void gc_start(struct task *task, struct gc *gc, task_function *next)
+{
+    task->context = gc;
+    gc->next = next;
+    task_run_on_worker(task, select_run, save_selection);
+}
+
+void gc_deinit(struct gc *gc)
+{
+    nk_buf_deinit(&gc->selected);
+    nk_buf_deinit(&gc->present);
+    archive_catalog_deinit(&gc->catalog);
 }
 
 /* ---- The delete operation ---- */
@@ -146,7 +250,7 @@ static enum nk_err check_former_directory(struct task *task)
         strcmp(deletion->archive.cluster_id,
                ownership_archive(job->admin->ownership)->cluster_id) != 0;
     nk_arena_deinit(&arena);
-    if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+    if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_AWAITING_RESTORE) {
         nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
         return NK_OK;
     }
@@ -179,18 +283,22 @@ static void locate_backup_run(struct task *task)
     }
 }
 
-/* If the backup is stored on another node, removes it from the list without deleting its files. */
+/* If the backup is recorded but is not at the target, removes it from the list. */
 static void finish_search(struct task *task)
 {
     struct job *job = task->job;
     const char *id = job->operation->backup_id;
     const char *location = locations_find_foreign(job->admin, id);
-    if (task->err != NK_NOT_FOUND || location == NULL) {
+    if (task->err != NK_NOT_FOUND || (!ownership_give_up(job->admin, id) && location == NULL)) {
         task_finish(task);
         return;
     }
-    job_set_message(job, "%s was removed from the list; its files were not deleted from %s", id,
-                    location);
+    if (location != NULL) {
+        job_set_message(job, "%s was removed from the list; its files were not deleted from %s", id,
+                        location);
+    } else {
+        job_set_message(job, "%s was removed from the list; it was missing from the target", id);
+    }
     locations_remove(job->admin, id);
     job_skip_remaining_steps(job);
 }
@@ -277,6 +385,7 @@ static enum nk_err delete_from_former_directory(struct task *task)
     struct archive_catalog catalog = {0};
     enum nk_err err = ownership_check_deletion(ownership, &task->reason);
     err = err == NK_OK ? archive_manifest_remove(&archive, id, &task->reason) : err;
+    ((struct deletion *)task->job->state)->gc.deleted = err == NK_OK;
     err = err == NK_OK ? archive_catalog_read(&archive, &catalog, &task->reason) : err;
     if (err == NK_OK) {
         err = archive_sweep(&archive, &catalog, archive_operation_of(id), &task->reason);
@@ -285,40 +394,47 @@ static enum nk_err delete_from_former_directory(struct task *task)
     return err;
 }
 
-static void delete_run(struct task *task)
+static void delete_from_former_directory_run(struct task *task)
+{
+    task->err = delete_from_former_directory(task);
+}
+
+/* Files that cannot be deleted yet cause only a warning once the backup itself is gone. */
+static void report_deletion(struct task *task)
+{
+    struct job *job = task->job;
+    if (task->err == NK_CONFLICT && ((struct deletion *)job->state)->gc.deleted) {
+        message_set_text(&job->operation->warning, task->reason.data);
+    } else if (!task_succeeded(task)) {
+        return;
+    }
+    locations_remove(job->admin, job->operation->backup_id);
+    job_set_message(job, "%s was deleted", job->operation->backup_id);
+}
+
+static void record_former_deletion(struct task *task)
+{
+    ownership_record(task, report_deletion);
+}
+
+static void delete_backup(struct task *task)
 {
     if (task->job->record->former_directory[0] != '\0') {
-        task->err = delete_from_former_directory(task);
+        task_run_on_worker(task, delete_from_former_directory_run, record_former_deletion);
         return;
     }
     struct gc *gc = &((struct deletion *)task->job->state)->gc;
     const char *id = task->job->operation->backup_id;
     *gc = (struct gc){
         .backup_to_delete = id, .published_through = archive_operation_of(id), .sweep = true};
-    gc_run(task, gc);
-}
-
-static void report_deletion(struct task *task)
-{
-    if (task_succeeded(task)) {
-        locations_remove(task->job->admin, task->job->operation->backup_id);
-        job_set_message(task->job, "%s was deleted", task->job->operation->backup_id);
-    }
-}
-
-static void record_deletion(struct task *task)
-{
-    gc_record(task, &((struct deletion *)task->job->state)->gc, report_deletion);
-}
-
-static void delete_backup(struct task *task)
-{
-    task_run_on_worker(task, delete_run, record_deletion);
+    gc_start(task, gc, report_deletion);
 }
 
 static void release_deletion(struct job *job)
 {
-    nk_free(((struct deletion *)job->state)->shards);
+    struct deletion *deletion = job->state;
+    nk_free(deletion->shards);
+    gc_deinit(&deletion->gc);
 }
 
 static const struct step delete_steps[] = {

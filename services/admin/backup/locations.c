@@ -14,6 +14,10 @@
 static void format_own_location(const struct admin *admin, char out[LOCATION_SIZE])
 {
     const struct nk_config *config = admin->config;
+    if (strncmp(config->backup.target, "s3://", 5) == 0) {
+        (void)snprintf(out, LOCATION_SIZE, "%s", config->backup.target);
+        return;
+    }
     bool is_default = config->backup.target[0] == '\0';
     (void)snprintf(out, LOCATION_SIZE, "%s:%s%s", config->node_id,
                    is_default ? config->data_dir : config->backup.target,
@@ -71,9 +75,6 @@ static bool exceeds_record_limits(const Norikv__Internal__V1__AdminState *state)
 void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *entry,
                    const char *cluster_id)
 {
-    if (strncmp(admin->config->backup.target, "s3://", 5) == 0) {
-        return;
-    }
     Norikv__Internal__V1__AdminState *state = admin_state(admin);
     const Norikv__V1__Operation *operation = entry->operation;
     char location[LOCATION_SIZE];
@@ -117,8 +118,10 @@ const char *locations_find_foreign(const struct admin *admin, const char *backup
 
 /* A location is considered visible if it is this process's own location, or if the target contains
  * at least one backup recorded for that location. A backup that is missing from a visible location
- * has been deleted, so it is not listed. */
-void locations_append_unreachable(const struct admin *admin, Norikv__V1__ListBackupsResponse *list)
+ * may have been deleted since `list` was read, so it is listed only if an inspection has found it
+ * to be missing. */
+void locations_append_unreachable(const struct admin *admin, const char *directory,
+                                  Norikv__V1__ListBackupsResponse *list)
 {
     const Norikv__Internal__V1__AdminState *state = admin_state(admin);
     char own_location[LOCATION_SIZE];
@@ -143,4 +146,17 @@ void locations_append_unreachable(const struct admin *admin, Norikv__V1__ListBac
         }
     }
     nk_map_deinit(&visible);
+    for (size_t i = 0; state->ownership != NULL && i < state->ownership->n_missing_backups; i++) {
+        char *id = state->ownership->missing_backups[i];
+        if (find_backup(list->backups, list->n_backups, id) < list->n_backups) {
+            continue;
+        }
+        Norikv__V1__Backup backup = NORIKV__V1__BACKUP__INIT;
+        size_t index = find_backup(state->located_backups, state->n_located_backups, id);
+        backup = index < state->n_located_backups ? *state->located_backups[index] : backup;
+        backup.id = id;
+        backup.cluster_id = (char *)directory;
+        backup.state = NORIKV__V1__BACKUP__STATE__UNREACHABLE;
+        message_append(&list->backups, &list->n_backups, message_copy(&backup.base));
+    }
 }

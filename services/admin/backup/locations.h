@@ -5,8 +5,8 @@
  *
  * A location is a directory path on a particular node. There is no guarantee that a node that is
  * offline or joins later sees the same files at that path. The admin state therefore records the
- * location of every backup that is written to a directory. An admin process that cannot access such
- * a backup lists it as unreachable. Backups in S3 are not recorded.
+ * location of every backup, which for S3 is the URL. An admin process that cannot access a backup
+ * lists it as unreachable.
  *
  * All functions run on the event loop thread and require the admin state to be loaded. */
 
@@ -29,5 +29,7 @@ void locations_remove(struct admin *admin, const char *backup_id);
 const char *locations_find_foreign(const struct admin *admin, const char *backup_id);
 
 /* Appends the recorded backups that this process cannot access to `list`. On entry, `list` must
- * contain the backups at this process's target and must have been allocated with malloc. */
-void locations_append_unreachable(const struct admin *admin, Norikv__V1__ListBackupsResponse *list);
+ * contain the backups at this process's target and must have been allocated with malloc.
+ * `directory` is the cluster's current directory. */
+void locations_append_unreachable(const struct admin *admin, const char *directory,
+                                  Norikv__V1__ListBackupsResponse *list);

@@ -18,6 +18,8 @@ struct backup_manager {
 
     struct nk_counter copied_bytes;
     struct nk_gauge deletion_suspended;
+    struct nk_gauge missing;
+    struct nk_gauge lifecycle_rule;
 
     /* These series are exported only while the cluster has a good backup. */
     struct nk_gauge age_seconds;
@@ -58,6 +60,14 @@ static void register_backup_metrics(struct backup_manager *manager)
                       "appears to be writing to the same backup directory, or because a recovery "
                       "or salvage has restarted the system shard (1 if so, 0 otherwise).",
                       &manager->deletion_suspended);
+    nk_registry_gauge(registry, "backup_missing",
+                      "Number of the cluster's backups that the last operation did not find at the "
+                      "backup location. No backups are deleted while it is not 0.",
+                      &manager->missing);
+    nk_registry_gauge(registry, "backup_lifecycle_rule",
+                      "Whether the last backup found that the backup location expires or archives "
+                      "files (1 if so, 0 otherwise).",
+                      &manager->lifecycle_rule);
     struct nk_metric age = {.name = "backup_age_seconds",
                             .help = "Number of seconds since the most recent good backup started. "
                                     "Only backups that include all shards are considered."};
@@ -106,6 +116,9 @@ void backup_manager_tick(struct backup_manager *manager)
     nk_series_show(manager->age_series, has_good_backup);
     nk_series_show(manager->size_series, has_good_backup);
     nk_gauge_set(&manager->deletion_suspended, state != NULL && state->deletion_suspended);
+    const Norikv__Internal__V1__BackupOwnership *record = state != NULL ? state->ownership : NULL;
+    nk_gauge_set(&manager->missing, record != NULL ? (int64_t)record->n_missing_backups : 0);
+    nk_gauge_set(&manager->lifecycle_rule, record != NULL && record->lifecycle_rule);
 }
 
 enum target_health backup_target_health(const struct admin *admin)

@@ -87,7 +87,7 @@ static enum nk_err read_backup(const struct archive *archive, const char *id,
         nk_copy_string(backups->error, sizeof backups->error, reason->data);
     }
     if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW ||
-        err == NK_UNAUTHENTICATED) {
+        err == NK_UNAUTHENTICATED || err == NK_AWAITING_RESTORE) {
         nk_text_init(reason, reason->data, reason->capacity);
         err = NK_OK;
     }

@@ -56,6 +56,15 @@ struct ownership {
     uint64_t confirmed_token;
     struct nk_buf removed;
 
+    /* Written by jobs. `missing` is the set of the confirmed backups that any inspection or catalog
+     * since the last refresh has lacked. It is valid only if `inspected` is set. */
+    struct nk_map missing;
+    bool inspected;
+
+    /* The set of the backups that this process cannot expect to find, because backup.target is not
+     * set and another node has stored them. */
+    struct nk_map elsewhere;
+
     /* The state of ownership_claim and ownership_record. */
     struct archive abandoned;
     bool publish;
@@ -92,13 +101,33 @@ static void remove_id(char **ids, size_t *count, const char *id)
     }
 }
 
+static bool has_id(char *const *ids, size_t count, const char *id)
+{
+    return find_id(ids, count, id) < count;
+}
+
+/* `id` may point into record->backups. */
+static void remove_backup(ownership_message *record, const char *id)
+{
+    remove_id(record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
+    remove_id(record->missing_backups, &record->n_missing_backups, id);
+    remove_id(record->backups, &record->n_backups, id);
+}
+
+static bool is_confirmed(const ownership_message *record, const char *id)
+{
+    return has_id(record->backups, record->n_backups, id) &&
+           !has_id(record->unconfirmed_backups, record->n_unconfirmed_backups, id);
+}
+
 static void add_backup(ownership_message *record, const char *id)
 {
     add_id(&record->backups, &record->n_backups, id);
+    add_id(&record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
     if (record->n_backups > NAMED_BACKUPS_MAX) {
         record->unnamed_through =
             nk_max_u64(record->unnamed_through, archive_operation_of(record->backups[0]));
-        remove_id(record->backups, &record->n_backups, record->backups[0]);
+        remove_backup(record, record->backups[0]);
     }
 }
 
@@ -138,6 +167,17 @@ void ownership_refresh(struct ownership *ownership, const struct admin *admin)
     ownership->confirmed_token = ownership->record->confirmed_token;
     ownership->finding = FINDING_SOLE_WRITER;
     nk_buf_clear(&ownership->removed);
+    ownership->inspected = false;
+    nk_map_deinit(&ownership->missing);
+    nk_map_init(&ownership->missing);
+    nk_map_deinit(&ownership->elsewhere);
+    nk_map_init(&ownership->elsewhere);
+    for (size_t i = 0; i < ownership->record->n_backups && !ownership->uses_tokens; i++) {
+        const char *id = ownership->record->backups[i];
+        if (locations_find_foreign(admin, id) != NULL) {
+            (void)nk_map_put(&ownership->elsewhere, nk_bytes_of_string(id), ownership);
+        }
+    }
 }
 
 struct ownership *ownership_new(void)
@@ -150,6 +190,8 @@ void ownership_free(struct ownership **ownership)
     if (*ownership != NULL) {
         message_free((*ownership)->record);
         nk_buf_deinit(&(*ownership)->removed);
+        nk_map_deinit(&(*ownership)->missing);
+        nk_map_deinit(&(*ownership)->elsewhere);
         nk_free(*ownership);
         *ownership = NULL;
     }
@@ -163,6 +205,65 @@ bool ownership_resume_deletion(struct admin *admin)
     admin_state(admin)->deletion_suspended = false;
     (void)system_record_save(admin->state);
     return true;
+}
+
+void ownership_confirm(struct admin *admin, const char *id)
+{
+    ownership_message *record = writable_record(admin);
+    remove_id(record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
+}
+
+void ownership_confirm_publication(struct admin *admin, const char *id)
+{
+    ownership_confirm(admin, id);
+    message_set_text(&writable_record(admin)->target, admin->config->backup.target);
+    ownership_refresh(admin->ownership, admin);
+}
+
+bool ownership_give_up(struct admin *admin, const char *id)
+{
+    ownership_message *record = writable_record(admin);
+    if (!is_confirmed(record, id)) {
+        return false;
+    }
+    add_id(&record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
+    remove_id(record->missing_backups, &record->n_missing_backups, id);
+    ownership_message *snapshot = admin->ownership->record;
+    add_id(&snapshot->unconfirmed_backups, &snapshot->n_unconfirmed_backups, id);
+    return true;
+}
+
+size_t ownership_missing_count(const struct admin *admin)
+{
+    const Norikv__Internal__V1__AdminState *state = admin_state(admin);
+    return state != NULL && state->ownership != NULL ? state->ownership->n_missing_backups : 0;
+}
+
+static void add_missing_advice(const char *id, size_t count, struct nk_text *out)
+{
+    nk_text_printf(out, "backups are missing from the target: %s", id);
+    if (count > 1) {
+        nk_text_printf(out, " and %zu more", count - 1);
+    }
+    nk_text_add(out, "; mount the volume or move the backups to the target, or delete each backup "
+                     "that is lost; see \"Unreachable backups\" in the manual");
+}
+
+void ownership_describe_missing(const struct admin *admin, struct nk_text *out)
+{
+    add_missing_advice(admin_state(admin)->ownership->missing_backups[0],
+                       ownership_missing_count(admin), out);
+}
+
+void ownership_set_lifecycle_rule(struct admin *admin, bool found)
+{
+    writable_record(admin)->lifecycle_rule = found;
+}
+
+bool ownership_has_lifecycle_rule(const struct admin *admin)
+{
+    const Norikv__Internal__V1__AdminState *state = admin_state(admin);
+    return state != NULL && state->ownership != NULL && state->ownership->lifecycle_rule;
 }
 
 const struct archive *ownership_archive(const struct ownership *ownership)
@@ -209,12 +310,39 @@ uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t publi
 
 /* ---- The target ---- */
 
-enum nk_err ownership_read_catalog(const struct ownership *ownership,
-                                   struct archive_catalog *out_catalog, struct nk_text *reason)
+static bool is_expected(const struct ownership *ownership, const char *id)
+{
+    return is_confirmed(ownership->record, id) &&
+           nk_map_get(&ownership->elsewhere, nk_bytes_of_string(id)) == NULL;
+}
+
+static bool is_missing(const struct ownership *ownership, const char *id)
+{
+    return nk_map_get(&ownership->missing, nk_bytes_of_string(id)) != NULL;
+}
+
+enum nk_err ownership_read_catalog(struct ownership *ownership, struct archive_catalog *out_catalog,
+                                   struct nk_text *reason)
 {
     const ownership_message *record = ownership->record;
-    return archive_catalog_read_with(&ownership->archive, record->backups, record->n_backups,
-                                     out_catalog, reason);
+    enum nk_err err = archive_catalog_read_with(&ownership->archive, record->backups,
+                                                record->n_backups, out_catalog, reason);
+    for (size_t i = 0; i < record->n_backups && err == NK_OK; i++) {
+        const char *id = record->backups[i];
+        size_t at = 0;
+        while (at < out_catalog->count && strcmp(out_catalog->backups[at]->id, id) != 0) {
+            at++;
+        }
+        if (at < out_catalog->count || !is_confirmed(record, id)) {
+            continue;
+        }
+        out_catalog->unknown_through =
+            nk_max_u64(out_catalog->unknown_through, archive_operation_of(id));
+        if (is_expected(ownership, id)) {
+            (void)nk_map_put(&ownership->missing, nk_bytes_of_string(id), ownership);
+        }
+    }
+    return err;
 }
 
 static bool is_own_token(const ownership_message *record, uint64_t token)
@@ -241,6 +369,28 @@ static enum nk_err check_token(struct ownership *ownership, enum archive_token_f
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
+/* Looks up the expected backups that are not among the listed `ids`. */
+static enum nk_err find_missing_backups(struct ownership *ownership, const struct nk_buf *ids,
+                                        struct nk_text *reason)
+{
+    const ownership_message *record = ownership->record;
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; i < record->n_backups && err == NK_OK; i++) {
+        const char *id = record->backups[i];
+        bool exists = !is_expected(ownership, id);
+        for (size_t at = 0; at < ids->size && !exists;
+             at += strlen((const char *)ids->data + at) + 1) {
+            exists = strcmp((const char *)ids->data + at, id) == 0;
+        }
+        err = exists ? NK_OK : archive_manifest_exists(&ownership->archive, id, &exists, reason);
+        if (err == NK_OK && !exists) {
+            (void)nk_map_put(&ownership->missing, nk_bytes_of_string(id), ownership);
+        }
+    }
+    ownership->inspected |= err == NK_OK;
+    return err;
+}
+
 /* Checks for backups that another cluster has published. A listing may still show a backup that
  * this cluster has deleted, so each unknown manifest is confirmed by looking it up by name. */
 static enum nk_err check_manifests(struct ownership *ownership, struct nk_text *reason)
@@ -259,6 +409,7 @@ static enum nk_err check_manifests(struct ownership *ownership, struct nk_text *
         }
         at += strlen(id) + 1;
     }
+    err = err == NK_OK ? find_missing_backups(ownership, &ids, reason) : err;
     nk_buf_deinit(&ids);
     return err;
 }
@@ -286,6 +437,13 @@ enum nk_err ownership_check_deletion(struct ownership *ownership, struct nk_text
         (ownership->deletion_suspended || ownership->finding != FINDING_SOLE_WRITER)) {
         nk_text_add(reason, SUSPENDED_TEXT);
         return NK_CONFLICT;
+    }
+    for (size_t i = 0; i < ownership->record->n_backups && err == NK_OK; i++) {
+        if (is_missing(ownership, ownership->record->backups[i])) {
+            nk_text_add(reason, "nothing is deleted because ");
+            add_missing_advice(ownership->record->backups[i], ownership->missing.count, reason);
+            return NK_CONFLICT;
+        }
     }
     return err;
 }
@@ -377,6 +535,28 @@ static void report_second_writer(struct task *task)
     task_run_on_worker(task, write_notice_run, notice_written);
 }
 
+static void record_missing_backups(struct admin *admin)
+{
+    const struct ownership *ownership = admin->ownership;
+    ownership_message *record = writable_record(admin);
+    size_t previous_count = record->n_missing_backups;
+    while (record->n_missing_backups > 0) {
+        nk_free(record->missing_backups[--record->n_missing_backups]);
+    }
+    for (size_t i = 0; i < record->n_backups; i++) {
+        if (is_missing(ownership, record->backups[i]) && is_confirmed(record, record->backups[i])) {
+            message_append(&record->missing_backups, &record->n_missing_backups,
+                           nk_strdup(record->backups[i]));
+        }
+    }
+    if (record->n_missing_backups > previous_count) {
+        nk_log_warn(&admin->env->log, "admin.ownership",
+                    "backups are missing from the target; deletion is stopped",
+                    NK_LOG_NUMBER("count", record->n_missing_backups),
+                    NK_LOG_TEXT("oldest", record->missing_backups[0]));
+    }
+}
+
 void ownership_record(struct task *task, task_function *next)
 {
     struct admin *admin = task->job->admin;
@@ -393,10 +573,13 @@ void ownership_record(struct task *task, task_function *next)
     }
     for (size_t at = 0; at < ownership->removed.size;) {
         const char *id = (const char *)ownership->removed.data + at;
-        remove_id(record->backups, &record->n_backups, id);
+        remove_backup(record, id);
         remove_id(record->retained_backups, &record->n_retained_backups, id);
         locations_remove(admin, id);
         at += strlen(id) + 1;
+    }
+    if (ownership->inspected) {
+        record_missing_backups(admin);
     }
     if (ownership->finding == FINDING_SOLE_WRITER) {
         finish_recording(task);
@@ -481,6 +664,7 @@ static void save_new_token(struct task *task)
         finish_claim(task);
         return;
     }
+    record_missing_backups(job->admin);
     ownership_message *record = writable_record(job->admin);
     record->confirmed_token = ownership->confirmed_token;
     if (record->n_tokens >= TOKENS_MAX) {
@@ -495,9 +679,41 @@ static void save_new_token(struct task *task)
     task_save(task, token_saved);
 }
 
+/* Returns NK_CONFLICT if the target that received the last backup has lost the cluster's whole
+ * directory. It is then probably an empty mount point, and a backup would fill the wrong disk. */
+static enum nk_err reject_emptied_target(const struct admin *admin, struct nk_text *reason)
+{
+    const struct ownership *ownership = admin->ownership;
+    const ownership_message *record = ownership->record;
+    if (ownership->missing.count == 0 || !ownership->uses_tokens ||
+        strcmp(record->target, admin->config->backup.target) != 0) {
+        return NK_OK;
+    }
+    const char *oldest = NULL;
+    for (size_t i = record->n_backups; i-- > 0;) {
+        if (is_missing(ownership, record->backups[i])) {
+            oldest = record->backups[i];
+        } else if (is_expected(ownership, record->backups[i])) {
+            return NK_OK;
+        }
+    }
+    uint64_t token;
+    enum nk_err err = archive_token_get(&ownership->archive, ARCHIVE_TOKEN_WRITER, &token, reason);
+    if (err != NK_NOT_FOUND) {
+        return err;
+    }
+    nk_text_add(reason, "the target has lost all backups of this cluster, so it is not used: ");
+    add_missing_advice(oldest, ownership->missing.count, reason);
+    return NK_CONFLICT;
+}
+
 static void inspect_run(struct task *task)
 {
-    task->err = ownership_inspect(task->job->admin->ownership, &task->reason);
+    const struct admin *admin = task->job->admin;
+    task->err = ownership_inspect(admin->ownership, &task->reason);
+    if (task->err == NK_OK && admin->ownership->finding != FINDING_DISPLACED) {
+        task->err = reject_emptied_target(admin, &task->reason);
+    }
 }
 
 /* The directory is inspected before any token is written. This prevents a cluster that lost the

@@ -9,6 +9,9 @@
  * a new directory and leaves a notice in the old one. Both clusters then suspend deletion until an
  * operator resumes it. archive/FORMAT.md describes the protocol.
  *
+ * The record also overrules the target. A backup is confirmed from its publication until its
+ * deletion begins, and nothing is deleted while a confirmed backup is missing from the target.
+ *
  * Functions run on the event loop thread and require the loaded admin state, unless stated
  * otherwise.
  */
@@ -32,6 +35,27 @@ struct archive ownership_current_archive(const struct admin *admin);
 /* Clears the suspension of deletion. Returns false if deletion was not suspended. */
 bool ownership_resume_deletion(struct admin *admin);
 
+/* The following functions change the admin state, which the caller must save. The first two record
+ * that the manifest of an owned backup exists. ownership_confirm_publication also refreshes
+ * admin->ownership. */
+void ownership_confirm(struct admin *admin, const char *id);
+void ownership_confirm_publication(struct admin *admin, const char *id);
+
+/* Records that the manifest of a backup need not exist any longer, also in admin->ownership. The
+ * change must be durable before the manifest is removed. Returns false if the backup was not
+ * confirmed. */
+bool ownership_give_up(struct admin *admin, const char *id);
+
+/* Records whether the target expires or archives objects. */
+void ownership_set_lifecycle_rule(struct admin *admin, bool found);
+
+/* These two functions do not require the admin state to be loaded. */
+bool ownership_has_lifecycle_rule(const struct admin *admin);
+size_t ownership_missing_count(const struct admin *admin);
+
+/* Appends a message about the missing backups, of which there must be at least one. */
+void ownership_describe_missing(const struct admin *admin, struct nk_text *out);
+
 /* ---- Functions that any thread may call, but not concurrently ---- */
 
 /* Returns the cluster's directory. The pointer is valid until the snapshot is freed. */
@@ -52,16 +76,18 @@ bool ownership_retains(const struct ownership *ownership, const char *id);
 
 /* Reads the catalog of the cluster's directory, including recorded backups that the target does
  * not list yet. May block. The caller deinitializes the catalog even after an error. */
-NK_MUST_CHECK enum nk_err ownership_read_catalog(const struct ownership *ownership,
+NK_MUST_CHECK enum nk_err ownership_read_catalog(struct ownership *ownership,
                                                  struct archive_catalog *out_catalog,
                                                  struct nk_text *reason);
 
-/* Looks for a second writer without writing to the target, so it also works if the target is full.
- * May block. The caller must later pass the result to the admin state with ownership_record. */
+/* Looks for a second writer and for missing backups. It does not write to the target, so it also
+ * works if the target is full. May block. The caller must later pass the result to the admin state
+ * with ownership_record. */
 NK_MUST_CHECK enum nk_err ownership_inspect(struct ownership *ownership, struct nk_text *reason);
 
 /* Inspects the directory again to check that backups can be deleted safely. Returns NK_CONFLICT if
- * deletion is suspended, or the target's error if the inspection fails. May block. */
+ * deletion is suspended or a backup is missing, or the target's error if the inspection fails. May
+ * block. */
 NK_MUST_CHECK enum nk_err ownership_check_deletion(struct ownership *ownership,
                                                    struct nk_text *reason);
 

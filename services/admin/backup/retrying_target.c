@@ -33,7 +33,7 @@
 
 #define REASON_SIZE              ((size_t)1024)
 
-enum method { METHOD_PUT, METHOD_GET, METHOD_REMOVE, METHOD_LIST };
+enum method { METHOD_PUT, METHOD_GET, METHOD_REMOVE, METHOD_LIST, METHOD_FREE_BYTES };
 
 struct attempt {
     struct nk_detached_call detached;
@@ -42,7 +42,7 @@ struct attempt {
     size_t size_max;
 
     /* The object for a put or a get. For a list, each struct nk_target_entry, followed by its
-     * name and a NUL. */
+     * name and a NUL. For a measurement of the free space, a uint64_t. */
     struct nk_buf data;
 
     /* The bytes of the object or of the names that have been transferred so far. */
@@ -99,6 +99,7 @@ struct retrying_target {
     /* These fields are constant or atomic. */
     const struct nk_env *env;
     struct nk_target target;
+    struct nk_target_ops ops;
     struct caller callers[TARGET_CALLER_COUNT];
     _Atomic bool stopping;
     _Atomic uint64_t retry_count;
@@ -163,6 +164,12 @@ static void run_attempt(struct nk_detached_call *detached)
     case METHOD_LIST:
         attempt->err = ops->list(ctx, attempt->name, collect_entry, attempt, &reason);
         break;
+    case METHOD_FREE_BYTES: {
+        uint64_t bytes = 0;
+        attempt->err = ops->free_bytes(ctx, &bytes, &reason);
+        nk_buf_append(&attempt->data, nk_bytes_of(&bytes, sizeof bytes));
+        break;
+    }
     }
 }
 
@@ -461,17 +468,23 @@ static enum nk_err wrapped_list(void *ctx, const char *directory, nk_target_visi
     return err;
 }
 
+static enum nk_err wrapped_free_bytes(void *ctx, uint64_t *out_bytes, struct nk_text *reason)
+{
+    struct call call = {.caller = ctx, .method = METHOD_FREE_BYTES, .name = ""};
+    struct nk_buf bytes = {0};
+    enum nk_err err = run_call(&call, &bytes, reason);
+    if (err == NK_OK) {
+        memcpy(out_bytes, bytes.data, sizeof *out_bytes);
+    }
+    nk_buf_deinit(&bytes);
+    return err;
+}
+
 struct nk_target retrying_target_interface(struct retrying_target *wrapper,
                                            enum target_caller caller)
 {
-    static const struct nk_target_ops ops = {
-        .put = wrapped_put,
-        .get = wrapped_get,
-        .remove = wrapped_remove,
-        .list = wrapped_list,
-    };
     struct nk_target wrapped = wrapper->target;
-    wrapped.ops = &ops;
+    wrapped.ops = &wrapper->ops;
     wrapped.ctx = &wrapper->callers[caller];
     return wrapped;
 }
@@ -600,6 +613,13 @@ struct retrying_target *retrying_target_open(const struct nk_service_context *co
     struct retrying_target *wrapper = nk_alloc_zero(1, sizeof *wrapper);
     wrapper->env = context->env;
     wrapper->target = *target;
+    wrapper->ops = (struct nk_target_ops){
+        .put = wrapped_put,
+        .get = wrapped_get,
+        .remove = wrapped_remove,
+        .list = wrapped_list,
+        .free_bytes = target->ops->free_bytes != NULL ? wrapped_free_bytes : NULL,
+    };
     for (enum target_caller caller = 0; caller < TARGET_CALLER_COUNT; caller++) {
         wrapper->callers[caller].wrapper = wrapper;
         wrapper->callers[caller].full_timeout_us =

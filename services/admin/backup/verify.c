@@ -10,6 +10,7 @@ struct checked_object {
     struct archive_object object;
     size_t size;
     bool corrupt;
+    bool archived;
 };
 
 void verifier_deinit(struct verifier *verifier)
@@ -52,12 +53,31 @@ static struct checked_object *checked_object_of(const struct task *task)
     return ((struct verifier *)task->job->state)->objects.entries[task->index].value;
 }
 
+static enum nk_err read_object(struct task *task)
+{
+    const struct verifier *verifier = task->job->state;
+    return archive_object_get(verifier->archive, &checked_object_of(task)->object,
+                              ARCHIVE_OBJECT_BYTES, &task->response, &task->reason);
+}
+
+/* An object that seems to be missing is read again if it has reappeared after an outage. */
 static void read_run(struct task *task)
 {
     const struct verifier *verifier = task->job->state;
     struct checked_object *checked_object = checked_object_of(task);
-    task->err = archive_object_get(verifier->archive, &checked_object->object, ARCHIVE_OBJECT_BYTES,
-                                   &task->response, &task->reason);
+    task->err = read_object(task);
+    if (task->err == NK_CORRUPT && task->response.size == 0) {
+        char name[ARCHIVE_NAME_SIZE];
+        archive_object_name(&checked_object->object, name);
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        task->err = archive_confirm_missing(verifier->archive, name, &task->reason);
+        if (task->err == NK_NOT_FOUND) {
+            nk_text_printf(&task->reason, "%s is missing", name);
+            task->err = NK_CORRUPT;
+        } else if (task->err == NK_OK || task->err == NK_AWAITING_RESTORE) {
+            task->err = read_object(task);
+        }
+    }
     checked_object->size = task->response.size;
 }
 
@@ -70,6 +90,9 @@ static void handle_object_read(struct task *task)
                     NK_LOG_TEXT("error", task->reason.data));
         checked_object->corrupt = true;
         verifier->corrupt_count++;
+    } else if (task->err == NK_AWAITING_RESTORE && verifier->accepts_archived) {
+        checked_object->archived = true;
+        verifier->archived_count++;
     } else if (task_succeeded(task)) {
         task->job->operation->bytes += checked_object->size;
     }
@@ -178,7 +201,8 @@ static enum nk_err read_manifests(struct task *task, bool second_pass)
         } else if (err == NK_OK &&
                    verifier_find_corruption(&verify->verifier, manifest, verify->shards)) {
             record_corrupt_backup(verify, id, " is corrupt");
-        } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNAUTHENTICATED) {
+        } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNAUTHENTICATED ||
+                   err == NK_AWAITING_RESTORE) {
             if (!second_pass) {
                 record_corrupt_backup(verify, "", task->reason.data);
             }
@@ -208,13 +232,33 @@ static void collect_objects_run(struct task *task)
 
 static void collect_objects(struct task *task)
 {
-    ((struct verify *)task->job->state)->verifier.rate_limited = true;
+    struct verifier *verifier = &((struct verify *)task->job->state)->verifier;
+    verifier->rate_limited = true;
+    verifier->accepts_archived = true;
     task_run_on_worker(task, collect_objects_run, task_finish);
 }
 
-/* Updates the corruption marks. The next backup rewrites the marked objects, and a recovery does
- * not recommend a backup that needs them. */
-static enum nk_err update_corruption_marks(struct task *task)
+/* A mark that the target protects from deletion remains until a later verification. */
+static enum nk_err update_mark(struct task *task, const char *name, enum archive_mark mark,
+                               bool is_set)
+{
+    const struct verify *verify = task->job->state;
+    const struct nk_map *marks =
+        mark == ARCHIVE_MARK_CORRUPT ? &verify->catalog.corrupt : &verify->catalog.archived;
+    if ((nk_map_get(marks, nk_bytes_of_string(name)) != NULL) == is_set) {
+        return NK_OK;
+    }
+    enum nk_err err = archive_object_mark(&verify->archive, name, mark, is_set, &task->reason);
+    if (err == NK_CONFLICT) {
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        return NK_OK;
+    }
+    return err;
+}
+
+/* Updates the marks. The next backup rewrites the marked objects, and a recovery does not recommend
+ * a backup that needs a corrupt object. */
+static enum nk_err update_marks(struct task *task)
 {
     const struct verify *verify = task->job->state;
     enum nk_err err = NK_OK;
@@ -222,26 +266,27 @@ static enum nk_err update_corruption_marks(struct task *task)
         const struct checked_object *checked_object = verify->verifier.objects.entries[i].value;
         char name[ARCHIVE_NAME_SIZE];
         archive_object_name(&checked_object->object, name);
-        bool marked = nk_map_get(&verify->catalog.corrupt, nk_bytes_of_string(name)) != NULL;
-        if (marked != checked_object->corrupt) {
-            err =
-                archive_object_mark(&verify->archive, name, checked_object->corrupt, &task->reason);
+        err = update_mark(task, name, ARCHIVE_MARK_ARCHIVED, checked_object->archived);
+        if (err == NK_OK && !checked_object->archived) {
+            err = update_mark(task, name, ARCHIVE_MARK_CORRUPT, checked_object->corrupt);
         }
     }
     return err;
+}
+
+static bool is_current_directory(const struct task *task)
+{
+    const struct verify *verify = task->job->state;
+    return strcmp(verify->archive.cluster_id,
+                  ownership_archive(task->job->admin->ownership)->cluster_id) == 0;
 }
 
 static void finish_verification_run(struct task *task)
 {
     struct verify *verify = task->job->state;
     task->err = verify->verifier.corrupt_count > 0 ? read_manifests(task, true) : NK_OK;
-    bool is_current = strcmp(verify->archive.cluster_id,
-                             ownership_archive(task->job->admin->ownership)->cluster_id) == 0;
-    if (task->err == NK_OK && (is_current || verify->has_own_origin)) {
-        task->err = update_corruption_marks(task);
-    }
-    if (task->err == NK_OK && is_current) {
-        gc_run(task, &verify->gc);
+    if (task->err == NK_OK && (is_current_directory(task) || verify->has_own_origin)) {
+        task->err = update_marks(task);
     }
 }
 
@@ -250,6 +295,22 @@ static void report_verification(struct task *task)
     struct job *job = task->job;
     const struct verify *verify = job->state;
     verifier_report_shards(job, verify->shards);
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    if (task->err == NK_OK && verify->corrupt_backup_count == 0) {
+        if (job->operation->backup_id[0] == '\0' && ownership_missing_count(job->admin) > 0) {
+            ownership_describe_missing(job->admin, &text);
+        } else if (verify->verifier.archived_count > 0) {
+            nk_text_add(&text, "a lifecycle rule of the target has archived files, which must be "
+                               "retrieved before they can be verified or restored; see norikvctl "
+                               "backup list");
+        }
+    }
+    if (text.size > 0) {
+        job_fail(job, "%s", memory);
+        return;
+    }
     if (verify->corrupt_backup_count == 0) {
         if (task_succeeded(task) && job->operation->backup_id[0] != '\0') {
             job_set_message(job, "%s is intact", job->operation->backup_id);
@@ -260,9 +321,6 @@ static void report_verification(struct task *task)
         }
         return;
     }
-    char memory[ADMIN_TEXT_SIZE];
-    struct nk_text text;
-    nk_text_init(&text, memory, sizeof memory);
     nk_text_add(&text, verify->first_error);
     if (verify->corrupt_backup_count > 1) {
         nk_text_printf(&text, ", and %zu more (see norikvctl backup list)",
@@ -276,14 +334,13 @@ static void report_verification(struct task *task)
 
 static void record_verification(struct task *task)
 {
-    struct job *job = task->job;
-    const struct verify *verify = job->state;
-    const Norikv__Internal__V1__AdminState *record = admin_state(job->admin);
-    if (task->err == NK_OK && verify->backup_count == 0 && record->good_backup_ms != 0) {
-        job_fail(job, "the backups of this cluster are missing from the target");
-        return;
+    struct verify *verify = task->job->state;
+    if (task->err == NK_OK && is_current_directory(task)) {
+        verify->gc.survey = true;
+        gc_start(task, &verify->gc, report_verification);
+    } else {
+        report_verification(task);
     }
-    gc_record(task, &verify->gc, report_verification);
 }
 
 static void finish_verification(struct task *task)
@@ -296,6 +353,7 @@ static void release_verification(struct job *job)
     struct verify *verify = job->state;
     verifier_deinit(&verify->verifier);
     archive_catalog_deinit(&verify->catalog);
+    gc_deinit(&verify->gc);
 }
 
 static const struct step verify_steps[] = {

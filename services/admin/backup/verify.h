@@ -16,9 +16,13 @@ struct verifier {
     /* Whether backup.rate_limit_bytes_per_s applies. It does not apply to a restore. */
     bool rate_limited;
 
+    /* Whether an archived object is counted instead of failing the job. */
+    bool accepts_archived;
+
     /* Maps each distinct struct archive_object to its verification result. */
     struct nk_map objects;
     size_t corrupt_count;
+    size_t archived_count;
 };
 
 void verifier_deinit(struct verifier *verifier);

@@ -114,6 +114,9 @@ struct task {
     enum nk_err err;
     struct nk_text reason;
 
+    /* The argument of a sequence of actions that several job types share. */
+    void *context;
+
     /* The response to the last successful call. */
     struct nk_buf response;
 

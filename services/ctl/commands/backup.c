@@ -126,8 +126,7 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
     ctl_table_init(&table, headers, NK_COUNT_OF(headers) - !shows_keys);
     for (size_t i = 0; i < list->n_backups; i++) {
         const Norikv__V1__Backup *backup = list->backups[i];
-        bool known = backup->state != NORIKV__V1__BACKUP__STATE__UNREADABLE &&
-                     backup->state != NORIKV__V1__BACKUP__STATE__LOCKED;
+        bool known = backup->began_ms != 0;
         bool has_sizes = known && backup->state != NORIKV__V1__BACKUP__STATE__UNREACHABLE;
         char cell[CTL_CELL_SIZE];
         ctl_table_add(&table, backup->id);
@@ -152,9 +151,9 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
     for (size_t i = 0; i < list->n_backups; i++) {
         const Norikv__V1__Backup *backup = list->backups[i];
         if (backup->state == NORIKV__V1__BACKUP__STATE__UNREACHABLE) {
-            (void)fprintf(stderr,
-                          "warning: %s is not at the current target; it was written to %s\n",
-                          backup->id, backup->location);
+            (void)fprintf(stderr, "warning: %s is not at the current target%s%s\n", backup->id,
+                          backup->location[0] != '\0' ? "; it was written to " : "",
+                          backup->location);
         }
         if (backup->retained) {
             (void)fprintf(stderr,

@@ -384,6 +384,16 @@ static const struct advice_row rows[] = {
      "salvage restarted the system shard",
      {{"Follow \"Resume deletion\" in the manual, and then run",
        RUN("norikvctl backup resume-deletion")}}},
+    {NK_PROBLEM(BACKUP_MISSING), WARNING, "backup",
+     "warning: deletion is stopped, because backups are missing from the target",
+     {{"Mount the volume or move the unreachable backups to the target, and then run",
+       RUN("norikvctl backup verify")},
+      {"To give up an unreachable backup in \"norikvctl backup list\", run",
+       RUN("norikvctl backup delete BACKUP")}}},
+    {NK_PROBLEM(BACKUP_LIFECYCLE_RULE), WARNING, "backup",
+     "warning: a lifecycle rule of the target expires or archives the files of backups",
+     {{"Exclude backup.target from the rule, delete or retrieve any archived backups, and then run",
+       RUN("norikvctl backup create")}}},
 
     /* The last row applies to unknown codes. */
     {NK_PROBLEM(CODE_UNSPECIFIED), WARNING, "unknown",

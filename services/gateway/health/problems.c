@@ -438,6 +438,12 @@ static void find_admin_problems(const struct problem_facts *facts, struct nk_pro
     if (backup->deletion_suspended) {
         (void)nk_problem_add(list, NK_PROBLEM(BACKUP_DELETION_SUSPENDED), "");
     }
+    if (backup->missing_backups > 0) {
+        nk_problem_add(list, NK_PROBLEM(BACKUP_MISSING), "")->count = backup->missing_backups;
+    }
+    if (backup->lifecycle_rule) {
+        (void)nk_problem_add(list, NK_PROBLEM(BACKUP_LIFECYCLE_RULE), "");
+    }
 }
 
 void problems_find(const struct problem_facts *facts, struct nk_problem_list *list)

@@ -212,15 +212,18 @@ class FailedClaims(backups.Test):
             "all requests fail": lambda method, path: 403,
             "writes fail": lambda method, path: 403 if method == "PUT" else None,
             "writes fail and the token is missing":
-                lambda method, path: {"PUT": 403, "GET": 404}.get(method),
+                lambda method, path: 403 if method == "PUT" else None,
         }
         for name, outage in outages.items():
+            hidden = {key: s3.objects.pop(key) for key in list(s3.objects)
+                      if "missing" in name and key.endswith(("/writer", "/candidate"))}
             with s3.injecting(outage):
                 for _ in range(TOKENS_MAX):
                     operation = cluster.admin("CreateBackup")
                     harness.wait_for(
                         lambda o=operation: cluster.admin("GetOperation", id=o.id).ended_ms,
                         "the backup to fail")
+            s3.objects |= hidden
             cluster.nodes[0].stop()
             backup_ids.append(cluster.start().back_up())
             self.assertEqual(own_backups(cluster), backup_ids, name)

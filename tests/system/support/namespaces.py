@@ -7,6 +7,7 @@ that need the privileges are skipped."""
 import functools
 import os
 import pathlib
+import shutil
 import subprocess
 import sys
 import unittest
@@ -61,6 +62,25 @@ def mount_tmpfs(case, directory, size):
     require_privileges()
     directory.mkdir(exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "nk-test", directory], check=True)
+    case.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
+
+
+def mount_image(case, directory, kind, mib):
+    """Mounts a new file system, such as "xfs", on a loop device until the test case ends."""
+    require_privileges()
+    with open("/proc/filesystems", encoding="utf-8") as known:
+        is_supported = kind in known.read().split() or os.path.isdir("/lib/modules")
+    if not (is_supported and shutil.which(f"mkfs.{kind}") and
+            os.access("/dev/loop-control", os.W_OK)):
+        raise unittest.SkipTest(f"requires root, loop devices and {kind}")
+    directory.mkdir(exist_ok=True)
+    image = directory.with_name(f"{directory.name}.image")
+    with open(image, "wb") as file:
+        file.truncate(mib << 20)
+    options = ("-m", "0") if kind == "ext4" else ()
+    subprocess.run([f"mkfs.{kind}", "-q", *options, image], stdout=subprocess.DEVNULL, check=True)
+    subprocess.run(["mount", "-o", "loop", image, directory], check=True)
+    image.unlink()
     case.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
 
 

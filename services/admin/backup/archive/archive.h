@@ -106,14 +106,28 @@ NK_MUST_CHECK enum nk_err archive_object_get(const struct archive *archive,
                                              const struct archive_object *object, size_t size_max,
                                              struct nk_buf *out_data, struct nk_text *reason);
 
-/* Sets or clears the mark that identifies an object as corrupt. */
+/* Checks that an object can be read, without downloading it. Returns NK_NOT_FOUND or
+ * NK_AWAITING_RESTORE, without appending to `reason`, if the object is missing or archived. Sets
+ * *out_expires_ms to the time at which the target deletes the object, or to 0. */
+NK_MUST_CHECK enum nk_err archive_object_find(const struct archive *archive, const char *name,
+                                              uint64_t *out_expires_ms, struct nk_text *reason);
+
+enum archive_mark {
+    /* The object is corrupt or missing. */
+    ARCHIVE_MARK_CORRUPT,
+    ARCHIVE_MARK_ARCHIVED,
+};
+
+/* Sets or clears a mark of an object. */
 NK_MUST_CHECK enum nk_err archive_object_mark(const struct archive *archive, const char *name,
-                                              bool corrupt, struct nk_text *reason);
+                                              enum archive_mark mark, bool is_set,
+                                              struct nk_text *reason);
 
 /* These functions write and look up a marker file, which admin processes use to check that they
- * share the same target. The lookup returns NK_NOT_FOUND if the marker does not exist. */
+ * share the same target. The lookup returns NK_NOT_FOUND if the marker does not exist.
+ * *out_expires_ms is set as by archive_object_find. */
 NK_MUST_CHECK enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
-                                             struct nk_text *reason);
+                                             uint64_t *out_expires_ms, struct nk_text *reason);
 NK_MUST_CHECK enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
                                               struct nk_text *reason);
 
@@ -253,11 +267,12 @@ struct archive_catalog {
     /* Maps the name of every referenced object to its struct archive_object. */
     struct nk_map objects;
 
-    /* The set of object names that are marked as corrupt. */
+    /* The sets of object names that are marked as corrupt and as archived. */
     struct nk_map corrupt;
+    struct nk_map archived;
 
     /* Objects written by operations up to this number may be referenced by a manifest that could
-     * not be read or decrypted. */
+     * not be found, read or decrypted. */
     uint64_t unknown_through;
 };
 
@@ -275,14 +290,27 @@ NK_MUST_CHECK enum nk_err archive_catalog_read_with(const struct archive *archiv
                                                     struct nk_text *reason);
 void archive_catalog_deinit(struct archive_catalog *catalog);
 
+/* Deletes unreferenced objects and temporary files that were written by operations up to
+ * `operation`. All those operations must have stopped writing before the catalog was read, and the
+ * catalog must include the recent backups. If the target protects some objects from deletion,
+ * deletes the others and returns NK_CONFLICT. */
+NK_MUST_CHECK enum nk_err archive_sweep(const struct archive *archive,
+                                        const struct archive_catalog *catalog, uint64_t operation,
+                                        struct nk_text *reason);
+
+/* ---- The objects that the target really has (inventory.c) ----
+ *
+ * Because a listing may be out of date, an object counts as missing or archived only if a lookup by
+ * name confirms it. */
+
 /* An object that a new backup may reuse, because it is in the catalog or an earlier attempt of the
  * same operation wrote it. archive_read_reusable_objects maps hashes to these structs, which it
  * allocates from the arena of the catalog. */
 struct archive_reusable_object {
     uint64_t operation;
 
-    /* False if the object is missing or marked as corrupt. It must then be rewritten under the same
-     * name. */
+    /* False if the object is missing, is marked, may be archived or is due to expire. It must then
+     * be rewritten under the same name. */
     bool usable;
 };
 NK_MUST_CHECK enum nk_err archive_read_reusable_objects(const struct archive *archive,
@@ -291,19 +319,33 @@ NK_MUST_CHECK enum nk_err archive_read_reusable_objects(const struct archive *ar
                                                         struct nk_map *out_reusable,
                                                         struct nk_text *reason);
 
-/* Checks that every object of the manifest exists, without verifying its contents. Lists the
- * objects once, and looks up by name any object that the listing omits. Returns NK_NOT_FOUND if an
- * object is missing. */
+/* Checks that every object of the manifest exists, without verifying its contents. Returns
+ * NK_NOT_FOUND if an object is missing, and NK_AWAITING_RESTORE if an object is archived. */
 NK_MUST_CHECK enum nk_err
 archive_check_objects_exist(const struct archive *archive,
                             const Norikv__Internal__V1__Manifest *manifest, struct nk_text *reason);
 
-/* Deletes unreferenced objects and temporary files that were written by operations up to
- * `operation`. All those operations must have stopped writing before the catalog was read, and the
- * catalog must include the recent backups. */
-NK_MUST_CHECK enum nk_err archive_sweep(const struct archive *archive,
-                                        const struct archive_catalog *catalog, uint64_t operation,
-                                        struct nk_text *reason);
+/* Looks up an object again before it is marked as missing, with the results of archive_object_find.
+ * Returns NK_IO unless a listing first shows a backup, because an unmounted volume looks like an
+ * empty directory. */
+NK_MUST_CHECK enum nk_err archive_confirm_missing(const struct archive *archive, const char *name,
+                                                  struct nk_text *reason);
+
+struct archive_survey {
+    /* Set if marks were added, so that the states in the catalog are out of date. */
+    bool marked;
+
+    /* Set if the target has moved a referenced object to an archive storage class. */
+    bool archives;
+
+    /* A time at which the target deletes a referenced object, or 0. */
+    uint64_t expires_ms;
+};
+
+/* Marks the objects of the catalog that are missing or archived. */
+NK_MUST_CHECK enum nk_err archive_survey(const struct archive *archive,
+                                         const struct archive_catalog *catalog,
+                                         struct archive_survey *out_survey, struct nk_text *reason);
 
 /* ---- Reading the LSM tree of a shard directly from the target (tree.c) ----
  *

@@ -1,5 +1,5 @@
-/* The manifests at the target are the only record of which backups exist and which objects they
- * need. FORMAT.md explains why a sweep is safe without a lock. */
+/* The manifests at the target are the only record of which objects the backups need. FORMAT.md
+ * explains why a sweep is safe without a lock. */
 
 #include "services/admin/backup/archive/archive.h"
 
@@ -116,16 +116,22 @@ enum nk_err archive_list_backups(const struct archive *archive, struct nk_buf *o
                              append_backup_id, out_ids, reason);
 }
 
-enum nk_err archive_list_corrupt_objects(const struct archive *archive, struct nk_map *out_names,
-                                         struct nk_text *reason)
+static enum nk_err list_marks(const struct archive *archive, const char *directory,
+                              struct nk_map *out_names, struct nk_text *reason)
 {
     struct names marks;
-    enum nk_err err = list_directory(archive, ARCHIVE_CORRUPTION_MARKS, &marks, reason);
+    enum nk_err err = list_directory(archive, directory, &marks, reason);
     for (size_t i = 0; i < marks.count; i++) {
         (void)nk_map_put(out_names, nk_bytes_of_string(marks.list[i]), out_names);
     }
     free_names(&marks);
     return err;
+}
+
+enum nk_err archive_list_corrupt_objects(const struct archive *archive, struct nk_map *out_names,
+                                         struct nk_text *reason)
+{
+    return list_marks(archive, ARCHIVE_CORRUPTION_MARKS, out_names, reason);
 }
 
 enum nk_err archive_find(const struct nk_target *target, const char *id,
@@ -157,6 +163,7 @@ enum nk_err archive_find(const struct nk_target *target, const char *id,
 struct manifest_scan {
     struct archive_catalog *catalog;
     bool corrupt;
+    bool archived;
 };
 
 static void add_object(void *visitor, uint32_t, const struct archive_object *object)
@@ -167,6 +174,7 @@ static void add_object(void *visitor, uint32_t, const struct archive_object *obj
     archive_object_name(object, name);
     struct nk_bytes key = nk_bytes_of_string(name);
     manifest_scan->corrupt |= nk_map_get(&catalog->corrupt, key) != NULL;
+    manifest_scan->archived |= nk_map_get(&catalog->archived, key) != NULL;
     if (nk_map_get(&catalog->objects, key) == NULL) {
         void *copy = nk_arena_alloc(&catalog->arena, sizeof *object);
         (void)nk_map_put(&catalog->objects, key, memcpy(copy, object, sizeof *object));
@@ -206,21 +214,24 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
     if (err == NK_OK) {
         archive_manifest_visit(manifest, add_object, &manifest_scan);
         summary = *manifest->summary;
-        summary.state = manifest_scan.corrupt ? NORIKV__V1__BACKUP__STATE__CORRUPT
-                                              : state_of_intact_backup(archive, manifest);
+        summary.state = manifest_scan.corrupt    ? NORIKV__V1__BACKUP__STATE__CORRUPT
+                        : manifest_scan.archived ? NORIKV__V1__BACKUP__STATE__ARCHIVED
+                                                 : state_of_intact_backup(archive, manifest);
         add_backup(catalog, &summary);
     } else if (err == NK_NOT_FOUND) {
         /* The backup was deleted concurrently. A newer backup that is not listed yet may reuse its
          * objects, so treat every object as potentially referenced. */
         catalog->unknown_through = UINT64_MAX;
-    } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNAUTHENTICATED) {
+    } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNAUTHENTICATED ||
+               err == NK_AWAITING_RESTORE) {
         char key_text[ARCHIVE_KEY_ID_SIZE];
         catalog->unknown_through = nk_max_u64(catalog->unknown_through, archive_operation_of(id));
         summary.id = id;
         summary.cluster_id = (char *)archive->cluster_id;
         summary.key_id = archive_format_key_id(label.key_id, key_text);
-        summary.state = err == NK_UNAUTHENTICATED ? NORIKV__V1__BACKUP__STATE__LOCKED
-                                                  : NORIKV__V1__BACKUP__STATE__UNREADABLE;
+        summary.state = err == NK_UNAUTHENTICATED    ? NORIKV__V1__BACKUP__STATE__LOCKED
+                        : err == NK_AWAITING_RESTORE ? NORIKV__V1__BACKUP__STATE__ARCHIVED
+                                                     : NORIKV__V1__BACKUP__STATE__UNREADABLE;
         add_backup(catalog, &summary);
     } else {
         nk_arena_deinit(&arena);
@@ -261,8 +272,12 @@ enum nk_err archive_catalog_read_with(const struct archive *archive, char *const
     nk_arena_init(&catalog->arena, 64 * NK_KIB, 0);
     nk_map_init(&catalog->objects);
     nk_map_init(&catalog->corrupt);
+    nk_map_init(&catalog->archived);
     struct names ids = {0};
     enum nk_err err = archive_list_corrupt_objects(archive, &catalog->corrupt, reason);
+    if (err == NK_OK) {
+        err = list_marks(archive, ARCHIVE_ARCHIVAL_MARKS, &catalog->archived, reason);
+    }
     if (err == NK_OK) {
         err = list_directory(archive, ARCHIVE_BACKUPS, &ids, reason);
     }
@@ -283,107 +298,14 @@ void archive_catalog_deinit(struct archive_catalog *catalog)
 {
     nk_map_deinit(&catalog->objects);
     nk_map_deinit(&catalog->corrupt);
+    nk_map_deinit(&catalog->archived);
     if (catalog->backups != NULL) {
         nk_arena_deinit(&catalog->arena);
     }
     *catalog = (struct archive_catalog){0};
 }
 
-/* ---- Existing objects ---- */
-
-static void add_reusable_object(struct archive_catalog *catalog,
-                                const struct archive_object *object, bool usable,
-                                struct nk_map *reusable)
-{
-    struct archive_reusable_object *reusable_object =
-        nk_arena_alloc(&catalog->arena, sizeof *reusable_object);
-    *reusable_object = (struct archive_reusable_object){object->operation, usable};
-    (void)nk_map_put(reusable, nk_bytes_of(object->hash, sizeof object->hash), reusable_object);
-}
-
-enum nk_err archive_read_reusable_objects(const struct archive *archive,
-                                          struct archive_catalog *catalog, uint64_t operation,
-                                          struct nk_map *out_reusable, struct nk_text *reason)
-{
-    size_t position = 0;
-    const struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&catalog->objects, &position)) != NULL) {
-        add_reusable_object(catalog, entry->value, false, out_reusable);
-    }
-    struct names names;
-    enum nk_err err = list_directory(archive, ARCHIVE_OBJECTS, &names, reason);
-    for (size_t i = 0; i < names.count; i++) {
-        struct archive_object object;
-        struct nk_bytes name = nk_bytes_of_string(names.list[i]);
-        if (archive_object_parse(names.list[i], &object) &&
-            (object.operation == operation || nk_map_get(&catalog->objects, name) != NULL) &&
-            nk_map_get(&catalog->corrupt, name) == NULL) {
-            add_reusable_object(catalog, &object, true, out_reusable);
-        }
-    }
-    free_names(&names);
-    return err;
-}
-
-struct existence_check {
-    const struct archive *archive;
-
-    /* The names of the objects that are known to exist. The values are not used. */
-    struct nk_map present;
-    enum nk_err err;
-    struct nk_text *reason;
-};
-
-static void add_present_object(void *visitor, const struct nk_target_entry *entry)
-{
-    struct existence_check *check = visitor;
-    (void)nk_map_put(&check->present, nk_bytes_of_string(entry->name), check);
-}
-
-static void check_object_exists(void *visitor, uint32_t, const struct archive_object *object)
-{
-    struct existence_check *check = visitor;
-    char name[ARCHIVE_NAME_SIZE];
-    archive_object_name(object, name);
-    if (check->err != NK_OK || nk_map_get(&check->present, nk_bytes_of_string(name)) != NULL) {
-        return;
-    }
-
-    /* A size limit of zero avoids downloading the object. */
-    char path[ARCHIVE_PATH_SIZE];
-    struct nk_buf data = {0};
-    struct nk_text *reason = check->reason;
-    const struct nk_target *target = check->archive->target;
-    enum nk_err err =
-        target->ops->get(target->ctx, archive_path(check->archive, ARCHIVE_OBJECTS, name, path), 0,
-                         &data, NULL, reason);
-    nk_buf_deinit(&data);
-    if (err == NK_OK || err == NK_TOO_LARGE) {
-        nk_text_init(reason, reason->data, reason->capacity);
-        add_present_object(check, &(struct nk_target_entry){.name = name});
-        return;
-    }
-    if (err == NK_NOT_FOUND) {
-        nk_text_init(reason, reason->data, reason->capacity);
-        nk_text_printf(reason, "%s is missing", path);
-    }
-    check->err = err;
-}
-
-enum nk_err archive_check_objects_exist(const struct archive *archive,
-                                        const Norikv__Internal__V1__Manifest *manifest,
-                                        struct nk_text *reason)
-{
-    char path[ARCHIVE_PATH_SIZE];
-    const struct nk_target *target = archive->target;
-    struct existence_check check = {.archive = archive, .reason = reason};
-    nk_map_init(&check.present);
-    check.err = target->ops->list(target->ctx, archive_path(archive, ARCHIVE_OBJECTS, "", path),
-                                  add_present_object, &check, reason);
-    archive_manifest_visit(manifest, check_object_exists, &check);
-    nk_map_deinit(&check.present);
-    return check.err;
-}
+/* ---- The sweep ---- */
 
 static bool is_garbage(const struct archive_catalog *catalog, const char *directory,
                        const char *name, uint64_t operation)
@@ -405,9 +327,10 @@ enum nk_err archive_sweep(const struct archive *archive, const struct archive_ca
                           uint64_t operation, struct nk_text *reason)
 {
     static const char *const directories[] = {ARCHIVE_OBJECTS, ARCHIVE_CORRUPTION_MARKS,
-                                              ARCHIVE_BACKUPS};
+                                              ARCHIVE_ARCHIVAL_MARKS, ARCHIVE_BACKUPS};
     const struct nk_target *target = archive->target;
     enum nk_err err = NK_OK;
+    size_t protected_count = 0;
     for (size_t d = 0; d < NK_COUNT_OF(directories) && err == NK_OK; d++) {
         struct names names;
         err = list_directory(archive, directories[d], &names, reason);
@@ -418,8 +341,20 @@ enum nk_err archive_sweep(const struct archive *archive, const struct archive_ca
                     target->ctx, archive_path(archive, directories[d], names.list[i], path),
                     reason);
             }
+            if (err == NK_CONFLICT) {
+                nk_text_init(reason, reason->data, reason->capacity);
+                protected_count++;
+                err = NK_OK;
+            }
         }
         free_names(&names);
+    }
+    if (err == NK_OK && protected_count > 0) {
+        nk_text_printf(reason,
+                       "the target %s does not allow the deletion of some unused files yet; the "
+                       "next backup tries again; files left: %zu",
+                       target->name, protected_count);
+        return NK_CONFLICT;
     }
     return err;
 }

@@ -167,7 +167,14 @@ static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes da
     err = err == NK_OK ? nk_fs_rename(fs, temporary_path, path) : err;
     err = err == NK_OK ? sync_parent_directory(fs, path, strlen(path)) : err;
     if (err != NK_OK) {
-        err = describe_failure(directory, err, "written", reason);
+        /* NFS reports a missing file if it has repeated a rename whose response was lost. */
+        if (is_missing_object(directory, err)) {
+            nk_text_printf(reason, "the target %s lost %s while it was being written",
+                           directory->display_name, name);
+            err = NK_IO;
+        } else {
+            err = describe_failure(directory, err, "written", reason);
+        }
 
         /* If this fails, a later sweep removes the temporary file. */
         (void)!nk_fs_remove(fs, temporary_path);

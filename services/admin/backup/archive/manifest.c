@@ -361,7 +361,8 @@ enum nk_err archive_manifest_exists(const struct archive *archive, const char *i
     enum nk_err err = target->ops->get(
         target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path), 0, &data, NULL, reason);
     nk_buf_deinit(&data);
-    if (err != NK_OK && err != NK_NOT_FOUND && err != NK_TOO_LARGE && err != NK_CORRUPT) {
+    if (err != NK_OK && err != NK_NOT_FOUND && err != NK_TOO_LARGE && err != NK_CORRUPT &&
+        err != NK_AWAITING_RESTORE) {
         return err;
     }
     nk_text_init(reason, reason->data, reason->capacity);

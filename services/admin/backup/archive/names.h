@@ -7,6 +7,7 @@
 #define ARCHIVE_BACKUPS          "backups"
 #define ARCHIVE_OBJECTS          "objects"
 #define ARCHIVE_CORRUPTION_MARKS "corrupt"
+#define ARCHIVE_ARCHIVAL_MARKS   "archived"
 #define ARCHIVE_PATH_SIZE        (2 * ARCHIVE_NAME_SIZE)
 
 /* Formats "<cluster id>/<directory>/<name>" and returns `out`. Omits the last component if `name`

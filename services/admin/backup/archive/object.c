@@ -146,14 +146,37 @@ enum nk_err archive_object_get(const struct archive *archive, const struct archi
     return NK_CORRUPT;
 }
 
-enum nk_err archive_object_mark(const struct archive *archive, const char *name, bool corrupt,
-                                struct nk_text *reason)
+enum nk_err archive_object_find(const struct archive *archive, const char *name,
+                                uint64_t *out_expires_ms, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf data = {0};
+    struct nk_target_progress progress = {0};
+    const struct nk_target *target = archive->target;
+
+    /* A size limit of zero avoids downloading the object. */
+    enum nk_err err =
+        target->ops->get(target->ctx, archive_path(archive, ARCHIVE_OBJECTS, name, path), 0, &data,
+                         &progress, reason);
+    nk_buf_deinit(&data);
+    err = err == NK_TOO_LARGE ? NK_OK : err;
+    *out_expires_ms = err == NK_OK ? progress.expires_ms : 0;
+    if (err == NK_OK || err == NK_NOT_FOUND || err == NK_AWAITING_RESTORE) {
+        nk_text_init(reason, reason->data, reason->capacity);
+    }
+    return err;
+}
+
+enum nk_err archive_object_mark(const struct archive *archive, const char *name,
+                                enum archive_mark mark, bool is_set, struct nk_text *reason)
 {
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
-    (void)archive_path(archive, ARCHIVE_CORRUPTION_MARKS, name, path);
-    return corrupt ? target->ops->put(target->ctx, path, (struct nk_bytes){0}, NULL, reason)
-                   : target->ops->remove(target->ctx, path, reason);
+    (void)archive_path(
+        archive, mark == ARCHIVE_MARK_CORRUPT ? ARCHIVE_CORRUPTION_MARKS : ARCHIVE_ARCHIVAL_MARKS,
+        name, path);
+    return is_set ? target->ops->put(target->ctx, path, (struct nk_bytes){0}, NULL, reason)
+                  : target->ops->remove(target->ctx, path, reason);
 }
 
 /* The marker is stored alongside the objects, so that the garbage collection at the end of the
@@ -167,12 +190,15 @@ static const char *marker_path(const struct archive *archive, uint64_t operation
 }
 
 enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
-                               struct nk_text *reason)
+                               uint64_t *out_expires_ms, struct nk_text *reason)
 {
     char path[ARCHIVE_PATH_SIZE];
+    struct nk_target_progress progress = {0};
     const struct nk_target *target = archive->target;
-    return target->ops->put(target->ctx, marker_path(archive, operation, path),
-                            (struct nk_bytes){0}, NULL, reason);
+    enum nk_err err = target->ops->put(target->ctx, marker_path(archive, operation, path),
+                                       (struct nk_bytes){0}, &progress, reason);
+    *out_expires_ms = err == NK_OK ? progress.expires_ms : 0;
+    return err;
 }
 
 enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
@@ -225,6 +251,9 @@ enum nk_err archive_token_get(const struct archive *archive, enum archive_token_
         err = NK_OK;
     }
     nk_buf_deinit(&data);
+
+    /* An archived token is too old to show that another cluster is writing. */
+    err = err == NK_AWAITING_RESTORE ? NK_NOT_FOUND : err;
     if (err == NK_OK || err == NK_NOT_FOUND || err == NK_CORRUPT) {
         nk_text_init(reason, reason->data, reason->capacity);
     }

@@ -388,7 +388,11 @@ static void s3_interrupt(void *ctx)
 
 struct nk_target s3_target(struct s3 *s3)
 {
-    static const struct nk_target_ops ops = {s3_put, s3_get, s3_remove, s3_list, s3_interrupt};
+    static const struct nk_target_ops ops = {.put = s3_put,
+                                             .get = s3_get,
+                                             .remove = s3_remove,
+                                             .list = s3_list,
+                                             .interrupt = s3_interrupt};
     return (struct nk_target){.ops = &ops, .ctx = s3, .name = s3->config->backup.target};
 }
 

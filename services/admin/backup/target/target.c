@@ -4,6 +4,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
+#include "common/base/list.h"
 #include "services/admin/backup/archive/archive.h"
 
 #include "s3.h"
@@ -11,7 +12,9 @@
 struct admin_target {
     /* NULL if the target is a directory. */
     struct s3 *s3;
+    const struct admin_target_system *system;
     struct archive_directory directory;
+    struct nk_target_ops directory_ops;
     char path[NK_PATH_BYTES_MAX];
 };
 
@@ -37,6 +40,7 @@ enum nk_err admin_target_open(const struct nk_config *config,
         return NK_INVALID;
     }
     target->path[size] = '\0';
+    target->system = system;
     target->directory.fs = system->root;
     target->directory.path = target->path + 1;
     target->directory.display_name = name;
@@ -53,8 +57,20 @@ void admin_target_close(struct admin_target **target)
     }
 }
 
+static enum nk_err measure_directory(void *ctx, uint64_t *out_bytes, struct nk_text *reason)
+{
+    const struct admin_target *target = NK_CONTAINER_OF(ctx, struct admin_target, directory);
+    return target->system->free_bytes(target->path, out_bytes, reason);
+}
+
 struct nk_target admin_target(struct admin_target *target)
 {
-    return target->s3 != NULL ? s3_target(target->s3)
-                              : archive_directory_target(&target->directory);
+    if (target->s3 != NULL) {
+        return s3_target(target->s3);
+    }
+    struct nk_target directory = archive_directory_target(&target->directory);
+    target->directory_ops = *directory.ops;
+    target->directory_ops.free_bytes = measure_directory;
+    directory.ops = &target->directory_ops;
+    return directory;
 }

@@ -15,6 +15,7 @@ struct admin_target_system {
                              struct nk_text *reason);
     uint64_t random_seed;
     struct nk_clock clock;
+    enum nk_err (*free_bytes)(const char *path, uint64_t *out_bytes, struct nk_text *reason);
 };
 
 struct admin_target;

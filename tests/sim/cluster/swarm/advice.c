@@ -449,6 +449,26 @@ static bool run_resume_deletion(struct swarm *swarm, const struct advice *)
     return true;
 }
 
+/* Gives up the first unreachable backup. A backup that the simulator has destroyed never returns,
+ * so the operator does not try a verification first. */
+static bool run_delete_backup(struct swarm *swarm, const struct advice *)
+{
+    Norikv__V1__ListBackupsRequest request = NORIKV__V1__LIST_BACKUPS_REQUEST__INIT;
+    const Norikv__V1__ListBackupsResponse *list =
+        jobs_are_finished(swarm) ? swarm_call(swarm, GATEWAY_OP_LIST_BACKUPS, &request.base,
+                                              &norikv__v1__list_backups_response__descriptor)
+                                 : NULL;
+    for (size_t i = 0; list != NULL && i < list->n_backups; i++) {
+        if (list->backups[i]->state == NORIKV__V1__BACKUP__STATE__UNREACHABLE) {
+            Norikv__V1__BackupRequest deletion = NORIKV__V1__BACKUP_REQUEST__INIT;
+            deletion.backup_id = list->backups[i]->id;
+            return swarm_call(swarm, GATEWAY_OP_DELETE_BACKUP, &deletion.base,
+                              &norikv__v1__operation__descriptor) != NULL;
+        }
+    }
+    return false;
+}
+
 /* ---- Remedies ---- */
 
 /* Fails the run if the command is unknown, so that no advice remains untested. */
@@ -462,7 +482,9 @@ static bool run_command(struct swarm *swarm, const struct advice *advice)
         bool (*run)(struct swarm *swarm, const struct advice *advice);
     } commands[] = {
         {"accept", NULL, run_accept},
+        {"backup", "delete", run_delete_backup},
         {"backup", "resume-deletion", run_resume_deletion},
+        {"backup", "verify", NULL},
         {"compare", NULL, run_compare},
         {"decommission", NULL, run_decommission},
         {"nodes", NULL, NULL},
