@@ -63,14 +63,14 @@ enum nk_err config_invalid_value(struct nk_config_error *error, const struct con
     return NK_INVALID;
 }
 
-enum nk_err config_unexpanded_path(struct nk_config_error *error,
-                                   const struct config_origin *origin, const struct config_key *key,
-                                   struct nk_bytes path)
+enum nk_err config_mistaken_path(struct nk_config_error *error, const struct config_origin *origin,
+                                 const struct config_key *key, struct nk_bytes path,
+                                 const char *mistake)
 {
     struct nk_text line = start_error_line(error, origin);
     nk_text_printf(&line, "%s: ", key->name);
     config_quote(&line, path);
-    nk_text_add(&line, " " NK_CONFIG_UNEXPANDED_PATH_TEXT);
+    nk_text_printf(&line, " %s", mistake);
     return NK_INVALID;
 }
 

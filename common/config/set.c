@@ -4,6 +4,7 @@
 #include "settings.h"
 
 #include "common/base/assert.h"
+#include "common/base/user_text.h"
 
 #include "value.h"
 
@@ -12,6 +13,21 @@ static enum nk_err set_invalid(struct nk_settings *settings, size_t key,
                                struct nk_config_error *error);
 static enum nk_err record_origin(struct nk_settings *settings, size_t key,
                                  const struct config_origin *origin, struct nk_config_error *error);
+
+/* Returns the reason why `path` probably names another file than the user intended, or NULL. Such a
+ * path is not corrected, because a directory with the literal name may already contain data. */
+static const char *find_path_mistake(struct nk_bytes path)
+{
+    if (nk_config_path_is_unexpanded(path)) {
+        return NK_CONFIG_UNEXPANDED_PATH_TEXT;
+    }
+    bool is_quoted = path.size > 0 && (path.data[0] == '"' || path.data[0] == '\'');
+    if (is_quoted || nk_user_text_trim(path).size != path.size) {
+        return "has white space or quotes around it; remove them, or write ./NAME/ if they are "
+               "part of a directory's name";
+    }
+    return NULL;
+}
 
 enum nk_err config_set(struct nk_settings *settings, size_t key, const struct config_origin *origin,
                        struct nk_bytes text, struct nk_config_error *error)
@@ -25,10 +41,11 @@ enum nk_err config_set(struct nk_settings *settings, size_t key, const struct co
         }
         return config_set_list(settings, key, origin, items, item_count, error);
     }
-    if ((row->type == CONFIG_PATH || row->type == CONFIG_PATH_OR_URL) &&
-        nk_config_path_is_unexpanded(text)) {
+    bool is_path = row->type == CONFIG_PATH || row->type == CONFIG_PATH_OR_URL;
+    const char *mistake = is_path ? find_path_mistake(text) : NULL;
+    if (mistake != NULL) {
         struct nk_config_error rejection;
-        (void)config_unexpanded_path(&rejection, origin, row, text);
+        (void)config_mistaken_path(&rejection, origin, row, text, mistake);
         return config_set_invalid(settings, key, origin, &rejection, error);
     }
     if (!config_value_parse(row, text, &settings->arena, &settings->values)) {

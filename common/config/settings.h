@@ -109,10 +109,10 @@ void config_quote(struct nk_text *out, struct nk_bytes value);
 enum nk_err config_invalid_value(struct nk_config_error *error, const struct config_origin *origin,
                                  const struct config_key *key, struct nk_bytes value);
 
-/* Reports a path for which nk_config_path_is_unexpanded returns true. */
-enum nk_err config_unexpanded_path(struct nk_config_error *error,
-                                   const struct config_origin *origin, const struct config_key *key,
-                                   struct nk_bytes path);
+/* Reports a rejected path. `mistake` is the explanation that follows the quoted path. */
+enum nk_err config_mistaken_path(struct nk_config_error *error, const struct config_origin *origin,
+                                 const struct config_key *key, struct nk_bytes path,
+                                 const char *mistake);
 
 /* Reports that `name` is set at both `origin` and `other`. */
 enum nk_err config_duplicate_key(struct nk_config_error *error, const struct config_origin *origin,

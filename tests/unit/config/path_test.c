@@ -43,6 +43,32 @@ Test(path, data_dir_is_rejected_unless_a_later_source_overrides_it)
     loading_end(&loading);
 }
 
+/* Docker's --env-file, for example, passes quotes and trailing spaces to the process. */
+Test(path, white_space_and_quotes_around_it_are_rejected)
+{
+    static const char *const paths[] = {"/data ", " /data", "/data\xC2\xA0", "\"/data\"",
+                                        "'/data'"};
+    static const char *const names[] = {"data_dir", "backup.target"};
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
+        for (size_t k = 0; k < NK_COUNT_OF(paths); k++) {
+            char flag[64];
+            (void)snprintf(flag, sizeof flag, "--set=%s=%s", names[i], paths[k]);
+            const char *const flags[] = {flag, NULL};
+            struct loading loading = {.yaml = "node_id: n\ndata_dir: /data\n", .flags = flags};
+            loading_run(&loading);
+            cr_expect_eq(loading.err, NK_INVALID, "%s", flag);
+            cr_expect_not_null(strstr(loading.error.text, "white space or quotes"), "%s", flag);
+            loading_end(&loading);
+        }
+    }
+
+    struct loading loading = {.yaml = "node_id: n\ndata_dir: \"./'my data' /\"  \n"};
+    loading_run(&loading);
+    cr_assert_eq(loading.err, NK_OK);
+    cr_expect_str_eq(loading.config->data_dir, "./'my data' /");
+    loading_end(&loading);
+}
+
 Test(path, flags_that_are_not_settings_reject_it_too)
 {
     static const char *const arguments[] = {"--config=~/n.yaml", "~/n.yaml", "--ready=~/data"};
