@@ -42,7 +42,7 @@ const Norikv__V1__User *nk_user_list_find_tenant(const Norikv__Internal__V1__Use
             return user;
         }
     }
-    return nullptr;
+    return NULL;
 }
 
 Norikv__V1__User nk_user_list_anonymous(const Norikv__Internal__V1__UserList *list)
@@ -53,7 +53,7 @@ Norikv__V1__User nk_user_list_anonymous(const Norikv__Internal__V1__UserList *li
             Norikv__V1__User user = *list->users[i];
             if (user.keyspace != NULL &&
                 nk_user_list_find_tenant(list, user.keyspace->name) != NULL) {
-                user.keyspace = nullptr;
+                user.keyspace = NULL;
             }
             return user;
         }

@@ -22,7 +22,7 @@ void ctl_append_argument(struct nk_buf *out, const char *word)
 /* Appends an option, unless `value` is NULL. */
 static void append_option(struct nk_buf *out, const char *name, const char *value)
 {
-    if (value == nullptr) {
+    if (value == NULL) {
         return;
     }
     nk_buf_printf(out, " %s", name);
@@ -45,7 +45,7 @@ void ctl_append_connection_options(struct nk_buf *out, const struct ctl_common *
     append_option(out, "--cert-file", files->cert);
     append_option(out, "--key-file", files->key);
     append_option(out, "--secret-file", files->secret);
-    append_option(out, "--token-file", files->secret == nullptr ? files->token : nullptr);
+    append_option(out, "--token-file", files->secret == NULL ? files->token : NULL);
 }
 
 const char *ctl_cluster_options(const struct ctl_common *common)
@@ -53,7 +53,7 @@ const char *ctl_cluster_options(const struct ctl_common *common)
     static struct nk_buf options;
     nk_buf_clear(&options);
     const char *id = ctl_cluster_id(common);
-    append_option(&options, NK_CLUSTER_OPTION, id[0] != '\0' ? id : nullptr);
+    append_option(&options, NK_CLUSTER_OPTION, id[0] != '\0' ? id : NULL);
     ctl_append_connection_options(&options, common);
     return (const char *)options.data;
 }
@@ -63,7 +63,7 @@ void ctl_print_server_text(FILE *stream, const struct ctl_common *common, const 
     char option[NK_CLUSTER_OPTION_SIZE];
     const char *id = ctl_cluster_id(common);
     (void)snprintf(option, sizeof option, " " NK_CLUSTER_OPTION " %s", id);
-    for (const char *found; id[0] != '\0' && (found = strstr(text, option)) != nullptr;
+    for (const char *found; id[0] != '\0' && (found = strstr(text, option)) != NULL;
          text = found + strlen(option)) {
         (void)fprintf(stream, "%.*s%s", (int)(found - text), text, ctl_cluster_options(common));
     }

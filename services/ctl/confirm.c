@@ -22,7 +22,7 @@ bool ctl_confirm(const char *command, const char *question)
 {
     (void)fprintf(stderr, "%s [y/N] ", question);
     char answer[16];
-    bool agreed = fgets(answer, sizeof answer, stdin) != nullptr &&
+    bool agreed = fgets(answer, sizeof answer, stdin) != NULL &&
                   (strcasecmp(answer, "y\n") == 0 || strcasecmp(answer, "yes\n") == 0);
     if (!agreed) {
         (void)ctl_fail(command, "canceled; nothing was changed");

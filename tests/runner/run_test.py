@@ -20,11 +20,12 @@ enable_testing()
 file(WRITE ${PROJECT_BINARY_DIR}/slots.txt "1 0\\n")
 cmake_path(GET PROJECT_BINARY_DIR FILENAME preset)
 add_custom_target(programs ALL sh ${PROJECT_SOURCE_DIR}/step ${preset}.build)
-foreach(name fast other slow)
+foreach(name fast other slow lint)
   add_test(NAME ${name} COMMAND sh ${PROJECT_SOURCE_DIR}/step ${preset}.${name})
 endforeach()
 set_tests_properties(fast PROPERTIES LABELS quick)
 set_tests_properties(slow PROPERTIES LABELS slow)
+set_tests_properties(lint PROPERTIES LABELS lint)
 add_test(NAME skipping COMMAND echo "SKIPPED Cases.test_server: requires a server")
 set_tests_properties(skipping PROPERTIES LABELS api)
 """
@@ -56,10 +57,12 @@ class Failures(unittest.TestCase):
         return result.returncode, result.stdout.rpartition("== ")[2].splitlines()
 
     def test_ci_lists_the_failed_tests_of_every_stage(self):
-        self.assertEqual(self.run_script(".ci/run", failing="dev.fast dev.other asan.fast"), (1, [
+        failing = "dev.fast dev.other dev.lint asan.fast"
+        self.assertEqual(self.run_script(".ci/run", failing=failing), (1, [
             "Failures of all stages",
             "dev: fast", "stage 'tests/run quick' exited with status 1",
             "dev: other", "stage 'tests/run remaining' exited with status 1",
+            "dev: lint", "stage 'tests/run lint' exited with status 1",
             "asan: fast",
             "stage 'tests/run asan quick fuzz stress frontend' exited with status 1"]))
         self.assertEqual(self.run_script(".ci/run", failing=""), (0, ["All stages passed"]))
@@ -67,7 +70,7 @@ class Failures(unittest.TestCase):
     def test_ci_continues_after_a_failed_build_but_does_not_test_that_build(self):
         status, lines = self.run_script(".ci/run", failing="dev.build dev.fast asan.fast")
         self.assertEqual((status, [line for line in lines[1:] if not line.startswith("stage")]),
-                         (1, ["dev: the build", "dev: the build", "asan: fast"]))
+                         (1, [*["dev: the build"] * 3, "asan: fast"]))
 
     def test_all_runs_the_remaining_tests_after_a_failure_in_the_quick_tier(self):
         self.assertEqual(self.run_script("tests/run", "all", failing="dev.fast dev.other"),

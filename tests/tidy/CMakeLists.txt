@@ -19,3 +19,12 @@ foreach(check clang_tidy shellcheck flake8)
     LABELS analysis TIMEOUT 300 FAIL_REGULAR_EXPRESSION "Ran 0 tests")
 endforeach()
 set_tests_properties(analysis.clang_tidy PROPERTIES RUN_SERIAL TRUE TIMEOUT 3600)
+
+foreach(check clang_tidy eslint tsc mypy)
+  add_test(NAME lint.${check} COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/tidy.py
+    new_${check} ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR})
+  add_test(NAME lint.${check}.selftest
+    COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/new_files_selftest.py -k test_${check})
+  set_tests_properties(lint.${check} lint.${check}.selftest PROPERTIES
+    LABELS lint TIMEOUT 900 FAIL_REGULAR_EXPRESSION "Ran 0 tests")
+endforeach()

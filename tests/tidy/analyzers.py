@@ -8,25 +8,29 @@ from concurrent.futures import ThreadPoolExecutor
 
 from files import GENERATED_SUFFIX
 
+CLANG_TIDY = "clang-tidy-22"
 PRODUCTION_DIRECTORIES = ("common/", "proto/", "services/")
 
 
 def check_clang_tidy(tree):
     sources = [file for file in tree.files
                if file.startswith(PRODUCTION_DIRECTORIES) and file.endswith(".c")]
-    return _analyze(tree, ["clang-tidy", "--quiet", "-p", tree.build],
-                    [[source] for source in sources])
+    return analyze(tree, [CLANG_TIDY, "--quiet", "-p", tree.build],
+                   [[source] for source in sources])
 
 
 def check_shellcheck(tree):
     scripts = _find_scripts(tree, (".sh", ".bash"), "sh|bash")
-    return _analyze(tree, ["shellcheck", "--format=gcc"], [scripts])
+    return analyze(tree, ["shellcheck", "--format=gcc"], [scripts])
 
 
 def check_flake8(tree):
-    scripts = [file for file in _find_scripts(tree, (".py",), "python3?")
-               if not file.endswith(GENERATED_SUFFIX)]
-    return _analyze(tree, ["flake8"], [scripts])
+    return analyze(tree, ["flake8"], [find_python_files(tree)])
+
+
+def find_python_files(tree):
+    return [file for file in _find_scripts(tree, (".py",), "python3?")
+            if not file.endswith(GENERATED_SUFFIX)]
 
 
 def _find_scripts(tree, suffixes, interpreter_pattern):
@@ -36,7 +40,7 @@ def _find_scripts(tree, suffixes, interpreter_pattern):
             if file.endswith(suffixes) or shebang.match(tree.read(file))]
 
 
-def _analyze(tree, command, batches):
+def analyze(tree, command, batches):
     """Runs the command on each batch of files in parallel, and returns the output of each run that
     failed."""
     program = command[0]

@@ -10,6 +10,7 @@ import analyzers
 import files
 import hardening
 import layers
+import new_files
 import settings
 import symbols
 from tree import Tree
@@ -29,6 +30,10 @@ CHECKS = {
     "clang_tidy": (analyzers.check_clang_tidy,),
     "shellcheck": (analyzers.check_shellcheck,),
     "flake8": (analyzers.check_flake8,),
+    "new_clang_tidy": (new_files.check_clang_tidy,),
+    "new_eslint": (new_files.check_eslint,),
+    "new_tsc": (new_files.check_tsc,),
+    "new_mypy": (new_files.check_mypy,),
 }
 
 

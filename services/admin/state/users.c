@@ -529,7 +529,7 @@ user_message users_anonymous_to_restore(const Norikv__Internal__V1__Manifest *ma
     user_list list = list_of_backup(manifest);
     user_message user = users_anonymous_of_backup(manifest);
     if (user.keyspace != NULL && nk_user_list_find_tenant(&list, user.keyspace->name) != NULL) {
-        user.keyspace = nullptr;
+        user.keyspace = NULL;
     }
     return user.admin && !nk_user_list_anonymous(&list).admin ? anonymous(false) : user;
 }

@@ -195,7 +195,7 @@ const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
 {
     const struct table *table = (const void *)bytes.data;
     struct gateway_credential credential = credential_of(caller);
-    const struct gateway_user *user = nullptr;
+    const struct gateway_user *user = NULL;
     if (credential.kind == GATEWAY_CREDENTIAL_HASHED) {
         user = bsearch(credential.hash, table->users + 1, table->count - 1, sizeof *user,
                        compare_credentials);

@@ -9,7 +9,7 @@ static grpc_metadata *find_cluster_metadata(struct frontend_worker *worker)
     if (worker->cluster_id[0] == '\0') {
         uint64_t short_id = gateway_short_cluster_id(worker->frontend->gateway);
         if (short_id == 0) {
-            return nullptr;
+            return NULL;
         }
         worker->cluster_metadata.key = grpc_slice_from_static_string(NK_CLUSTER_METADATA_KEY);
         worker->cluster_metadata.value =
@@ -24,8 +24,8 @@ bool frontend_call_check_cluster(struct frontend_call *call)
         return true;
     }
     const grpc_metadata *own = find_cluster_metadata(call->worker);
-    if (own == nullptr) {
-        frontend_call_reply(call, nullptr, NK_UNAVAILABLE,
+    if (own == NULL) {
+        frontend_call_reply(call, NULL, NK_UNAVAILABLE,
                             "NOT_LEADER: this gateway has not joined a cluster");
         return false;
     }
@@ -38,7 +38,7 @@ bool frontend_call_check_cluster(struct frontend_call *call)
             nk_text_printf(&text,
                            "the request is for another cluster; this address belongs to cluster %s",
                            call->worker->cluster_id);
-            frontend_call_reply(call, nullptr, NK_INVALID, memory);
+            frontend_call_reply(call, NULL, NK_INVALID, memory);
             return false;
         }
     }
@@ -49,5 +49,5 @@ grpc_metadata *frontend_call_cluster_metadata(const struct frontend_call *call)
 {
     bool is_admin = nk_bytes_starts_with(nk_bytes_of_string(call->method->name),
                                          nk_bytes_of_string("/norikv.v1.Admin/"));
-    return call->names_cluster || is_admin ? find_cluster_metadata(call->worker) : nullptr;
+    return call->names_cluster || is_admin ? find_cluster_metadata(call->worker) : NULL;
 }

@@ -77,6 +77,7 @@ static enum nk_err read_token(const struct credentials_source *source, const cha
 static void collect_member(void *visitor, const char *parent, const char *name, const char *text)
 {
     struct grant *grant = visitor;
+    NK_ASSERT(grant != NULL);
     if (strcmp(parent, "Credentials") != 0) {
         return;
     }

@@ -36,7 +36,8 @@ class Feed {
 
   /* `read` requests the data. The feed polls while the tab is visible and `isWanted` is true. */
   constructor(name, intervalMs, read, isWanted) {
-    Object.assign(this, {name, intervalMs, read, isWanted});
+    Object.assign(this, {name, intervalMs, read});
+    this.isWanted = isWanted;
     setInterval(() => this.#expire(), RESPONSE_GRACE_MS / 10);
   }
 

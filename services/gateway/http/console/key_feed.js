@@ -8,6 +8,9 @@ const KEY_PAUSE_FACTOR = 4;
 /* Older data is shown with its time, even if slow reads make that age normal. */
 const LIVE_AGE_MAX_MS = KEY_INTERVAL_MS + RESPONSE_GRACE_MS;
 
+/** @returns {boolean} Whether the user has enabled live updates. */
+const isLiveSelected = () => /** @type {HTMLInputElement} */ ($("live")).checked;
+
 class KeyFeed extends Feed {
   pauseFactor = KEY_PAUSE_FACTOR;
 
@@ -27,7 +30,7 @@ class KeyFeed extends Feed {
   constructor(name, view, read) {
     super(name, KEY_INTERVAL_MS,
       signal => read(this.target, this.current, signal).finally(() => this.#finishRead(signal)),
-      () => this.target && (this.#isRequested || $("live").checked && !this.error?.isPermanent));
+      () => this.target && (this.#isRequested || isLiveSelected() && !this.error?.isPermanent));
     this.view = view;
     this.subscribe(() => {
       this.startOrStop();
@@ -35,7 +38,7 @@ class KeyFeed extends Feed {
     });
     setInterval(() => this.#showState(), RESPONSE_GRACE_MS / 10);
     document.addEventListener("visibilitychange", () => this.startOrStop());
-    $("live").addEventListener("change", () => $("live").checked ? this.reread() : this.startOrStop());
+    $("live").addEventListener("change", () => isLiveSelected() ? this.reread() : this.startOrStop());
   }
 
   /** @param {object|null} target Replaces the target, and discards the data. */
@@ -59,7 +62,7 @@ class KeyFeed extends Feed {
 
   #showState() {
     const {data, error, isCurrent, requested, view} = this;
-    const isLive = isCurrent && $("live").checked && msSince(requested) <= LIVE_AGE_MAX_MS;
+    const isLive = isCurrent && isLiveSelected() && msSince(requested) <= LIVE_AGE_MAX_MS;
     setChildren(view.age, data && (isLive ? "watching" : `as of ${formatClock(this.updatedMs)}`));
     view.pane.classList.toggle("outdated", Boolean(data && !isCurrent && (error || this.isWanted())));
     setMessage(view.errorId, error && (data
