@@ -400,6 +400,12 @@ static void provoke_repair(struct swarm *swarm)
 static void run_rounds(struct swarm *swarm)
 {
     struct sim_world *world = swarm->scenario.world;
+
+    /* A late write has an effect only if its shard is serving and has kept its leader, which is
+     * rare once the actions have begun. */
+    for (size_t i = 0; i < 3 && swarm_has(swarm, FEATURE_LATE_FRAMES) && !world->failed; i++) {
+        stranding_strand_write(swarm);
+    }
     if (swarm->begins_with_outage && !world->failed) {
         disaster_strike_after_outage(swarm);
     }
