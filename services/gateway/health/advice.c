@@ -363,8 +363,10 @@ static const struct advice_row rows[] = {
      {{"It may hold writes that a recovery has lost. If you do not need it, run",
        RUN("norikvctl release-data {node} salvaged"), .applies = are_shards_intact}}},
     {NK_PROBLEM(SEEDS_MISSING), WARNING, "seeds",
-     "warning: {nodes} {has|have} no seeds, and could start a separate cluster with an empty disk",
-     {{"Add the other nodes to cluster.seed_nodes, and restart {the node|one node at a time}.",
+     "warning: {nodes} {has|have} no seeds to wait for, and could start a separate cluster with an "
+     "empty disk",
+     {{"Add the other nodes to cluster.seed_nodes, remove cluster.bootstrap_expect if it is 1, and "
+       "restart {the node|one node at a time}.",
        DO(MANUAL)}}},
     {NK_PROBLEM(ZONE_MISSING), WARNING, "zones",
      "warning: node.zone is not set on {nodes}, so the effect of a zone failure is unknown",

@@ -83,5 +83,7 @@ enum nk_err former_peers_fault(const struct host *host, struct nk_text *reason)
 
 bool former_peers_needs_seeds(const struct host *host)
 {
-    return host->config->cluster.seed_nodes.count == 0 && count_members(host) > 1;
+    bool waits_for_seeds =
+        host->config->cluster.seed_nodes.count > 0 && host->config->cluster.bootstrap_expect != 1;
+    return !waits_for_seeds && count_members(host) > 1;
 }

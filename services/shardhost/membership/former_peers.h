@@ -28,5 +28,6 @@ NK_MUST_CHECK enum nk_err former_peers_check(const struct host *host, struct nk_
  * case, the function first writes the record synchronously. */
 NK_MUST_CHECK enum nk_err former_peers_fault(const struct host *host, struct nk_text *reason);
 
-/* Returns whether this host has no seeds although its cluster has other nodes. */
+/* Returns whether this host's cluster has other nodes, but the host would not wait for them if it
+ * started with an empty disk, because it has no seeds or cluster.bootstrap_expect is 1. */
 bool former_peers_needs_seeds(const struct host *host);

@@ -53,7 +53,15 @@ class FormerPeers(unittest.TestCase):
         harness.wait_for(lambda: WARNING in self.others[0].ctl("status").stdout, "the warning")
         self.cluster.wait_healthy()
         self.cluster.stop(self.first)
-        self.first.flags += self.cluster.seed_flags(self.others)
+
+        # A node that expects only itself does not wait for its seeds.
+        seeded = (*self.first.flags, *self.cluster.seed_flags(self.others))
+        self.first.flags = (*seeded, *keys.settings(cluster__bootstrap_expect=1))
+        self.cluster.start().wait_healthy()
+        harness.wait_for(lambda: WARNING in self.first.ctl("status").stdout, "the warning")
+
+        self.cluster.stop(self.first)
+        self.first.flags = seeded
         self.cluster.start().wait_healthy()
         self.assertNotIn("no seeds", self.first.ctl("status").stdout)
 
