@@ -258,7 +258,7 @@ static bool can_access_keyspace(const Norikv__V1__User *user, const char *keyspa
     return user->admin || (strcmp(keyspace, "default") == 0 && user->n_read + user->n_write > 0);
 }
 
-/* Fails unless keys that required a password are known to remain closed to anonymous clients. */
+/* Fails if the keys required a password, unless anonymous is known to have no access to them. */
 static bool check_protection(struct import *import)
 {
     static const struct client_method method = {
