@@ -11,7 +11,6 @@
 #include "common/base/utf8.h"
 #include "services/gateway/etcd/errors.h"
 #include "services/gateway/grpc/batch.h"
-#include "services/gateway/grpc/stream.h"
 #include "services/gateway/request/status.h"
 
 /* The gateway's deadline is earlier than the client's by up to this margin, so that a descriptive
@@ -232,6 +231,7 @@ static void request_received(struct frontend_tag *tag, bool)
 
 static void call_arrived(struct frontend_tag *tag, bool ok)
 {
+    char reason[GATEWAY_TEXT_BYTES_MAX];
     struct frontend_call *call = NK_CONTAINER_OF(tag, struct frontend_call, tag);
     if (!ok) {
         frontend_call_free(call);
@@ -254,8 +254,8 @@ static void call_arrived(struct frontend_tag *tag, bool ok)
             "this is an HTTP port, which serves only the etcd API over gRPC; use the gRPC port");
     } else if (err != NK_OK) {
         frontend_call_reply(call, NULL, err, "the connection or stream of the call is unknown");
-    } else if (!frontend_call_check_cluster(call)) {
-        return;
+    } else if ((err = frontend_call_check_cluster(call, reason)) != NK_OK) {
+        frontend_call_reply(call, NULL, err, reason);
     } else if (!call->method->handler->has_payload) {
         start_call(call);
     } else if (!reject_unauthenticated_call(call)) {
@@ -497,10 +497,7 @@ static bool is_movable_stream(const struct frontend_call *call)
 static void check_call(struct frontend_call *call, uint64_t now_us)
 {
     if (is_movable_stream(call) && has_old_connection(call, now_us)) {
-        /* A pipeline first completes its calls, whereas the task of a watch never completes. */
-        (call->frames.carries_requests ? frontend_stream_drain : frontend_stream_fail)(
-            NK_CONTAINER_OF(call, struct frontend_stream, call), NK_INTERRUPTED,
-            "the connection has reached its maximum age; open the stream again");
+        call->interrupt(call, "the connection has reached its maximum age; open the stream again");
     }
     if (call->state == FRONTEND_CALL_REVOKED) {
         cancel_call(call, NK_UNAUTHENTICATED, "the credentials are no longer valid");

@@ -18,31 +18,29 @@ static grpc_metadata *find_cluster_metadata(struct frontend_worker *worker)
     return &worker->cluster_metadata;
 }
 
-bool frontend_call_check_cluster(struct frontend_call *call)
+enum nk_err frontend_call_check_cluster(const struct frontend_call *call,
+                                        char out_reason[GATEWAY_TEXT_BYTES_MAX])
 {
     if (!call->names_cluster) {
-        return true;
+        return NK_OK;
     }
+    struct nk_text reason;
+    nk_text_init(&reason, out_reason, GATEWAY_TEXT_BYTES_MAX);
     const grpc_metadata *own = find_cluster_metadata(call->worker);
     if (own == NULL) {
-        frontend_call_reply(call, NULL, NK_UNAVAILABLE,
-                            "NOT_LEADER: this gateway has not joined a cluster");
-        return false;
+        nk_text_add(&reason, "NOT_LEADER: this gateway has not joined a cluster");
+        return NK_UNAVAILABLE;
     }
     for (size_t i = 0; i < call->metadata.count; i++) {
         const grpc_metadata *entry = &call->metadata.metadata[i];
         if (grpc_slice_eq(entry->key, own->key) && !grpc_slice_eq(entry->value, own->value)) {
-            char memory[GATEWAY_TEXT_BYTES_MAX];
-            struct nk_text text;
-            nk_text_init(&text, memory, sizeof memory);
-            nk_text_printf(&text,
+            nk_text_printf(&reason,
                            "the request is for another cluster; this address belongs to cluster %s",
                            call->worker->cluster_id);
-            frontend_call_reply(call, NULL, NK_INVALID, memory);
-            return false;
+            return NK_INVALID;
         }
     }
-    return true;
+    return NK_OK;
 }
 
 grpc_metadata *frontend_call_cluster_metadata(const struct frontend_call *call)

@@ -282,6 +282,9 @@ struct frontend_call {
     /* If this is not NULL, it ends the call with a status after its pending responses. */
     void (*drain)(struct frontend_call *call, enum nk_err err, const char *text);
 
+    /* Set together with `drain`. Ends the call so that its client opens it again. */
+    void (*interrupt)(struct frontend_call *call, const char *text);
+
     /* The remaining fields are private to call.c. */
     struct frontend_endpoint *endpoint;
     struct frontend_tag tag;
@@ -406,8 +409,9 @@ void frontend_log_deinit(void);
 
 /* ---- cluster_check.c ---- */
 
-/* Rejects a call that names a cluster other than the gateway's, and then returns false. */
-bool frontend_call_check_cluster(struct frontend_call *call);
+/* Returns an error and writes its text if the call names a cluster other than the gateway's. */
+NK_MUST_CHECK enum nk_err frontend_call_check_cluster(const struct frontend_call *call,
+                                                      char out_reason[GATEWAY_TEXT_BYTES_MAX]);
 
 /* Returns the initial metadata of a unary response, or NULL. It contains the short cluster ID if
  * the call is administrative or names a cluster. */

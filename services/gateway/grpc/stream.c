@@ -263,6 +263,13 @@ static void drain_call(struct frontend_call *call, enum nk_err err, const char *
     frontend_stream_drain(NK_CONTAINER_OF(call, struct frontend_stream, call), err, text);
 }
 
+/* A pipeline first completes its calls, whereas the task of a watch never completes. */
+static void interrupt_call(struct frontend_call *call, const char *text)
+{
+    (call->frames.carries_requests ? frontend_stream_drain : frontend_stream_fail)(
+        NK_CONTAINER_OF(call, struct frontend_stream, call), NK_INTERRUPTED, text);
+}
+
 /* ---- gRPC operations ---- */
 
 /* Starts sending the next message, the status or the initial metadata, if any of them is due. */
@@ -399,6 +406,7 @@ void frontend_stream_start(struct frontend_call *call)
     nk_list_init(&stream->tasks);
     nk_list_init(&stream->changed_link);
     call->drain = drain_call;
+    call->interrupt = interrupt_call;
     gateway_caller_forget_proof(&call->caller);
     frontend_receive_close(call->grpc, &stream->canceled, &stream->closed_tag);
     if (stream->ops->open != NULL) {
