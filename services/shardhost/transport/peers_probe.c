@@ -76,16 +76,16 @@ static void queue_probe(struct peers *peers, struct peer *peer,
     peers_queue_message(peers, peer, &packed);
 }
 
-/* Sends a probe if the last probe is older than `interval_us`, or was lost when the stream was
- * reset. */
+/* Sends a probe if the last probe is older than `interval_us`, or belongs to an earlier stream. The
+ * frames of that stream may have been lost while this machine was paused together with its clocks,
+ * in which case the last reading of the peer's clock is outdated although it seems recent. */
 static void send_probe_if_due(struct peers *peers, struct peer *peer, uint64_t interval_us,
                               bool urgent)
 {
     uint64_t now_us = nk_mono_us(&peers->env->clock);
     uint64_t stream = liveness_stream(peers->liveness, peer->store);
-    bool lost = stream != peer->probe_stream &&
-                (peer->probe_pending || !peer_stream_carries_data(peer->stream));
-    bool due = peer->probe_sent_us == 0 || lost || now_us - peer->probe_sent_us >= interval_us;
+    bool due = peer->probe_sent_us == 0 || stream != peer->probe_stream ||
+               now_us - peer->probe_sent_us >= interval_us;
     if (!due || stream == 0 || peer->address[0] == '\0' ||
         !peers_is_reachable(peers, peer->store)) {
         return;

@@ -8,10 +8,13 @@
 
 /* All wall clocks are correct, but a node estimates the clocks of its peers from delayed messages.
  * This is the largest error of the cluster time that the delays can cause. */
-#define CLUSTER_TIME_ERROR_MS 1000
+#define CLUSTER_TIME_ERROR_MS  1000
+
+/* How long a node uses a reading of a peer's clock if it receives no newer one. */
+#define CLOCK_READING_VALID_US (30 * NK_US_PER_SEC)
 
 /* The rounding errors that restarts and restores may add to log time. */
-#define ROUNDING_MS           20
+#define ROUNDING_MS            20
 
 void models_open(struct swarm *swarm)
 {
@@ -263,11 +266,27 @@ void model_attempt_sent(struct shard_model *model, size_t number)
     add_future_states(model, mutation->key);
 }
 
+/* Returns how far the cluster time of a node may lag at `time_us`, because the node has been paused
+ * since it last read the clocks of its peers. */
+static uint64_t paused_lag_ms(const struct sim_world *world, uint64_t time_us)
+{
+    uint64_t lag_us = 0;
+    for (size_t i = 0; i < world->node_count; i++) {
+        const struct sim_node *node = &world->nodes[i];
+        if (time_us < node->pause_end_us + CLOCK_READING_VALID_US) {
+            lag_us = nk_max_u64(lag_us, node->earlier_pauses_us + node->pause_end_us -
+                                            node->pause_start_us);
+        }
+    }
+    return lag_us / NK_US_PER_MS;
+}
+
 static bool has_window_ended(const struct shard_model *model, const struct mutation *mutation,
                              uint64_t time_us)
 {
     return mutation->retry_until_ms != 0 &&
-           wall_ms_at(model, time_us) > mutation->retry_until_ms + CLUSTER_TIME_ERROR_MS;
+           wall_ms_at(model, time_us) > mutation->retry_until_ms + CLUSTER_TIME_ERROR_MS +
+                                            paused_lag_ms(world_of(model), time_us);
 }
 
 void model_attempt_failed(struct shard_model *model, size_t number, enum nk_err err)

@@ -174,6 +174,26 @@ Test(shardhost_wrong_clock, an_offset_is_exported_and_logged_and_does_not_move_t
     test_cluster_close(&cluster);
 }
 
+/* After a pause of its machine, host 0 has lost frames, and the clocks of its peers seem to have
+ * jumped. With its old readings, it would accept retries whose records have expired. */
+Test(shardhost_wrong_clock, the_clocks_of_the_peers_are_read_again_after_a_loss_of_frames)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    test_cluster_run(&cluster, SETTLE_MS);
+    for (size_t round = 0; round < 3; round++) {
+        cluster.cut[1][0] = cluster.cut[2][0] = true;
+        set_clock(&cluster, 1, (int64_t)HOUR_MS);
+        set_clock(&cluster, 2, (int64_t)HOUR_MS);
+        test_cluster_run(&cluster, 120);
+        cluster.cut[1][0] = cluster.cut[2][0] = false;
+        test_cluster_run(&cluster, 250);
+        struct median_wall_time median = clock_offsets_median(cluster.hosts[0].role);
+        cr_expect_leq(llabs((int64_t)(median.low_ms - cluster.hosts[1].fake.wall_ms)), 5);
+    }
+    test_cluster_close(&cluster);
+}
+
 /* Each iteration takes 40 ms here, so a probe takes 80 ms to return. */
 Test(shardhost_wrong_clock, network_delay_is_not_an_offset)
 {
