@@ -479,8 +479,7 @@ static void add_denial_advice(struct nk_text *text, const struct access_check *c
         nk_text_add(text, ", and no user has the certificate of ");
         nk_text_add_escaped(text, nk_bytes_of_string(check->caller->certificate_name));
     } else if (user->anonymous) {
-        nk_text_add(text, "; provide a token or a client certificate, or run norikvctl with "
-                          "--secret-file");
+        nk_text_add(text, "; provide a token, a client certificate or the cluster secret");
     } else if (user->keyspace[0] != '\0' &&
                gateway_permission_is_for_native_keys(check->permission)) {
         nk_text_add(text, "; the user is bound to a keyspace and must use an etcd client");
