@@ -15,6 +15,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/watch.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/api/read.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/change_history.h"
@@ -55,6 +56,10 @@ struct polled_shard {
 
     /* Set if every change after `cursor` has been tested, and none has matched. */
     bool quiet;
+
+    /* Set if the replica counts as the confirmed leader only once a quorum has confirmed `read`. */
+    bool needs_quorum;
+    struct raft_read read;
 };
 
 struct poll {
@@ -65,6 +70,10 @@ struct poll {
     /* For a held poll, when the response is due, which is 0 once a change has matched. For an
      * answered poll, when it is dropped. */
     uint64_t due_us;
+
+    /* The number of leading shards that may still be waiting for a quorum. A poll is held until this
+     * number is 0, even if a change matches. */
+    size_t confirming_count;
 
     /* The position of the history when the poll was last evaluated. */
     uint64_t history_position;
@@ -91,6 +100,9 @@ struct watch_poll {
 
     /* The earliest `due_us` of all polls, or an earlier time. */
     uint64_t due_us;
+
+    /* Set if a held poll may be waiting for a quorum, which every tick then checks. */
+    bool has_confirming;
 
     /* Holds the response that is being built. */
     struct nk_arena arena;
@@ -325,10 +337,12 @@ static void add_shard(struct response *response, const struct poll *poll,
     shard->cursor = reads_history ? add_entries(response, poll, shard, status.applied)
                                   : nk_max_u64(shard->cursor, status.applied);
     shard->quiet = shard->cursor >= status.applied;
-    if (shard->has_cursor ? shard->cursor > shard->sent_cursor : status.confirmed) {
+    bool is_confirmed = status.confirmed && (!shard->needs_quorum ||
+                                             raft_read_check(replica->raft, &shard->read) == NK_OK);
+    if (shard->has_cursor ? shard->cursor > shard->sent_cursor : is_confirmed) {
         add_cursor(response, shard);
     }
-    if (!status.confirmed) {
+    if (!is_confirmed) {
         add_report(response, shard->id, STATE(UNCONFIRMED), 0);
         return;
     }
@@ -429,6 +443,46 @@ static void succeed_answered_poll(struct watch_poll *polls, struct poll *poll)
     }
 }
 
+/* ---- Confirmation ---- */
+
+/* Starts a read index for each shard on which a default read would need one. If this host does not
+ * lead a shard, the read keeps the term 0, which no quorum confirms. */
+static void request_quorums(struct host *host, struct poll *poll)
+{
+    uint64_t now_us = host_now_us(host);
+    for (size_t i = 0; i < poll->shard_count; i++) {
+        struct polled_shard *shard = &poll->shards[i];
+        struct replica *replica = host->by_shard[shard->id];
+        bool is_running = replica != nullptr && replica->state == REPLICA_RUNNING;
+        shard->needs_quorum = !is_running || read_wait_of(replica, NK_CONSISTENCY_LEASE, now_us) ==
+                                                 READ_WAIT_READ_INDEX;
+        if (is_running && shard->needs_quorum &&
+            replica_begin_read_index(replica, &shard->read) != NK_OK) {
+            shard->read = (struct raft_read){};
+        }
+    }
+    poll->confirming_count = poll->shard_count;
+}
+
+/* Returns whether a shard of the poll is waiting for its quorum. A leader that has lost its lease is
+ * not awaited, because it would delay the events of the other shards. */
+static bool awaits_quorum(const struct host *host, struct poll *poll)
+{
+    for (; poll->confirming_count > 0; poll->confirming_count--) {
+        const struct polled_shard *shard = &poll->shards[poll->confirming_count - 1];
+        const struct replica *replica = host->by_shard[shard->id];
+        if (shard->needs_quorum && replica != nullptr && replica->state == REPLICA_RUNNING &&
+            raft_read_check(replica->raft, &shard->read) == NK_WOULD_BLOCK) {
+            struct raft_status status;
+            raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
+            if (status.confirmed) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
 /* ---- Held polls ---- */
 
 static void hold_poll(struct host *host, struct poll *poll, uint64_t wait_ms)
@@ -436,6 +490,7 @@ static void hold_poll(struct host *host, struct poll *poll, uint64_t wait_ms)
     struct watch_poll *polls = host->watch_poll;
     poll->due_us = host_now_us(host) + wait_ms * NK_US_PER_MS;
     polls->due_us = nk_min_u64(polls->due_us, poll->due_us);
+    polls->has_confirming |= poll->confirming_count > 0;
     nk_list_append(&polls->held, &poll->link);
     nk_gauge_set(&host->metrics.watch_polls, (int64_t)++polls->held_count);
 }
@@ -467,10 +522,16 @@ void watch_poll_serve(struct host *host, struct caller caller,
     if (poll->is_live) {
         succeed_answered_poll(host->watch_poll, poll);
     }
-    if (respond_to_poll(host, poll, message->wait_ms > 0 && message->n_new_shard == 0)) {
+    uint32_t wait_ms = message->wait_ms;
+    if (message->quorum_wait_ms > 0) {
+        request_quorums(host, poll);
+        wait_ms = awaits_quorum(host, poll) ? message->quorum_wait_ms : 0;
+    }
+    if (poll->confirming_count == 0 &&
+        respond_to_poll(host, poll, wait_ms > 0 && message->n_new_shard == 0)) {
         retire_poll(host, poll);
     } else if (host->watch_poll->held_count < HELD_POLLS_MAX) {
-        hold_poll(host, poll, nk_min_u64(message->wait_ms, WAIT_MS_MAX));
+        hold_poll(host, poll, nk_min_u64(wait_ms, WAIT_MS_MAX));
     } else {
         replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending watch polls",
                     NULL);
@@ -535,8 +596,9 @@ void watch_poll_observe(const struct replica *replica, const struct kv_change *c
     }
     uint64_t position = change_history_position(replica->host->change_history, HISTORY_STEPS);
     NK_LIST_FOR_EACH (struct poll, poll, &polls->held, link) {
-        if (test_change(poll, replica->shard_id, change) ||
-            position - poll->history_position >= REPORT_STEPS) {
+        bool has_matched = test_change(poll, replica->shard_id, change);
+        if (poll->confirming_count == 0 &&
+            (has_matched || position - poll->history_position >= REPORT_STEPS)) {
             poll->due_us = 0;
             polls->due_us = 0;
         }
@@ -546,9 +608,10 @@ void watch_poll_observe(const struct replica *replica, const struct kv_change *c
 uint64_t watch_poll_tick(struct host *host)
 {
     struct watch_poll *polls = host->watch_poll;
-    if (host->tick_us < polls->due_us) {
+    if (host->tick_us < polls->due_us && !polls->has_confirming) {
         return polls->due_us;
     }
+    polls->has_confirming = false;
     polls->due_us = UINT64_MAX;
     NK_LIST_FOR_EACH_SAFE (struct poll, poll, &polls->answered, link) {
         if (poll->due_us <= host->tick_us) {
@@ -558,11 +621,13 @@ uint64_t watch_poll_tick(struct host *host)
         }
     }
     NK_LIST_FOR_EACH_SAFE (struct poll, poll, &polls->held, link) {
-        if (poll->due_us <= host->tick_us) {
+        if (poll->due_us <= host->tick_us ||
+            (poll->confirming_count > 0 && !awaits_quorum(host, poll))) {
             (void)respond_to_poll(host, poll, false);
             remove_held_poll(host, poll);
             retire_poll(host, poll);
         } else {
+            polls->has_confirming |= poll->confirming_count > 0;
             polls->due_us = nk_min_u64(polls->due_us, poll->due_us);
         }
     }

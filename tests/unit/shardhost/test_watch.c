@@ -6,7 +6,7 @@
 #include "proto/frame.h"
 
 static uint64_t send_poll(struct test_host *node, const char *prefix, uint64_t cursor,
-                          uint32_t wait_ms, bool live)
+                          uint32_t wait_ms, bool live, uint32_t quorum_wait_ms)
 {
     struct nk_key_bound bound;
     struct nk_key_range keys = nk_key_range_of_prefix(nk_bytes_of_string(prefix), &bound);
@@ -21,6 +21,7 @@ static uint64_t send_poll(struct test_host *node, const char *prefix, uint64_t c
     poll.n_ranges = poll.n_shard = poll.n_cursor = 1;
     poll.wait_ms = wait_ms;
     poll.live = live;
+    poll.quorum_wait_ms = quorum_wait_ms;
     return test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_WATCH_POLL,
                                   &poll.base);
 }
@@ -28,13 +29,18 @@ static uint64_t send_poll(struct test_host *node, const char *prefix, uint64_t c
 uint64_t test_watch_send(struct test_host *node, const char *prefix, uint64_t cursor,
                          uint32_t wait_ms)
 {
-    return send_poll(node, prefix, cursor, wait_ms, false);
+    return send_poll(node, prefix, cursor, wait_ms, false, 0);
+}
+
+uint64_t test_watch_send_barrier(struct test_host *node, uint64_t cursor, uint32_t quorum_wait_ms)
+{
+    return send_poll(node, "", cursor, 0, true, quorum_wait_ms);
 }
 
 struct test_watch_result test_watch_poll_live(struct test_host *node, const char *prefix,
                                               uint64_t cursor)
 {
-    uint64_t id = send_poll(node, prefix, cursor, 0, true);
+    uint64_t id = send_poll(node, prefix, cursor, 0, true, 0);
     test_host_tick(node);
     return test_watch_result(node, id);
 }

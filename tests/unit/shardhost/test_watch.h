@@ -12,6 +12,9 @@
 uint64_t test_watch_send(struct test_host *node, const char *prefix, uint64_t cursor,
                          uint32_t wait_ms);
 
+/* Sends a poll for all keys of node->shard that requires the confirmation of a quorum. */
+uint64_t test_watch_send_barrier(struct test_host *node, uint64_t cursor, uint32_t quorum_wait_ms);
+
 /* The response to a poll of one shard. */
 struct test_watch_result {
     Norikv__Internal__V1__WatchShardState state;

@@ -614,6 +614,23 @@ Test(gateway_key_watches, a_leader_without_a_lease_fails_the_watch_after_five_se
     finish(&client);
 }
 
+Test(gateway_key_watches, a_deposed_leader_with_a_lease_does_not_sync_a_watch)
+{
+    (void)rig_write(&rig, "a", 1);
+    rig.hosts[0].unapplied[rig_shard_of("a")] = 1;
+    rig.hosts[0].is_deposed = true;
+    struct client client;
+    client_open(&client, &rig, OPTIONS(.key = "a"));
+    rig_run(&rig, 200);
+    client_expect(&client, "");
+
+    /* The write was acknowledged before the watch was opened, so it is not delivered. */
+    rig_elect(&rig, 1);
+    rig_run(&rig, 200);
+    client_expect(&client, "synced |");
+    finish(&client);
+}
+
 Test(gateway_key_watches, the_five_seconds_start_when_the_lease_expires)
 {
     struct client client;

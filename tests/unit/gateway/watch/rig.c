@@ -150,6 +150,10 @@ static void read_shard(const struct rig *rig, size_t host, const poll_message *p
     uint64_t commit = rig->log_sizes[shard];
     uint64_t applied = commit - nk_min_u64(commit, rig->hosts[host].unapplied[shard]);
     bool confirmed = host == rig->leader && !rig->hosts[host].without_lease;
+    if (rig->hosts[host].is_deposed) {
+        commit = applied;
+        confirmed = confirmed && poll->quorum_wait_ms == 0;
+    }
     if (cursor < rig->hosts[host].history_start[shard]) {
         add_report(response, shard, STATE(HISTORY_LOST), 0);
         return;

@@ -42,6 +42,10 @@ struct rig_host {
     uint32_t lease_age_ms;
     uint64_t history_position;
 
+    /* A deposed host still holds its lease, because its clock was stopped. It has no quorum, and
+     * does not know of the entries that it has not applied. */
+    bool is_deposed;
+
     /* For each shard, the number of committed entries that the replica has not applied, and the
      * lowest cursor that its history can serve. */
     uint64_t unapplied[RIG_SHARDS];

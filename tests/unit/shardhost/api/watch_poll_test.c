@@ -274,3 +274,48 @@ Test(shardhost_watch, rejects_malformed_polls)
     cr_expect_eq(send_poll(&node, &valid), NK_INVALID);
     test_host_close(&node);
 }
+
+/* A leader that has just been isolated still has its lease, like one whose clock has been stopped. */
+Test(shardhost_watch, a_barrier_trusts_the_lease_only_if_that_is_enabled)
+{
+    for (int is_enabled = 0; is_enabled < 2; is_enabled++) {
+        static struct test_cluster cluster;
+        test_cluster_open(&cluster);
+        struct test_host *leader = &cluster.hosts[0];
+        leader->fake.config.raft.lease_reads = is_enabled;
+        cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+        uint64_t connected = test_watch_send_barrier(leader, 0, 2500);
+        test_cluster_run(&cluster, 10);
+        struct test_watch_result first = test_watch_result(leader, connected);
+        cr_expect_eq(first.state, WATCH_STATE(CURRENT));
+        cr_expect_str_eq(first.events, "PUT a");
+        test_cluster_run(&cluster, 20);
+
+        test_cluster_isolate(&cluster, 0, true);
+        uint64_t brief = test_watch_send_barrier(leader, first.cursor, 20);
+        uint64_t patient = test_watch_send_barrier(leader, first.cursor, 2500);
+        int expected = is_enabled ? WATCH_STATE(CURRENT) : WATCH_STATE(UNCONFIRMED);
+        test_cluster_run(&cluster, 30);
+        cr_expect_eq((int)test_watch_result(leader, brief).state, expected);
+        test_cluster_run(&cluster, 900);
+        cr_expect_eq((int)test_watch_result(leader, patient).state, expected);
+        test_cluster_close(&cluster);
+    }
+}
+
+Test(shardhost_watch, a_change_does_not_end_the_wait_for_a_quorum)
+{
+    static struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    struct test_host *leader = &cluster.hosts[0];
+    cr_assert_eq(test_cluster_put(&cluster, 0, "a", "1"), NK_OK);
+    for (int delay_ms = 0; delay_ms < 10; delay_ms++) {
+        uint64_t cursor = test_watch_poll_live(leader, "", 0).cursor;
+        (void)test_host_send_put(leader, "a", "2");
+        test_cluster_run(&cluster, delay_ms);
+        uint64_t barrier = test_watch_send_barrier(leader, cursor, 2500);
+        test_cluster_run(&cluster, 20);
+        cr_expect_neq(test_watch_result(leader, barrier).state, WATCH_STATE(UNCONFIRMED));
+    }
+    test_cluster_close(&cluster);
+}
