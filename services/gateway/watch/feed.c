@@ -12,8 +12,8 @@
 /* How long a shardhost may hold a poll. This is the interval at which idle shards are confirmed. */
 #define POLL_WAIT_MS      1000
 
-/* How long a shardhost may wait for the quorums that confirm a barrier. A shard without a quorum must
- * not delay the response until the other shards of the poll have stalled. */
+/* How long a shardhost may wait for the quorums that confirm a barrier. A shard without a quorum
+ * must not delay the response until the other shards of the poll have stalled. */
 #define QUORUM_WAIT_MS    ((uint32_t)(FEED_STALL_US / NK_US_PER_MS / 2))
 
 /* The first retries have no delay, because a leader often reports that it is behind just before it
@@ -34,8 +34,8 @@ static_assert(NK_CLUSTER_REPLICAS_MAX < 63, "each replica needs a bit below LEAD
  * increased if necessary so that a barrier's stamp is above those of all earlier polls and not
  * above those of later polls. If a confirmed leader responds to a poll, its commit index includes
  * every entry that was committed before the poll was sent, so a cursor that reaches this index has
- * passed all barriers up to the poll's stamp. While a shard has a barrier to pass, its polls request
- * the confirmation of a quorum, so that barriers do not depend on the leader's clock. */
+ * passed all barriers up to the poll's stamp. While a shard has a barrier to pass, its polls
+ * request the confirmation of a quorum, so that barriers do not depend on the leader's clock. */
 
 struct feed_shard {
     /* Links the shard into `poll->shards`, or into the feed's `unassigned` list if `poll` is NULL.

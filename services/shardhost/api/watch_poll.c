@@ -71,8 +71,8 @@ struct poll {
      * answered poll, when it is dropped. */
     uint64_t due_us;
 
-    /* The number of leading shards that may still be waiting for a quorum. A poll is held until this
-     * number is 0, even if a change matches. */
+    /* The number of leading shards that may still be waiting for a quorum. A poll is held until
+     * this number is 0, even if a change matches. */
     size_t confirming_count;
 
     /* The position of the history when the poll was last evaluated. */
@@ -464,8 +464,8 @@ static void request_quorums(struct host *host, struct poll *poll)
     poll->confirming_count = poll->shard_count;
 }
 
-/* Returns whether a shard of the poll is waiting for its quorum. A leader that has lost its lease is
- * not awaited, because it would delay the events of the other shards. */
+/* Returns whether a shard of the poll is waiting for its quorum. A leader that has lost its lease
+ * is not awaited, because it would delay the events of the other shards. */
 static bool awaits_quorum(const struct host *host, struct poll *poll)
 {
     for (; poll->confirming_count > 0; poll->confirming_count--) {

@@ -275,7 +275,7 @@ Test(shardhost_watch, rejects_malformed_polls)
     test_host_close(&node);
 }
 
-/* A leader that has just been isolated still has its lease, like one whose clock has been stopped. */
+/* A leader that has just been isolated still has its lease, like one whose clock was stopped. */
 Test(shardhost_watch, a_barrier_trusts_the_lease_only_if_that_is_enabled)
 {
     for (int is_enabled = 0; is_enabled < 2; is_enabled++) {
