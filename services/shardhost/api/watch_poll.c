@@ -453,7 +453,7 @@ static void request_quorums(struct host *host, struct poll *poll)
     for (size_t i = 0; i < poll->shard_count; i++) {
         struct polled_shard *shard = &poll->shards[i];
         struct replica *replica = host->by_shard[shard->id];
-        bool is_running = replica != nullptr && replica->state == REPLICA_RUNNING;
+        bool is_running = replica != NULL && replica->state == REPLICA_RUNNING;
         shard->needs_quorum = !is_running || read_wait_of(replica, NK_CONSISTENCY_LEASE, now_us) ==
                                                  READ_WAIT_READ_INDEX;
         if (is_running && shard->needs_quorum &&
@@ -471,7 +471,7 @@ static bool awaits_quorum(const struct host *host, struct poll *poll)
     for (; poll->confirming_count > 0; poll->confirming_count--) {
         const struct polled_shard *shard = &poll->shards[poll->confirming_count - 1];
         const struct replica *replica = host->by_shard[shard->id];
-        if (shard->needs_quorum && replica != nullptr && replica->state == REPLICA_RUNNING &&
+        if (shard->needs_quorum && replica != NULL && replica->state == REPLICA_RUNNING &&
             raft_read_check(replica->raft, &shard->read) == NK_WOULD_BLOCK) {
             struct raft_status status;
             raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
