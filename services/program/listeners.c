@@ -6,7 +6,7 @@
 
 #include "services/program/program.h"
 
-enum listener : uint8_t {
+enum listener {
     LISTENER_RPC = 1,
     LISTENER_HTTP = 2,
 };

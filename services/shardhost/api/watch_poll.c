@@ -458,7 +458,7 @@ static void request_quorums(struct host *host, struct poll *poll)
                                                  READ_WAIT_READ_INDEX;
         if (is_running && shard->needs_quorum &&
             replica_begin_read_index(replica, &shard->read) != NK_OK) {
-            shard->read = (struct raft_read){};
+            shard->read = (struct raft_read){0};
         }
     }
     poll->confirming_count = poll->shard_count;
