@@ -1,5 +1,5 @@
 # Compiles the concatenated contents of one or more files into a target, as `const uint8_t NAME[]`
-# and `const size_t NAME_size`.
+# and `const size_t NAME_size`. The block comments that begin a line are removed from JavaScript.
 #
 # The data is converted to C because an assembly file lacks the ELF notes for branch protection, and
 # the linker disables that protection for the whole program if any object file lacks them.
@@ -15,7 +15,13 @@ endfunction()
 
 if(CMAKE_SCRIPT_MODE_FILE)
   foreach(input ${INPUTS})
-    file(READ ${input} part HEX)
+    if(input MATCHES "\\.js$")
+      file(READ ${input} script)
+      string(REGEX REPLACE "\n */\\*[^*]*\\*+([^*/][^*]*\\*+)*/" "" script "\n${script}")
+      string(HEX "${script}" part)
+    else()
+      file(READ ${input} part HEX)
+    endif()
     string(APPEND digits ${part})
   endforeach()
   string(REGEX REPLACE ".." "0x\\0,\n" bytes ${digits})

@@ -30,6 +30,7 @@ ELSEWHERE = {
     "loopback-only": ("cluster/addresses_test.py", "loopback-only"),
     "another cluster expects a member":
         ("cluster/former_peers_test.py", "another cluster expects a member"),
+    "The client sent no token": ("security/anonymous_test.py", "no user has the certificate"),
     "joining": ("cluster/replication_test.py", "joining"),
     "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
     "The cluster does not bootstrap": ("cluster/replication_test.py", "(no response)"),

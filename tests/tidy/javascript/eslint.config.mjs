@@ -6,7 +6,7 @@ export default [
   // The type checker reports undefined names, because it knows the globals of each runtime.
   {rules: {"no-undef": "off"}},
 
-  // The console's files are classic scripts, which use each other's top-level declarations.
+  // The console's files are concatenated, and use each other's top-level declarations.
   {
     files: ["services/gateway/http/console/*.js"],
     languageOptions: {sourceType: "script"},
