@@ -304,7 +304,7 @@ class Commands(UsersTest):
         file = self.keys.directory / "wrong"
         for flags, text, reason in (
                 (settings(cluster__secret_file=file), line[1:], "line 1 is not 64"),
-                (settings(cluster__secret_file=file), f"{line}\n{line}", "line 2 is not 64"),
+                (settings(cluster__secret_file=file), f"{line}{line[1:]}", "line 2 is not 64"),
                 (settings(cluster__secret_file="/none"), "", "No such file"),
                 (settings(auth__required="true"), "", "requires a cluster secret"),
                 ((*self.keys.secret, *settings(auth__admin_token_file=file)), "weak", "32 to 128"),
