@@ -87,15 +87,13 @@ static uint64_t count_dead_bytes(const struct replica *replica)
     return err == NK_NOT_FOUND ? shape.table_bytes - nk_min_u64(live_bytes, shape.table_bytes) : 0;
 }
 
-uint64_t shardhost_dead_bytes(const void *role)
+uint64_t shardhost_dead_bytes(const void *role, uint32_t id)
 {
-    uint64_t bytes = 0;
-    NK_LIST_FOR_EACH (const struct replica, replica, &((const struct host *)role)->replicas, link) {
-        if (replica->state == REPLICA_RUNNING && !replica->installer.installing) {
-            bytes += count_dead_bytes(replica);
-        }
-    }
-    return bytes;
+    const struct host *host = role;
+    const struct replica *replica = id < host->shard_count ? host->by_shard[id] : NULL;
+    return replica != NULL && replica->state == REPLICA_RUNNING && !replica->installer.installing
+               ? count_dead_bytes(replica)
+               : 0;
 }
 
 void shardhost_inspect_store(const void *role, struct shardhost_store *out_store)

@@ -77,9 +77,9 @@ bool shardhost_inspect(const void *role, uint32_t shard, struct shardhost_replic
  * false and describes the violation in `problem`. */
 bool shardhost_check_keyspaces(const void *role, uint32_t shard, struct nk_text *problem);
 
-/* Returns a lower bound on the space that dead records occupy in the tables of the running
- * replicas. It reads all records instead of using estimates, and blocks on disk I/O. */
-uint64_t shardhost_dead_bytes(const void *role);
+/* Returns a lower bound on the space that dead records occupy in the tables of a running
+ * replica, or 0. It reads all records instead of using estimates, and blocks on disk I/O. */
+uint64_t shardhost_dead_bytes(const void *role, uint32_t shard);
 
 /* The identity of a shardhost. The pointers are valid until the role runs again. */
 struct shardhost_store {

@@ -279,17 +279,21 @@ static int64_t headroom_bytes(const struct machine *machine)
     return store.headroom_bytes;
 }
 
-static bool has_dead_data(const struct machine *machine)
+static bool has_dead_data(const struct machine *machine, shard_set ignored)
 {
     const void *role = machine_shardhost(machine);
-    return role != NULL && shardhost_dead_bytes(role) > DEAD_BYTES_MAX;
+    uint64_t bytes = 0;
+    for (uint32_t id = 0; role != NULL && id <= SWARM_SHARDS_MAX; id++) {
+        bytes += (ignored >> id & 1) == 0 ? shardhost_dead_bytes(role, id) : 0;
+    }
+    return bytes > DEAD_BYTES_MAX;
 }
 
 static bool has_reclaimed_space(struct swarm *swarm)
 {
     machine_set members = swarm_members(swarm);
     for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &members)) != NULL;) {
-        if (headroom_bytes(machine) < 0 && has_dead_data(machine)) {
+        if (headroom_bytes(machine) < 0 && has_dead_data(machine, 0)) {
             return false;
         }
     }
@@ -324,11 +328,11 @@ void actions_overwrite_ballast(struct swarm *swarm)
     (void)scenario_wait_random(scenario, MEASURED_MS, 1500);
 }
 
-void actions_enlarge_disks(struct swarm *swarm, machine_set machines)
+void actions_enlarge_disks(struct swarm *swarm, machine_set machines, shard_set restored)
 {
     swarm_count(swarm, EVENT_ADVICE_ENLARGE_DISKS);
     for (struct machine *machine; (machine = machines_pop(&swarm->scenario, &machines)) != NULL;) {
-        if (has_dead_data(machine)) {
+        if (has_dead_data(machine, restored)) {
             sim_trace(swarm->scenario.world, "disk-has-dead-data", machine->node->node_id, 0);
             continue;
         }

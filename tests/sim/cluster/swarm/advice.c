@@ -183,7 +183,7 @@ static bool enlarge_disks(struct swarm *swarm, const struct advice *advice)
     bool applies =
         !swarm->has_fixed_disks || advice->remedy == problem->remedies[problem->n_remedies - 1];
     if (applies) {
-        actions_enlarge_disks(swarm, machines_of_problem(swarm, problem));
+        actions_enlarge_disks(swarm, machines_of_problem(swarm, problem), 0);
     }
     return applies;
 }

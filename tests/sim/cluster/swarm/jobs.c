@@ -99,7 +99,10 @@ static void handle_poll(struct swarm *swarm)
         sim_trace(swarm->scenario.world, "job-finished", operation->message, operation->state);
         job->op = GATEWAY_OP_NONE;
         if (strstr(operation->message, "DISK_FULL") != NULL) {
-            actions_enlarge_disks(swarm, swarm_members(swarm));
+            /* A restore of whole shards counts their current size as available, so it would not
+             * fit without their dead records either. Only the final restores must succeed. */
+            bool must_fit = swarm->faults_stopped && job->mode != RESTORE_RANGE;
+            actions_enlarge_disks(swarm, swarm_members(swarm), must_fit ? job->shards : 0);
         }
     }
 }

@@ -95,7 +95,7 @@ static void salvage_machine(struct swarm *swarm, struct machine *machine)
     struct nk_buf report = {0};
     enum nk_err err;
     while ((err = shardhost_salvage(&context, &report, &reason)) == NK_NO_SPACE) {
-        actions_enlarge_disks(swarm, machine_bit(machine));
+        actions_enlarge_disks(swarm, machine_bit(machine), 0);
     }
     if (err != NK_OK) {
         sim_fail(swarm->scenario.world, SIM_CHECK_ADVICE, "the salvage of %s failed: %s",

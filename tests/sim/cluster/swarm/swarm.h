@@ -587,8 +587,9 @@ void actions_shrink_disks(struct swarm *swarm);
 void actions_overwrite_ballast(struct swarm *swarm);
 
 /* Adds about as much space to the disks as the clients need, which may not be enough for a
- * repair. Skips the disks on which dead records occupy a large part of that amount. */
-void actions_enlarge_disks(struct swarm *swarm, machine_set machines);
+ * repair. Skips the disks on which dead records occupy a large part of that amount, not
+ * counting those of the shards in `restored`. */
+void actions_enlarge_disks(struct swarm *swarm, machine_set machines, shard_set restored);
 
 /* ---- jobs.c ---- */
 
