@@ -25,6 +25,9 @@
 #define LOCK_NAME         "r"
 #define LOCK_PREFIX       LOCK_NAME "/"
 
+/* The TTL of the lockers' leases. */
+#define LOCK_TTL_S        10
+
 #define KEYSPACE_DELETED  UINT32_MAX
 
 /* For each key, 0 if the revision has not changed it, KEYSPACE_DELETED, or the number with which
@@ -142,6 +145,11 @@ struct keyspace {
 
     /* The time at which the last successful Lock call was sent. */
     uint64_t locked_us;
+
+    /* The last time at which a client's grant was rejected because of overload, and whether the
+     * lockers have stopped requesting leases to make room for it. */
+    uint64_t grant_rejected_us;
+    bool lockers_are_idle;
 };
 
 /* ---- keyspace_history.c ---- */

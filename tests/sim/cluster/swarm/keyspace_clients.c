@@ -412,6 +412,9 @@ static void step_client(struct keyspace *keyspace, struct keyspace_client *clien
             nk_arena_init(&arena, 4 * NK_KIB, 0);
             handle_response(keyspace, client, &arena);
             nk_arena_deinit(&arena);
+        } else if (client->op == GATEWAY_OP_ETCD_LEASE_GRANT &&
+                   call_error(client->call) == NK_BUSY) {
+            keyspace->grant_rejected_us = world_of(keyspace)->now_us;
         }
         call_close(&client->call);
     }
@@ -487,6 +490,22 @@ static bool has_expired_lease(struct swarm *swarm)
     return swarm->keyspace->expired_count > 0;
 }
 
+/* The lockers' leases can fill the lease table of a node with a tiny block cache, so that no client
+ * obtains a lease that it could abandon. The lockers then pause until their leases have expired. */
+static bool await_expired_lease(struct swarm *swarm)
+{
+    struct keyspace *keyspace = swarm->keyspace;
+    uint64_t start_us = world_of(keyspace)->now_us;
+    keyspace->expired_count = 0;
+    bool has_expired = swarm_await(swarm, EXPIRATION_MS_MAX, has_expired_lease);
+    if (!has_expired && keyspace->grant_rejected_us > start_us) {
+        keyspace->lockers_are_idle = true;
+        has_expired = swarm_await(swarm, LOCK_TTL_S * 1000 + EXPIRATION_MS_MAX, has_expired_lease);
+        keyspace->lockers_are_idle = false;
+    }
+    return has_expired;
+}
+
 static void check_replicas(struct keyspace *keyspace)
 {
     machine_set members = swarm_members(keyspace->swarm);
@@ -518,8 +537,7 @@ void keyspace_clients_verify(struct swarm *swarm)
                      "a client, a watch or the lock of the keyspace is stalled");
         }
     }
-    keyspace->expired_count = 0;
-    if (swarm_chance(swarm, 30) && !swarm_await(swarm, EXPIRATION_MS_MAX, has_expired_lease)) {
+    if (swarm_chance(swarm, 30) && !await_expired_lease(swarm)) {
         sim_fail(world, SIM_CHECK_LEASE, "an abandoned lease does not expire");
     }
     check_replicas(keyspace);

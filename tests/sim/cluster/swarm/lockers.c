@@ -8,9 +8,8 @@
 #include "proto/etcd/v3/lock.pb-c.h"
 #include "tests/sim/cluster/swarm/keyspace.h"
 
-/* The TTL, and the TTL less an allowance for the drift of the clocks. */
-#define LEASE_TTL_S       10
-#define LEASE_LIFETIME_US (LEASE_TTL_S * NK_US_PER_SEC / 10 * 9)
+/* The TTL, less an allowance for the drift of the clocks. */
+#define LEASE_LIFETIME_US (LOCK_TTL_S * NK_US_PER_SEC / 10 * 9)
 
 /* Each field is 0 until the revision is known. */
 struct lock_acquisition {
@@ -71,7 +70,7 @@ static void send_locker_request(struct keyspace *keyspace, struct locker *locker
         keyspace->acquisitions[keyspace->acquisition_count++] = (struct lock_acquisition){0};
         Etcdserverpb__LeaseGrantRequest grant = ETCDSERVERPB__LEASE_GRANT_REQUEST__INIT;
         grant.id = locker->lease = (int64_t)keyspace->acquisition_count;
-        grant.ttl = LEASE_TTL_S;
+        grant.ttl = LOCK_TTL_S;
         locker->granted_us = locker->sent.time_us;
         locker->call = call_submit(via, locker->next_op, &grant.base);
     } else if (locker->next_op == GATEWAY_OP_ETCD_LOCK) {
@@ -152,7 +151,8 @@ void locker_step(struct keyspace *keyspace, struct locker *locker)
         (call_result(locker->call) != CALL_PENDING || nk_prng_chance(prng, 2000))) {
         locker->next_op = finish_locker_call(keyspace, locker);
         call_close(&locker->call);
-    } else if (locker->call == NULL && swarm_chance(keyspace->swarm, 10)) {
+    } else if (locker->call == NULL && !keyspace->lockers_are_idle &&
+               swarm_chance(keyspace->swarm, 10)) {
         send_locker_request(keyspace, locker);
     }
 }
