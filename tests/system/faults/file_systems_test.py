@@ -63,7 +63,8 @@ class FullDisks(backups.Test):
                                       "disk.reserve_bytes=16MiB", "raft.segment_bytes=4MiB")
         cluster.nodes[0].data_dir = pool / "data"
         cluster.start().fill(Values(40, 1000000))
-        cluster.json("operations", cluster.admin("FlushShard", id=0).id)
+        cluster.json("operations",
+                     cluster.admin("CompactShards", shards=[0], flush_only=True).id)
         cluster.nodes[0].stop()
         cluster.start()
         leave_free(pool / "ballast", 44)
