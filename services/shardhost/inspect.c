@@ -103,7 +103,8 @@ void shardhost_inspect_store(const void *role, struct shardhost_store *out_store
         .store = host->identity.store,
         .cluster_id = identity_has_cluster(&host->identity) ? host->identity.cluster_id : NULL,
         .registry = membership_registry(host),
-        .reserved_bytes = host->disk.reserve_bytes + host->disk.usage.reserved_bytes,
+        .reserved_bytes = host->disk.reserve_bytes + host->disk.usage.reserved_bytes +
+                          host->disk.usage.flush_bytes,
         .headroom_bytes = host->disk.headroom_bytes,
     };
 }

@@ -91,7 +91,7 @@ struct shardhost_store {
     /* NULL if the host has no copy of the cluster registry yet. */
     const struct nk_cluster_registry *registry;
 
-    /* The disk's reserve plus the space that is reserved for copies. */
+    /* The disk's reserve plus the space that is needed for copies and for flushes. */
     uint64_t reserved_bytes;
 
     /* The space above the reserve without the obsolete files, at the last measurement. */

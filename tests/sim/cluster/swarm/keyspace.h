@@ -25,6 +25,9 @@
 #define LOCK_NAME         "r"
 #define LOCK_PREFIX       LOCK_NAME "/"
 
+/* The last key of the keyspace. No client reads it, but the end of its lease takes a revision. */
+#define IMPORTED_KEY      "z"
+
 /* The TTL of the lockers' leases. */
 #define LOCK_TTL_S        10
 

@@ -223,7 +223,7 @@ static void send_replacement_step(struct keyspace *keyspace, struct keyspace_cli
     keyspace->import_step = keyspace->import_step % IMPORT_STEP(FINISH) + 1;
     keyspace->import_id += keyspace->import_step == IMPORT_STEP(START);
     Norikv__V1__ImportedKey key = NORIKV__V1__IMPORTED_KEY__INIT;
-    key.key = nk_binary_of(nk_bytes_of_string("z"));
+    key.key = nk_binary_of(nk_bytes_of_string(IMPORTED_KEY));
     key.create_revision = key.mod_revision = key.version = key.lease = 1;
     key.lease_ttl_s = 3600;
     Norikv__V1__ImportKeyspaceRequest request = NORIKV__V1__IMPORT_KEYSPACE_REQUEST__INIT;

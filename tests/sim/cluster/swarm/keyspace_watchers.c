@@ -18,7 +18,9 @@ static void check_events(struct keyspace_watcher *watcher,
         struct keyspace_changes changes = {0};
         for (; i < response->n_events && response->events[i]->kv->mod_revision == revision; i++) {
             const Mvccpb__Event *event = response->events[i];
-            if (!lockers_observe_event(keyspace, event)) {
+            bool is_imported = nk_bytes_equal(nk_bytes_of_binary(event->kv->key),
+                                              nk_bytes_of_string(IMPORTED_KEY));
+            if (!is_imported && !lockers_observe_event(keyspace, event)) {
                 keyspace_add_change(keyspace, event->kv,
                                     event->type == MVCCPB__EVENT__EVENT_TYPE__DELETE, &changes);
             }
@@ -124,7 +126,7 @@ static void send_request(struct keyspace_watcher *watcher)
         request.progress_request = &progress;
     } else {
         create.key = nk_binary_of(nk_bytes_of_string("a"));
-        create.range_end = nk_binary_of(nk_bytes_of_string("z"));
+        create.range_end = nk_binary_of(nk_bytes_of_string(IMPORTED_KEY "0"));
         create.start_revision = watcher->revision != 0 ? watcher->revision + 1 : 0;
         create.progress_notify = true;
         create.prev_kv = swarm_chance(watcher->keyspace->swarm, 50);
