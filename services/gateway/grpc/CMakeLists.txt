@@ -18,9 +18,3 @@ nk_library(gateway_grpc LAYER 9
   DEPS gateway nk_accounts nk_bridge nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
   SYSTEM grpc gpr pthread)
 nk_embed(gateway_grpc descriptor_set ${descriptors})
-
-include(CheckSymbolExists)
-set(CMAKE_REQUIRED_LIBRARIES gpr)
-check_symbol_exists(gpr_set_log_function grpc/support/log.h NK_GRPC_HAS_LOG_FUNCTION)
-set_property(SOURCE log.c PROPERTY COMPILE_DEFINITIONS
-  NK_GRPC_HAS_LOG_FUNCTION=$<BOOL:${NK_GRPC_HAS_LOG_FUNCTION}>)

@@ -1,10 +1,8 @@
-/* Redirects gRPC's log. gRPC 1.67 removed this interface, and later versions write to stderr. */
+/* Redirects gRPC's log to the log of the gateway. */
 
 #include "services/gateway/grpc/internal.h"
 
 #include <grpc/support/log.h>
-
-#if NK_GRPC_HAS_LOG_FUNCTION
 
 /* The maximum number of lines logged per audit period. */
 #define LINES_MAX 20
@@ -56,15 +54,3 @@ void frontend_log_deinit(void)
 {
     set_target(NULL);
 }
-
-#else
-
-void frontend_log_init(const struct gateway_grpc_options *)
-{
-}
-
-void frontend_log_deinit(void)
-{
-}
-
-#endif
