@@ -1,5 +1,12 @@
-cmake_minimum_required(VERSION 3.25...4.4)
+cmake_minimum_required(VERSION 4.4)
 project(norikv VERSION 0.13.0 LANGUAGES C)
+
+# deploy/toolchain checks the same versions before any package is installed.
+if(NOT (CMAKE_C_COMPILER_ID STREQUAL "GNU" AND CMAKE_C_COMPILER_VERSION VERSION_GREATER_EQUAL 16) AND
+    NOT (CMAKE_C_COMPILER_ID STREQUAL "Clang" AND CMAKE_C_COMPILER_VERSION VERSION_GREATER_EQUAL 22))
+  message(FATAL_ERROR "NoriKV requires GCC 16 or Clang 22, or a later version, but ${CMAKE_C_COMPILER} is "
+    "${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}. To install GCC, see deploy/toolchain --help.")
+endif()
 
 option(NK_INVARIANTS "check expensive invariants (NK_INVARIANT)" OFF)
 option(NK_INJECT_BUGS "let the tests enable the bugs in common/base/injected_bug.h" OFF)

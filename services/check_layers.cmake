@@ -2,7 +2,7 @@
 # this script as part of the build and describes LAYERS.
 #
 #   cmake -DROOT=. -DROLE=services/admin "-DLAYERS=. jobs backup" -P services/check_layers.cmake
-cmake_minimum_required(VERSION 3.25...4.4)
+cmake_minimum_required(VERSION 4.4)
 
 string(REPLACE " " ";" layers "${LAYERS}")
 set(depth 0)

@@ -24,31 +24,21 @@ jobs:
       options: --privileged --init
     steps:
       # Without Git, the checkout action downloads an archive instead of cloning the repository.
-      # Node.js needs libatomic1.
       - name: Install Git
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git libatomic1
+          apt-get install -y --no-install-recommends ca-certificates git
       # The linters compare the files with those of an earlier release.
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - uses: actions/setup-node@v7
-        with:
-          node-version: 26
+      - uses: ./.github/actions/toolchain
       # Debian provides neither program, and the tests that need them are skipped without them.
+      # Only these two are linked, so that the environment does not shadow Debian's programs.
       - name: Install Helm and actionlint
-        id: tools
-        uses: mamba-org/setup-micromamba@v2
-        with:
-          environment-name: tools
-          create-args: --channel conda-forge kubernetes-helm=4.2.0 actionlint=1.7.12
-          init-shell: none
-      # Link only these two programs, so that the environment does not shadow Debian's programs.
-      - name: Add Helm and actionlint to PATH
-        env:
-          TOOLS: ${{ steps.tools.outputs.environment-path }}
-        run: ln -s "$TOOLS/bin/helm" "$TOOLS/bin/actionlint" /usr/local/bin/
+        run: |
+          micromamba create -y -p /opt/tools -c conda-forge kubernetes-helm=4.2.0 actionlint=1.7.12
+          ln -s /opt/tools/bin/helm /opt/tools/bin/actionlint /usr/local/bin/
       - name: Build and test
         run: |
           helm version

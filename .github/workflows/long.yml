@@ -35,26 +35,19 @@ jobs:
       # The system tests create network namespaces and mount file systems.
       options: --privileged --init
     steps:
-      # The upgrade test builds the last release from the Git history. Node.js needs libatomic1.
+      # The upgrade test builds the last release from the Git history.
       - name: Install Git
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git libatomic1
+          apt-get install -y --no-install-recommends ca-certificates git
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - uses: actions/setup-node@v7
-        with:
-          node-version: 26
+      - uses: ./.github/actions/toolchain
       - name: Install the third-party programs
-        id: programs
-        uses: mamba-org/setup-micromamba@v2
-        with:
-          environment-file: tests/runner/programs.yml
-          init-shell: none
+        run: micromamba create -y -p /opt/programs -f tests/runner/programs.yml
       - name: Build and test
         env:
           NK_FORBID_SKIPS: 1
-          PROGRAMS: ${{ steps.programs.outputs.environment-path }}
-        run: PATH="$PATH:$PROGRAMS/bin" tests/run long ${{ matrix.name }}
+        run: PATH="$PATH:/opt/programs/bin" tests/run long ${{ matrix.name }}

@@ -39,6 +39,7 @@ jobs:
     container: debian:${{ matrix.debian }}
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchain
       - name: Build the Debian package
         run: |
           deploy/install-deps package

@@ -16,6 +16,7 @@ jobs:
     container: debian:13
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchain
       - run: tests/run analysis
 
   coverage:
@@ -31,16 +32,13 @@ jobs:
       options: --privileged --init
     steps:
       # Without Git, the checkout action downloads an archive instead of cloning the repository.
-      # Node.js needs libatomic1.
       - name: Install Git
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git libatomic1
+          apt-get install -y --no-install-recommends ca-certificates git
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
-      - uses: actions/setup-node@v7
-        with:
-          node-version: 26
+      - uses: ./.github/actions/toolchain
       - run: tests/run ${{ matrix.arguments }}
       - uses: actions/upload-artifact@v4
         with:
@@ -61,11 +59,7 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
-      - name: Install the library that Node.js needs
-        run: apt-get update && apt-get install -y --no-install-recommends libatomic1
-      - uses: actions/setup-node@v7
-        with:
-          node-version: 26
+      - uses: ./.github/actions/toolchain
       - run: tests/run ${{ matrix.build }}
 
   fuzz:
@@ -76,6 +70,7 @@ jobs:
       options: --cap-add SYS_PTRACE --init
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchain
       # Each target runs for ten minutes. The timeout leaves time to upload the findings before
       # GitHub cancels the job after six hours.
       - run: tests/run long fuzz
@@ -115,6 +110,7 @@ jobs:
     container: debian:13
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchain
       # Each run uses the next 100,000 seeds, which is the size of the largest batch. The seeds stay
       # below 1,000,000,000, because all seeds from that number upward simulate a slow network.
       - name: Choose new seeds

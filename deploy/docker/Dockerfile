@@ -13,6 +13,10 @@
 FROM debian:13-slim AS build
 COPY deploy/install-deps /src/deploy/install-deps
 RUN /src/deploy/install-deps build && rm -rf /var/lib/apt/lists/*
+COPY --from=docker.io/mambaorg/micromamba:2 /bin/micromamba /usr/local/bin/
+COPY deploy/toolchain /src/deploy/toolchain
+RUN /src/deploy/toolchain install /opt/toolchain && micromamba clean --all --yes
+ENV PATH=/opt/toolchain/bin:$PATH
 COPY . /src
 WORKDIR /src
 RUN cmake --preset release && cmake --build --preset release --target node && \

@@ -5,7 +5,8 @@ if(NOT NK_FUZZ)
   add_test(NAME runner.run COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/run_test.py)
   add_test(NAME runner.install_deps
     COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/install_deps_test.py)
-  set_tests_properties(runner.run runner.install_deps PROPERTIES LABELS runner TIMEOUT 300)
+  add_test(NAME runner.toolchain COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/toolchain_test.py)
+  set_tests_properties(runner.run runner.install_deps runner.toolchain PROPERTIES LABELS runner TIMEOUT 300)
 endif()
 
 if(NK_SANITIZE AND NOT NK_FUZZ)

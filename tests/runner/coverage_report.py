@@ -47,13 +47,13 @@ def main(build):
     shutil.rmtree(report, ignore_errors=True)
     report.mkdir()
     profile = build / "merged.profdata"
-    subprocess.run(["llvm-profdata", "merge", "-o", profile, build / "profiles"], check=True)
+    subprocess.run(["llvm-profdata-22", "merge", "-o", profile, build / "profiles"], check=True)
     first, *others = programs(build)
     inputs = [f"-instr-profile={profile}", first, *(f"-object={path}" for path in others),
               *PRODUCT_DIRECTORIES]
-    subprocess.run(["llvm-cov", "show", "-format=html", "-show-instantiations=false",
+    subprocess.run(["llvm-cov-22", "show", "-format=html", "-show-instantiations=false",
                     f"-output-dir={report}", *inputs], check=True)
-    lcov = subprocess.check_output(["llvm-cov", "export", "-format=lcov", *inputs], text=True)
+    lcov = subprocess.check_output(["llvm-cov-22", "export", "-format=lcov", *inputs], text=True)
     (report / "coverage.info").write_text(lcov, "utf-8")
 
     executed, total = count_lines(lcov)

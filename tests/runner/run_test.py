@@ -14,7 +14,7 @@ SOURCE = pathlib.Path(__file__).resolve().parents[2]
 
 # A test or a build fails if the environment variable FAILING contains its name.
 PROJECT = """
-cmake_minimum_required(VERSION 3.25...4.4)
+cmake_minimum_required(VERSION 4.4)
 project(sample NONE)
 enable_testing()
 file(WRITE ${PROJECT_BINARY_DIR}/slots.txt "1 0\\n")
@@ -39,7 +39,8 @@ class Failures(unittest.TestCase):
             (self.root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(SOURCE / name, self.root / name)
         (self.root / "deploy").mkdir()
-        (self.root / "deploy/install-deps").symlink_to(shutil.which("true"))
+        for name in ("install-deps", "toolchain"):
+            (self.root / "deploy" / name).symlink_to(shutil.which("true"))
         (self.root / "CMakeLists.txt").write_text(PROJECT)
         (self.root / "step").write_text(STEP)
         presets = [{"name": name, "configurePreset": name} for name in ("dev", "asan")]

@@ -27,7 +27,7 @@ SIMULATOR = "tests/sim/norikv-sim"
 def setUpModule():
     if platform.machine() != "x86_64":
         raise unittest.SkipTest("requires an x86-64 machine")
-    if not all(map(shutil.which, ("aarch64-linux-gnu-gcc", "qemu-aarch64"))):
+    if not all(map(shutil.which, ("clang-22", "aarch64-linux-gnu-ld", "qemu-aarch64"))):
         raise unittest.SkipTest("requires a cross compiler and QEMU; run deploy/install-deps arm64")
     subprocess.run([harness.SOURCE / "tests/system/support/build-arm64", ARM64_BUILD, "node",
                     "norikv-sim"], check=True)

@@ -89,6 +89,10 @@ class Installed(unittest.TestCase):
                      "libsodium", "libyaml", "libzmq", "libzstd"):
             self.assertIn(name, depends)
         self.assertNotIn("libgnutls", depends)
+        if not harness.SANITIZED:
+            # A search path or a library of the compiler would not exist on other machines.
+            self.assertNotRegex(run("readelf", "--dynamic", *(root / "usr/bin").iterdir()),
+                                r"RPATH|RUNPATH|libatomic|libgcc_s|libstdc\+\+")
         self.assertEqual(exec_start(root / "usr" / UNIT),
                          ["/usr/bin/norikv-server", "--config", "/etc/norikv/norikv.yaml"])
         for script in ("postinst", "prerm", "postrm"):

@@ -68,7 +68,9 @@ class Quickstart(unittest.TestCase):
         for status in (0, 1):
             tools = self.directory / f"tools{status}"
             tools.mkdir()
-            (tools / "cmake").write_text(f"#!/bin/sh\necho compiler output; exit {status}\n")
+            (tools / "cmake").write_text(
+                f'#!/bin/sh\n[ "$1" != --version ] || exec {shutil.which("cmake")} "$1"\n'
+                f"echo compiler output; exit {status}\n")
             (tools / "cmake").chmod(0o755)
             done = self.run_script("quickstart", path=f"{tools}:")
             self.assertEqual(done.returncode, status, done.stdout)

@@ -51,6 +51,19 @@ class Workflows(unittest.TestCase):
         for package in ("kubernetes-helm", "actionlint"):
             self.assertRegex(job_text("ci.yml", "test"), rf"(?s){package}=.*\.ci/run")
 
+    def test_every_job_that_compiles_installs_the_toolchain_first(self):
+        compiles = re.compile(r"\.ci/run|tests/run(?! long --list)|deploy/release package")
+        checked = 0
+        for path in (harness.SOURCE / ".github/workflows").iterdir():
+            for name, job in jobs_of(path.name).items():
+                used = []
+                for step in job.get("steps", ()):
+                    used.append(step.get("uses"))
+                    if compiles.search(step.get("run", "")):
+                        self.assertIn("./.github/actions/toolchain", used, f"{path.name}: {name}")
+                        checked += 1
+        self.assertGreater(checked, 0)
+
     def test_the_images_are_started_before_they_are_pushed(self):
         self.assertRegex(job_text("release.yml", "images"),
                          r"(?s)release images.*release smoke-test")

@@ -30,7 +30,7 @@ def _has_node():
 def require_node():
     """Skips the test unless PATH contains npm and a supported version of Node.js."""
     if not _has_node():
-        raise unittest.SkipTest(f"requires Node.js {NODE_VERSION} or later and npm from nodejs.org")
+        raise unittest.SkipTest(f"requires Node.js {NODE_VERSION} or later; see deploy/toolchain")
 
 
 def _has_registry():
