@@ -26,7 +26,6 @@ if(NK_CCACHE)
 endif()
 
 include(deploy/cmake/dependencies.cmake)
-include(deploy/cmake/embed.cmake)
 include(deploy/cmake/version.cmake)
 include(deploy/cmake/hardening.cmake)
 

@@ -39,7 +39,7 @@
 #define NK_FRAME_IDENTITY_BYTES_MAX ((size_t)200)
 
 /* Each type carries the message of the same name. README.md lists the senders and receivers. */
-enum nk_frame_type {
+enum nk_frame_type : uint8_t {
     NK_FRAME_SHARD_REQUESTS = 1,
     NK_FRAME_SHARD_REPLIES = 2,
     NK_FRAME_REGISTER = 3,
@@ -89,7 +89,7 @@ void nk_frame_add_identity(struct nk_bytes frame, const struct nk_frame_identity
 
 /* Validates and decodes a frame. Returns one of the errors described above on failure.
  * Roles must use nk_bus_accept instead, which also checks the identity. */
-NK_MUST_CHECK enum nk_err nk_frame_decode(struct nk_bytes frame, struct nk_frame *out_frame);
+enum nk_err nk_frame_decode(struct nk_bytes frame, struct nk_frame *out_frame);
 
 /* Appends the packed message to `out`. */
 void nk_pack(const ProtobufCMessage *message, struct nk_buf *out);

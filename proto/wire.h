@@ -32,7 +32,6 @@ struct wire_field {
 
 /* Reads the field at `*position`, which starts at 0, and advances past it. Returns NK_NOT_FOUND at
  * the end of the message, or NK_INVALID if the message is malformed. */
-NK_MUST_CHECK
 enum nk_err wire_next(struct nk_bytes message, size_t *position, struct wire_field *out_field);
 
 /* Finds the value of a uint32 field, which is 0 if the field is absent. Returns false if the

@@ -19,7 +19,7 @@ void *nk_realloc(void *memory, size_t size);
 /* Enlarges an allocation from `old_size` to `size` bytes, and returns the allocation, which may
  * have moved. Unlike nk_realloc, it does not grow a small block in the heap of another thread. Use
  * it for buffers that start small and can become large. */
-NK_MUST_CHECK void *nk_enlarge(void *memory, size_t old_size, size_t size);
+[[nodiscard]] void *nk_enlarge(void *memory, size_t old_size, size_t size);
 
 void nk_free(void *memory);
 
@@ -33,4 +33,4 @@ char *nk_strdup(const char *text);
 /* Ensures that an array of `count` items of `size` bytes can hold one more item, doubling *capacity
  * if the array is full. Returns the array, which may have moved. An empty array is NULL with a
  * capacity of 0. */
-NK_MUST_CHECK void *nk_grow(void *items, size_t count, size_t *capacity, size_t size);
+[[nodiscard]] void *nk_grow(void *items, size_t count, size_t *capacity, size_t size);

@@ -9,7 +9,7 @@
 
 #include <stdbool.h>
 
-enum nk_err {
+enum [[nodiscard]] nk_err {
     NK_OK = 0,
     NK_NOT_FOUND = 1,
     /* This replica is not the leader. Nothing was proposed. */
@@ -64,8 +64,6 @@ enum nk_err {
     NK_CORRUPT = 101,
     NK_FORMAT_TOO_NEW = 102,
 };
-
-#define NK_MUST_CHECK __attribute__((warn_unused_result))
 
 static inline bool nk_err_is_fault(enum nk_err err)
 {

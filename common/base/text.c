@@ -1,5 +1,6 @@
 #include "common/base/text.h"
 
+#include <stdckdint.h>
 #include <stdio.h>
 
 #include "common/base/assert.h"
@@ -113,11 +114,9 @@ bool nk_text_parse_u64(struct nk_bytes digits, uint64_t *out_number)
         if (byte < '0' || byte > '9') {
             return false;
         }
-        uint64_t digit = (uint64_t)(byte - '0');
-        if (number > (UINT64_MAX - digit) / 10) {
+        if (ckd_mul(&number, number, 10) || ckd_add(&number, number, byte - '0')) {
             return false;
         }
-        number = number * 10 + digit;
     }
     *out_number = number;
     return true;

@@ -30,10 +30,9 @@ struct nk_listener {
 /* Takes ownership of non-blocking, listening sockets and starts accepting connections, which will
  * be charged to `budget`. Returns the errors of nk_poller_add. Call nk_listener_close in either
  * case. */
-NK_MUST_CHECK enum nk_err nk_listener_open(struct nk_listener *listener, struct nk_poller *poller,
-                                           const struct nk_budget *budget, const int *fds,
-                                           size_t fd_count, nk_bridge_selector *select_bridge,
-                                           void *ctx);
+enum nk_err nk_listener_open(struct nk_listener *listener, struct nk_poller *poller,
+                             const struct nk_budget *budget, const int *fds, size_t fd_count,
+                             nk_bridge_selector *select_bridge, void *ctx);
 
 /* Closes the sockets. Does nothing for a closed or zeroed listener. Must not be called during
  * nk_poller_dispatch. */

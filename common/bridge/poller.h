@@ -36,7 +36,7 @@ struct nk_poller {
 };
 
 /* Returns NK_BUSY if the process is out of descriptors. Call nk_poller_deinit in either case. */
-NK_MUST_CHECK enum nk_err nk_poller_init(struct nk_poller *poller);
+enum nk_err nk_poller_init(struct nk_poller *poller);
 void nk_poller_deinit(struct nk_poller *poller);
 
 /* Declares that the calling thread runs the poller. That thread must check nk_poller_is_woken
@@ -45,8 +45,8 @@ void nk_poller_claim(const struct nk_poller *poller);
 
 /* Starts watching a socket, which must not move until it is removed. Returns NK_BUSY if the kernel
  * is out of memory or watches. */
-NK_MUST_CHECK enum nk_err nk_poller_add(struct nk_poller *poller, struct nk_poller_socket *socket,
-                                        uint32_t events);
+enum nk_err nk_poller_add(struct nk_poller *poller, struct nk_poller_socket *socket,
+                          uint32_t events);
 
 /* Replaces the requested events. EPOLLHUP and EPOLLERR are always reported. */
 void nk_poller_modify(struct nk_poller *poller, struct nk_poller_socket *socket, uint32_t events);

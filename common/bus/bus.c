@@ -395,8 +395,8 @@ static void send_ban_notice(struct nk_bus *bus, nk_peer peer, const struct nk_pr
     const struct remote receiver = {.name = *banned};
 
     /* If the notice is lost, the next frame from the store triggers another one. */
-    (void)!bus->transport.ops->send(bus->transport.ctx, peer,
-                                    add_identity(bus, &receiver, nk_buf_bytes(&frame)));
+    (void)bus->transport.ops->send(bus->transport.ctx, peer,
+                                   add_identity(bus, &receiver, nk_buf_bytes(&frame)));
     nk_buf_deinit(&frame);
 }
 

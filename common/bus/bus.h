@@ -48,8 +48,8 @@ struct nk_cluster_registry;
  *
  * On failure, returns the metadata store's error or NK_FORMAT_TOO_NEW, and writes a one-line
  * message to `reason`. */
-NK_MUST_CHECK enum nk_err nk_bus_open(const struct nk_service_context *context, const char *role,
-                                      struct nk_bus **out_bus, struct nk_text *reason);
+enum nk_err nk_bus_open(const struct nk_service_context *context, const char *role,
+                        struct nk_bus **out_bus, struct nk_text *reason);
 
 /* Frees the bus and sets *bus to NULL. The worker must have finished all jobs. */
 void nk_bus_close(struct nk_bus **bus);
@@ -62,8 +62,8 @@ const struct nk_service_context *nk_bus_context(const struct nk_bus *bus);
  * Returns NK_CONFLICT if the sender was rejected, in which case the rejection is counted and
  * logged. Returns NK_FORMAT_TOO_NEW or NK_CORRUPT if the frame cannot be decoded or has no
  * identity. */
-NK_MUST_CHECK enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes frame,
-                                        enum nk_frame_type *out_type, struct nk_bytes *out_message);
+enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes frame,
+                          enum nk_frame_type *out_type, struct nk_bytes *out_message);
 
 /* Returns the identity of the most recently accepted frame. */
 const struct nk_frame_identity *nk_bus_last_identity(const struct nk_bus *bus);

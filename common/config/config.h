@@ -281,7 +281,6 @@ struct nk_config_input {
 /* Extracts the arguments that are not settings, so that the program can handle --help and read the
  * file before it calls nk_settings_load. Returns NK_INVALID for an unknown flag or a missing
  * value. */
-NK_MUST_CHECK
 enum nk_err nk_config_read_command(const char *const *arguments, size_t argument_count,
                                    struct nk_config_command *out_command,
                                    struct nk_config_error *out_error);
@@ -303,7 +302,6 @@ struct nk_settings;
 
 /* Loads and validates the settings, copying the input. Returns NK_INVALID and sets *out_error if
  * they are invalid, in which case the program should exit with status 78. */
-NK_MUST_CHECK
 enum nk_err nk_settings_load(const struct nk_config_input *input, struct nk_settings **out_settings,
                              struct nk_config_error *out_error);
 void nk_settings_free(struct nk_settings **settings);
@@ -353,7 +351,6 @@ struct nk_config_address {
 };
 
 /* Parses "host:port" without resolving the name. Returns NK_INVALID if it is malformed. */
-NK_MUST_CHECK
 enum nk_err nk_config_address_parse(const char *text, struct nk_config_address *out_address);
 
 /* Returns whether `host` is a wildcard address, that is, 0.0.0.0 or ::. */

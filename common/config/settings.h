@@ -45,18 +45,15 @@ struct nk_settings {
 
 /* Sets a key and records its origin. An invalid value is not reported until config_check. Setting a
  * key twice in one source is an error, even if the values are equal. */
-NK_MUST_CHECK
 enum nk_err config_set(struct nk_settings *settings, size_t key, const struct config_origin *origin,
                        struct nk_bytes text, struct nk_config_error *error);
 
 /* Like config_set, but for the items of a list. */
-NK_MUST_CHECK
 enum nk_err config_set_list(struct nk_settings *settings, size_t key,
                             const struct config_origin *origin, const struct nk_bytes *items,
                             size_t item_count, struct nk_config_error *error);
 
 /* Like config_set, but records that the value is invalid. `rejection` is the error message. */
-NK_MUST_CHECK
 enum nk_err config_set_invalid(struct nk_settings *settings, size_t key,
                                const struct config_origin *origin,
                                const struct nk_config_error *rejection,
@@ -64,19 +61,16 @@ enum nk_err config_set_invalid(struct nk_settings *settings, size_t key,
 
 /* ---- parse.c, flags.c and check.c, in the order in which they run ---- */
 
-NK_MUST_CHECK enum nk_err config_read_file(struct nk_settings *settings,
-                                           const struct nk_config_input *input,
-                                           struct nk_config_error *error);
-NK_MUST_CHECK enum nk_err config_read_environment(struct nk_settings *settings,
-                                                  const struct nk_config_input *input,
-                                                  struct nk_config_error *error);
-NK_MUST_CHECK enum nk_err config_read_flags(struct nk_settings *settings,
-                                            const struct nk_config_input *input,
-                                            struct nk_config_error *error);
+enum nk_err config_read_file(struct nk_settings *settings, const struct nk_config_input *input,
+                             struct nk_config_error *error);
+enum nk_err config_read_environment(struct nk_settings *settings,
+                                    const struct nk_config_input *input,
+                                    struct nk_config_error *error);
+enum nk_err config_read_flags(struct nk_settings *settings, const struct nk_config_input *input,
+                              struct nk_config_error *error);
 
 /* Reports invalid values, missing required keys and conflicts between keys. */
-NK_MUST_CHECK enum nk_err config_check(const struct nk_settings *settings,
-                                       struct nk_config_error *error);
+enum nk_err config_check(const struct nk_settings *settings, struct nk_config_error *error);
 
 /* ---- listen.c ---- */
 
@@ -91,9 +85,9 @@ void config_memory_defaults(struct nk_config *config);
 
 /* Reduces the defaults of valid settings until they fit into the memory limit. Returns NK_INVALID
  * if even their minimums do not fit. */
-NK_MUST_CHECK enum nk_err config_apply_memory_limit(struct nk_settings *settings,
-                                                    const struct nk_config_input *input,
-                                                    struct nk_config_error *error);
+enum nk_err config_apply_memory_limit(struct nk_settings *settings,
+                                      const struct nk_config_input *input,
+                                      struct nk_config_error *error);
 
 /* ---- error.c ----
  *

@@ -3,6 +3,7 @@
 
 #include "value.h"
 
+#include <stdckdint.h>
 #include <strings.h>
 
 #include "common/base/assert.h"
@@ -147,10 +148,10 @@ bool nk_config_size_parse(struct nk_bytes text, uint64_t *out_size)
     struct nk_bytes unit = nk_bytes_of(text.data + suffix, text.size - suffix);
     for (size_t i = 0; i < NK_COUNT_OF(byte_units); i++) {
         if (nk_bytes_equal(unit, nk_bytes_of_string(byte_units[i].suffix))) {
-            if (number > UINT64_MAX / byte_units[i].factor) {
+            if (ckd_mul(&number, number, byte_units[i].factor)) {
                 return false;
             }
-            *out_size = number * byte_units[i].factor;
+            *out_size = number;
             return true;
         }
     }

@@ -45,8 +45,8 @@ static inline bool nk_detached_finished(const struct nk_detached_call *call)
 }
 
 /* Starts the call. Returns NK_BUSY, without running the call, if no thread can be created. */
-NK_MUST_CHECK static inline enum nk_err nk_detached_start(const struct nk_detached *detached,
-                                                          struct nk_detached_call *call)
+static inline enum nk_err nk_detached_start(const struct nk_detached *detached,
+                                            struct nk_detached_call *call)
 {
     if (detached->ops != NULL) {
         return detached->ops->start(detached->ctx, call);

@@ -99,8 +99,8 @@ struct nk_fs {
     void *ctx;
 };
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_open(const struct nk_fs *fs, const char *name,
-                                                   enum nk_fs_open mode, struct nk_file **out_file)
+static inline enum nk_err nk_fs_open(const struct nk_fs *fs, const char *name, enum nk_fs_open mode,
+                                     struct nk_file **out_file)
 {
     return fs->ops->open(fs->ctx, name, mode, out_file);
 }
@@ -110,9 +110,8 @@ static inline void nk_fs_close(const struct nk_fs *fs, struct nk_file **file)
     fs->ops->close(fs->ctx, file);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_pread(const struct nk_fs *fs, struct nk_file *file,
-                                                    uint64_t offset, void *out_data, size_t size,
-                                                    size_t *out_read)
+static inline enum nk_err nk_fs_pread(const struct nk_fs *fs, struct nk_file *file, uint64_t offset,
+                                      void *out_data, size_t size, size_t *out_read)
 {
     return fs->ops->pread(fs->ctx, file, offset, out_data, size, out_read);
 }
@@ -125,66 +124,62 @@ static inline void nk_fs_prefetch(const struct nk_fs *fs, struct nk_file *file, 
     }
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_pwrite(const struct nk_fs *fs, struct nk_file *file,
-                                                     uint64_t offset, struct nk_bytes data)
+static inline enum nk_err nk_fs_pwrite(const struct nk_fs *fs, struct nk_file *file,
+                                       uint64_t offset, struct nk_bytes data)
 {
     return fs->ops->pwrite(fs->ctx, file, offset, data);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_size(const struct nk_fs *fs, struct nk_file *file,
-                                                   uint64_t *out_size)
+static inline enum nk_err nk_fs_size(const struct nk_fs *fs, struct nk_file *file,
+                                     uint64_t *out_size)
 {
     return fs->ops->size(fs->ctx, file, out_size);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_truncate(const struct nk_fs *fs, struct nk_file *file,
-                                                       uint64_t size)
+static inline enum nk_err nk_fs_truncate(const struct nk_fs *fs, struct nk_file *file,
+                                         uint64_t size)
 {
     return fs->ops->truncate(fs->ctx, file, size);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_sync(const struct nk_fs *fs, struct nk_file *file)
+static inline enum nk_err nk_fs_sync(const struct nk_fs *fs, struct nk_file *file)
 {
     return fs->ops->sync(fs->ctx, file);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_rename(const struct nk_fs *fs, const char *from,
-                                                     const char *to)
+static inline enum nk_err nk_fs_rename(const struct nk_fs *fs, const char *from, const char *to)
 {
     return fs->ops->rename(fs->ctx, from, to);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_link(const struct nk_fs *fs, const char *from,
-                                                   const char *to)
+static inline enum nk_err nk_fs_link(const struct nk_fs *fs, const char *from, const char *to)
 {
     return fs->ops->link(fs->ctx, from, to);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_remove(const struct nk_fs *fs, const char *name)
+static inline enum nk_err nk_fs_remove(const struct nk_fs *fs, const char *name)
 {
     return fs->ops->remove(fs->ctx, name);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_mkdir(const struct nk_fs *fs, const char *name)
+static inline enum nk_err nk_fs_mkdir(const struct nk_fs *fs, const char *name)
 {
     return fs->ops->mkdir(fs->ctx, name);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_sync_dir(const struct nk_fs *fs,
-                                                       const char *directory)
+static inline enum nk_err nk_fs_sync_dir(const struct nk_fs *fs, const char *directory)
 {
     return fs->ops->sync_dir(fs->ctx, directory);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_list(const struct nk_fs *fs, const char *directory,
-                                                   void (*visit)(void *visitor, const char *name),
-                                                   void *visitor)
+static inline enum nk_err nk_fs_list(const struct nk_fs *fs, const char *directory,
+                                     void (*visit)(void *visitor, const char *name), void *visitor)
 {
     return fs->ops->list(fs->ctx, directory, visit, visitor);
 }
 
-NK_MUST_CHECK static inline enum nk_err nk_fs_space(const struct nk_fs *fs, uint64_t *out_free,
-                                                    uint64_t *out_total)
+static inline enum nk_err nk_fs_space(const struct nk_fs *fs, uint64_t *out_free,
+                                      uint64_t *out_total)
 {
     return fs->ops->space(fs->ctx, out_free, out_total);
 }

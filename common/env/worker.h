@@ -49,8 +49,8 @@ struct nk_worker {
     unsigned read_threads;
 };
 
-NK_MUST_CHECK static inline enum nk_err nk_worker_submit(const struct nk_worker *worker,
-                                                         enum nk_lane lane, struct nk_job *job)
+static inline enum nk_err nk_worker_submit(const struct nk_worker *worker, enum nk_lane lane,
+                                           struct nk_job *job)
 {
     return worker->ops->submit(worker->ctx, lane, job);
 }

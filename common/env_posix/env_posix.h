@@ -45,7 +45,7 @@ void env_posix_standard_fds(void);
  * A signal that was ignored at startup, as under nohup, remains ignored, and so does a SIGHUP that
  * was blocked. The function also ignores SIGPIPE, SIGXFSZ and SIGTTOU so that they cannot terminate
  * or stop the process. */
-NK_MUST_CHECK enum nk_err env_posix_stop_fd(int *out_fd);
+enum nk_err env_posix_stop_fd(int *out_fd);
 
 /* Starts a thread that kills this process when the write end of the pipe `fd` is closed, for
  * example because the process at the other end has exited. */
@@ -143,30 +143,28 @@ struct nk_process env_posix_process(struct env_posix_process *process);
 
 /* Opens a file or a named pipe for reading. The caller closes the descriptor. Returns NK_INVALID
  * and appends to `reason` on failure. */
-NK_MUST_CHECK enum nk_err env_posix_open_input(const char *path, int *out_fd,
-                                               struct nk_text *reason);
+enum nk_err env_posix_open_input(const char *path, int *out_fd, struct nk_text *reason);
 
 /* Appends the contents of the file at `path` to *out. Returns NK_INVALID if the file cannot be read
  * or is larger than `bytes_max`, in which case *out may contain partial data. */
-NK_MUST_CHECK enum nk_err env_posix_read_file(const char *path, size_t bytes_max,
-                                              struct nk_buf *out, struct nk_text *reason);
+enum nk_err env_posix_read_file(const char *path, size_t bytes_max, struct nk_buf *out,
+                                struct nk_text *reason);
 
 /* Measures the space that is available at `path`. Returns NK_IO and appends to `reason` on
  * failure. */
-NK_MUST_CHECK enum nk_err env_posix_free_bytes(const char *path, uint64_t *out_bytes,
-                                               struct nk_text *reason);
+enum nk_err env_posix_free_bytes(const char *path, uint64_t *out_bytes, struct nk_text *reason);
 
 struct env_posix_fs;
 
 /* Opens a file system rooted at the directory `root`, creating the directory and its parents if
  * necessary. */
-NK_MUST_CHECK enum nk_err env_posix_fs_open(const char *root, struct env_posix_fs **out_fs,
-                                            struct nk_text *reason);
+enum nk_err env_posix_fs_open(const char *root, struct env_posix_fs **out_fs,
+                              struct nk_text *reason);
 
 /* Opens an existing directory as a read-only file system. An attempt to modify it fails an
  * assertion. Returns NK_NOT_FOUND if the directory does not exist, or NK_IO. */
-NK_MUST_CHECK enum nk_err
-env_posix_fs_open_read_only(const char *root, struct env_posix_fs **out_fs, struct nk_text *reason);
+enum nk_err env_posix_fs_open_read_only(const char *root, struct env_posix_fs **out_fs,
+                                        struct nk_text *reason);
 
 /* Closes the file system. All of its files must already be closed. */
 void env_posix_fs_close(struct env_posix_fs **fs);
@@ -184,15 +182,14 @@ struct env_posix_lock;
 /* Locks the file `name`, such as "run/shardhost.lock", creating the file and its directory if
  * necessary. The lock is held until env_posix_unlock is called or the process exits. Returns
  * NK_CONFLICT, and names the holder in `reason`, if another process holds the lock. */
-NK_MUST_CHECK enum nk_err env_posix_lock(struct env_posix_fs *fs, const char *name,
-                                         struct env_posix_lock **out_lock, struct nk_text *reason);
+enum nk_err env_posix_lock(struct env_posix_fs *fs, const char *name,
+                           struct env_posix_lock **out_lock, struct nk_text *reason);
 
 /* Locks the existing directory `name`, or the root if `name` is empty. Unlike a lock file, this
  * lock cannot be deleted by a cleanup job, and it applies to every path that leads to the
  * directory. */
-NK_MUST_CHECK enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, const char *name,
-                                                   struct env_posix_lock **out_lock,
-                                                   struct nk_text *reason);
+enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, const char *name,
+                                     struct env_posix_lock **out_lock, struct nk_text *reason);
 void env_posix_unlock(struct env_posix_lock **lock);
 
 /* ---- Addresses ---- */
@@ -212,19 +209,16 @@ struct env_posix_listener {
 /* Listens on "host:port". Port 0 selects a free port. Both 0.0.0.0 and [::] mean all IPv4 and IPv6
  * interfaces, and a host name means all of its addresses. Returns NK_INVALID if the address is
  * malformed or cannot be resolved, NK_CONFLICT if it is in use, or NK_IO. */
-NK_MUST_CHECK enum nk_err env_posix_listen(const char *address,
-                                           struct env_posix_listener *out_listener,
-                                           struct nk_text *reason);
+enum nk_err env_posix_listen(const char *address, struct env_posix_listener *out_listener,
+                             struct nk_text *reason);
 
 /* Binds like env_posix_listen but does not listen. This tests whether an address is available. */
-NK_MUST_CHECK enum nk_err env_posix_bind(const char *address,
-                                         struct env_posix_listener *out_listener,
-                                         struct nk_text *reason);
+enum nk_err env_posix_bind(const char *address, struct env_posix_listener *out_listener,
+                           struct nk_text *reason);
 
 /* Binds UDP sockets, following the rules of env_posix_listen. */
-NK_MUST_CHECK enum nk_err env_posix_bind_udp(const char *address,
-                                             struct env_posix_listener *out_listener,
-                                             struct nk_text *reason);
+enum nk_err env_posix_bind_udp(const char *address, struct env_posix_listener *out_listener,
+                               struct nk_text *reason);
 
 /* Closes the listener's sockets. */
 void env_posix_unbind(struct env_posix_listener *listener);
@@ -237,8 +231,8 @@ struct env_posix_hosts {
 /* Returns the IP addresses on which env_posix_listen would listen, for libraries that bind their
  * own sockets. IPv6 addresses are in brackets, and "*" means all interfaces. Returns the same
  * errors as env_posix_listen. */
-NK_MUST_CHECK enum nk_err env_posix_hosts(const char *address, struct env_posix_hosts *out_hosts,
-                                          struct nk_text *reason);
+enum nk_err env_posix_hosts(const char *address, struct env_posix_hosts *out_hosts,
+                            struct nk_text *reason);
 
 /* Returns whether all of the addresses are loopback addresses. */
 bool env_posix_hosts_are_loopback(const struct env_posix_hosts *hosts);
@@ -248,8 +242,8 @@ bool env_posix_hosts_are_loopback(const struct env_posix_hosts *hosts);
 struct env_posix_udp;
 
 /* Opens UDP sockets on "host:port", following the rules of env_posix_listen. */
-NK_MUST_CHECK enum nk_err env_posix_udp_open(const char *address, struct env_posix_udp **out_udp,
-                                             struct nk_text *reason);
+enum nk_err env_posix_udp_open(const char *address, struct env_posix_udp **out_udp,
+                               struct nk_text *reason);
 void env_posix_udp_close(struct env_posix_udp **udp);
 struct nk_udp env_posix_udp(struct env_posix_udp *udp);
 
@@ -269,9 +263,8 @@ struct env_posix_worker_options {
 };
 
 /* Starts one thread for the log lane and the requested number of threads for the other lanes. */
-NK_MUST_CHECK enum nk_err env_posix_worker_open(const struct env_posix_worker_options *options,
-                                                struct env_posix_worker **out_worker,
-                                                struct nk_text *reason);
+enum nk_err env_posix_worker_open(const struct env_posix_worker_options *options,
+                                  struct env_posix_worker **out_worker, struct nk_text *reason);
 
 /* Waits for all submitted jobs, calls their done() callbacks and stops the threads. */
 void env_posix_worker_close(struct env_posix_worker **worker);

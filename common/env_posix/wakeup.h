@@ -24,7 +24,7 @@ struct wakeup {
 };
 
 /* Returns NK_IO and sets errno if the eventfd cannot be created. */
-NK_MUST_CHECK enum nk_err wakeup_init(struct wakeup *wakeup);
+enum nk_err wakeup_init(struct wakeup *wakeup);
 void wakeup_deinit(struct wakeup *wakeup);
 
 /* Wakes the loop. May be called on any thread. */

@@ -98,20 +98,20 @@ struct channel {
  *
  * Returns NK_INVALID for an unusable address, NK_CONFLICT if the address is in use, NK_BUSY if
  * sockets or descriptors are exhausted, or NK_IO. On failure, appends the cause to `reason`. */
-NK_MUST_CHECK enum nk_err channel_open(void *context, enum channel_kind kind, const char *address,
-                                       int directory_fd, const struct channel_keys *keys,
-                                       struct channel **out_channel, struct nk_text *reason);
+enum nk_err channel_open(void *context, enum channel_kind kind, const char *address,
+                         int directory_fd, const struct channel_keys *keys,
+                         struct channel **out_channel, struct nk_text *reason);
 void channel_close(struct channel **channel);
 
 /* Rebinds an ipc channel if its socket file was deleted or replaced, and sets *out_rebound if it
  * did. Existing connections are unaffected. Returns the same errors as channel_open. */
-NK_MUST_CHECK enum nk_err channel_rebind_if_deleted(struct channel *channel, bool *out_rebound,
-                                                    struct nk_text *reason);
+enum nk_err channel_rebind_if_deleted(struct channel *channel, bool *out_rebound,
+                                      struct nk_text *reason);
 
 /* Binds the channel to an additional "tcp://host:port" address. Port 0 selects a free port. Returns
  * the same errors as channel_open. */
-NK_MUST_CHECK enum nk_err channel_add_binding(struct channel *channel, const char *address,
-                                              uint16_t *out_port, struct nk_text *reason);
+enum nk_err channel_add_binding(struct channel *channel, const char *address, uint16_t *out_port,
+                                struct nk_text *reason);
 
 /* Starts monitoring the given ZMQ_EVENT_* mask. Returns false if sockets or descriptors are
  * exhausted. */
@@ -135,5 +135,4 @@ void channel_retry(struct channel *channel);
 
 /* Writes the address of a bound channel, substituting `host` if it is not NULL. `out_address` must
  * hold NK_ADDRESS_BYTES_MAX + 1 bytes. Returns NK_TOO_LARGE if the address does not fit. */
-NK_MUST_CHECK enum nk_err channel_address(const struct channel *channel, const char *host,
-                                          char *out_address);
+enum nk_err channel_address(const struct channel *channel, const char *host, char *out_address);

@@ -50,8 +50,8 @@ struct env_zmq_options {
 
 /* Creates the transport and binds its sockets. Returns NK_INVALID for an unusable address,
  * NK_CONFLICT if an address is in use, or NK_IO. */
-NK_MUST_CHECK enum nk_err env_zmq_open(const struct env_zmq_options *options,
-                                       struct env_zmq **out_zmq, struct nk_text *reason);
+enum nk_err env_zmq_open(const struct env_zmq_options *options, struct env_zmq **out_zmq,
+                         struct nk_text *reason);
 
 /* Closes the transport and sets *zmq to NULL. Bound sockets get up to LINGER_MS to flush queued
  * frames. */
@@ -60,8 +60,7 @@ void env_zmq_close(struct env_zmq **zmq);
 /* Rebinds every ipc address whose socket file was deleted or replaced, and sets *out_rebound if any
  * was rebound. The directory must exist. Existing links are unaffected. Returns the same errors as
  * env_zmq_open. Must be called on the event loop thread. */
-NK_MUST_CHECK enum nk_err env_zmq_rebind_deleted(struct env_zmq *zmq, bool *out_rebound,
-                                                 struct nk_text *reason);
+enum nk_err env_zmq_rebind_deleted(struct env_zmq *zmq, bool *out_rebound, struct nk_text *reason);
 
 /* Returns the network interface. Once nk_run has started, only the event loop thread may use it. */
 struct nk_net env_zmq_net(struct env_zmq *zmq);
@@ -132,5 +131,4 @@ struct nk_run_options {
  * On return, no new jobs are accepted. *out_stuck is set if a job did not finish within
  * `finish_timeout_ms`, typically because of a hung disk. The caller must then call _exit without
  * freeing anything that jobs use. */
-NK_MUST_CHECK enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck,
-                                 struct nk_text *reason);
+enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct nk_text *reason);

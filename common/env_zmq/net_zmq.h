@@ -16,7 +16,7 @@ enum env_zmq_wake {
     ENV_ZMQ_WAKE_FRONTEND = 8,
 };
 
-NK_MUST_CHECK enum nk_err env_zmq_watch(struct env_zmq *zmq, int fd, enum env_zmq_wake wake);
+enum nk_err env_zmq_watch(struct env_zmq *zmq, int fd, enum env_zmq_wake wake);
 void env_zmq_unwatch(struct env_zmq *zmq, int fd);
 
 /* The time budget for receiving from one socket in one iteration, which keeps a busy socket from

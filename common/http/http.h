@@ -70,8 +70,8 @@ struct http_server_options {
 };
 
 /* Starts the server. On failure, returns NK_IO and appends a message to `reason`. */
-NK_MUST_CHECK enum nk_err http_server_open(const struct http_server_options *options,
-                                           struct http_server **out_http, struct nk_text *reason);
+enum nk_err http_server_open(const struct http_server_options *options,
+                             struct http_server **out_http, struct nk_text *reason);
 
 /* Returns the bound address as host:port. The string is valid until the server is closed. */
 const char *http_server_address(const struct http_server *http);

@@ -18,8 +18,8 @@ struct nk_meta_lmdb;
  * Returns NK_CORRUPT if the file fails verification, NK_FORMAT_TOO_NEW if a newer release wrote it,
  * NK_UNSUPPORTED if its format is too old, NK_NO_SPACE or NK_IO. On failure, `reason` contains a
  * one-line message. A file that is rejected is not modified. */
-NK_MUST_CHECK enum nk_err nk_meta_lmdb_open(const char *directory, struct nk_meta_lmdb **out_lmdb,
-                                            struct nk_text *reason);
+enum nk_err nk_meta_lmdb_open(const char *directory, struct nk_meta_lmdb **out_lmdb,
+                              struct nk_text *reason);
 void nk_meta_lmdb_close(struct nk_meta_lmdb **lmdb);
 
 /* Returns the nk_meta interface, which is valid until the store is closed. */

@@ -35,8 +35,8 @@ typedef bool meta_visit(void *visitor, const struct meta_record *record);
 
 /* Parses both header pages. `file` must remain valid until both snapshots are closed. Returns
  * NK_CORRUPT, or NK_FORMAT_TOO_NEW if a newer LMDB version wrote the file. */
-NK_MUST_CHECK enum nk_err meta_snapshots_open(struct nk_bytes file, struct meta_snapshot *out_newer,
-                                              struct meta_snapshot *out_older);
+enum nk_err meta_snapshots_open(struct nk_bytes file, struct meta_snapshot *out_newer,
+                                struct meta_snapshot *out_older);
 void meta_snapshot_close(struct meta_snapshot *snapshot);
 
 /* Visits the records of a table in key order, and returns false if the table is corrupt. Each table

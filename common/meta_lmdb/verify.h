@@ -22,7 +22,7 @@ struct meta_verified {
 
 /* Verifies the contents of a file. A missing file is passed as empty. Returns NK_CORRUPT,
  * NK_FORMAT_TOO_NEW, or NK_UNSUPPORTED for an earlier format. */
-NK_MUST_CHECK enum nk_err meta_verify(struct nk_bytes file, struct meta_verified *out_verified);
+enum nk_err meta_verify(struct nk_bytes file, struct meta_verified *out_verified);
 
 uint32_t meta_fact_crc(struct nk_bytes key, struct nk_bytes value);
 void meta_checksum_encode(uint64_t transaction, uint32_t sum, uint8_t out[META_CHECKSUM_BYTES]);

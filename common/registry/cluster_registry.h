@@ -184,9 +184,8 @@ void nk_cluster_registry_set_replication_factor(struct nk_cluster_registry *regi
 /* Appends a record without changing any other. Returns NK_EXISTS if the store already has a record,
  * NK_BUSY if the registry has NK_STORES_MAX records, or NK_INVALID if the store ID is 0, the node
  * ID is malformed, or the node would have two stores in service. */
-NK_MUST_CHECK enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *registry,
-                                                  uint64_t store, const char *node_id,
-                                                  enum nk_store_state state);
+enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *registry, uint64_t store,
+                                    const char *node_id, enum nk_store_state state);
 
 /* Makes `store` the node's active store, and marks the node's previous store as replaced. `store`
  * may be new, or it may have been replaced earlier, for example if the node's original disk has
@@ -194,8 +193,8 @@ NK_MUST_CHECK enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *re
  *
  * Returns NK_EXISTS if the store is already in service, NK_CONFLICT if it was removed or belongs to
  * another node, or any error from nk_cluster_registry_add. On error, the registry is unchanged. */
-NK_MUST_CHECK enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry,
-                                                   uint64_t store, const char *node_id);
+enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry, uint64_t store,
+                                     const char *node_id);
 
 /* Records the zone of a store that is in service. Returns whether the registry changed. */
 bool nk_cluster_registry_set_zone(struct nk_cluster_registry *registry, uint64_t store,
@@ -214,8 +213,8 @@ size_t nk_cluster_registry_retire(struct nk_cluster_registry *registry, enum nk_
 
 /* Removes and bans a store. If the store has no record, one is added for the node `node_id`, which
  * can fail like nk_cluster_registry_add. */
-NK_MUST_CHECK enum nk_err nk_cluster_registry_ban(struct nk_cluster_registry *registry,
-                                                  uint64_t store, const char *node_id);
+enum nk_err nk_cluster_registry_ban(struct nk_cluster_registry *registry, uint64_t store,
+                                    const char *node_id);
 
 /* ---- Encoding ---- */
 
@@ -233,9 +232,8 @@ void nk_cluster_registry_encode(const struct nk_cluster_registry *registry,
 /* Decodes and validates untrusted bytes. The caller must release the result with
  * nk_cluster_registry_deinit. Returns NK_FORMAT_TOO_NEW if a later release wrote the bytes, or
  * NK_CORRUPT if they are not a valid registry of the given extent. */
-NK_MUST_CHECK enum nk_err nk_cluster_registry_decode(struct nk_bytes bytes,
-                                                     enum nk_registry_extent extent,
-                                                     struct nk_cluster_registry *out_registry);
+enum nk_err nk_cluster_registry_decode(struct nk_bytes bytes, enum nk_registry_extent extent,
+                                       struct nk_cluster_registry *out_registry);
 
 /* Returns whether `node_id` consists of 1 to 64 characters from [A-Za-z0-9._-]. */
 bool nk_cluster_node_id_valid(const char *node_id);

@@ -36,7 +36,7 @@ bool nk_cluster_settings_next_difference(const struct nk_cluster_settings *ours,
                                          struct nk_setting_difference *out_difference);
 
 /* Converts a received message. Returns false if it is NULL or a value is out of range. */
-NK_MUST_CHECK bool nk_cluster_settings_read(const Norikv__Internal__V1__ClusterSettings *message,
+[[nodiscard]] bool nk_cluster_settings_read(const Norikv__Internal__V1__ClusterSettings *message,
                                             struct nk_cluster_settings *out_settings);
 void nk_cluster_settings_write(const struct nk_cluster_settings *settings,
                                Norikv__Internal__V1__ClusterSettings *out_message);

@@ -145,7 +145,7 @@ void nk_health_reports_deinit(struct nk_health_reports *reports);
 /* Stores an untrusted report from the shardhost of a node, copying everything that it needs.
  * Returns false, and changes nothing, if the report is malformed. A report that omits its unchanged
  * shards renews the shards of the last complete report, or is ignored if that one is missing. */
-NK_MUST_CHECK bool nk_health_reports_add(struct nk_health_reports *reports, const char *node_id,
+[[nodiscard]] bool nk_health_reports_add(struct nk_health_reports *reports, const char *node_id,
                                          const Norikv__Internal__V1__ReplicationReport *report,
                                          uint64_t now_us);
 

@@ -13,8 +13,7 @@
 
 /* Reads the file. The caller must release the result with nk_cluster_registry_deinit. Returns
  * NK_NOT_FOUND, NK_CORRUPT, NK_FORMAT_TOO_NEW or an I/O error on failure. */
-NK_MUST_CHECK enum nk_err nk_registry_file_read(const struct nk_fs *fs,
-                                                struct nk_cluster_registry *out_registry);
+enum nk_err nk_registry_file_read(const struct nk_fs *fs, struct nk_cluster_registry *out_registry);
 
 /* Replaces the file atomically and durably with an encoded registry. */
-NK_MUST_CHECK enum nk_err nk_registry_file_write(const struct nk_fs *fs, struct nk_bytes encoded);
+enum nk_err nk_registry_file_write(const struct nk_fs *fs, struct nk_bytes encoded);

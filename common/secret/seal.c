@@ -25,7 +25,7 @@
 #define PACKETS_PER_CALL   256
 #define WINDOW             64
 
-enum kind {
+enum kind : uint8_t {
     KIND_DATA = 1,
     KIND_HELLO = 2,
     KIND_WELCOME = 3,

@@ -23,8 +23,8 @@ struct nk_secret {
 
 /* Parses a secret file, in which each line has 64 hexadecimal digits or is blank. White space is
  * ignored as in base/user_text.h. Returns NK_INVALID if the file is malformed. */
-NK_MUST_CHECK enum nk_err nk_secret_parse(struct nk_bytes text, struct nk_secret *out_secret,
-                                          struct nk_text *reason);
+enum nk_err nk_secret_parse(struct nk_bytes text, struct nk_secret *out_secret,
+                            struct nk_text *reason);
 
 /* Derives a key from the given line using HKDF-SHA256 (RFC 5869), with no salt and with `purpose`
  * as the info string. */
@@ -50,8 +50,8 @@ void nk_token_new(char out_token[NK_TOKEN_SIZE]);
 
 /* Parses a file that contains one token. Returns NK_INVALID if the file is malformed. Like the next
  * two functions, it ignores a byte order mark and white space around the token. */
-NK_MUST_CHECK enum nk_err nk_token_parse(struct nk_bytes text, char out_token[NK_TOKEN_SIZE],
-                                         struct nk_text *reason);
+enum nk_err nk_token_parse(struct nk_bytes text, char out_token[NK_TOKEN_SIZE],
+                           struct nk_text *reason);
 
 /* Copies a token. If `text` is not a token, the result is a string that matches no token. */
 void nk_token_of_text(struct nk_bytes text, char out_token[NK_TOKEN_SIZE]);
@@ -74,8 +74,7 @@ void nk_proof_make(const struct nk_secret *secret, uint64_t wall_ms, char out_to
 
 /* Verifies a proof. Returns NK_NOT_FOUND if the token is not a proof, NK_UNAUTHENTICATED if it was
  * made with a different secret, or NK_EXPIRED if it is not valid at `wall_ms`. */
-NK_MUST_CHECK enum nk_err nk_proof_check(const struct nk_secret *secret, uint64_t wall_ms,
-                                         const char *token);
+enum nk_err nk_proof_check(const struct nk_secret *secret, uint64_t wall_ms, const char *token);
 
 /* ---- Secret and token files ---- */
 
@@ -85,10 +84,10 @@ typedef enum nk_err nk_read_file_fn(const char *path, size_t bytes_max, struct n
 
 /* Read and parse a secret file or a token file. On failure, they return NK_INVALID and append a
  * message that starts with the path to `reason`. */
-NK_MUST_CHECK enum nk_err nk_secret_load(nk_read_file_fn *read_file, const char *path,
-                                         struct nk_secret *out_secret, struct nk_text *reason);
-NK_MUST_CHECK enum nk_err nk_token_load(nk_read_file_fn *read_file, const char *path,
-                                        char out_token[NK_TOKEN_SIZE], struct nk_text *reason);
+enum nk_err nk_secret_load(nk_read_file_fn *read_file, const char *path,
+                           struct nk_secret *out_secret, struct nk_text *reason);
+enum nk_err nk_token_load(nk_read_file_fn *read_file, const char *path,
+                          char out_token[NK_TOKEN_SIZE], struct nk_text *reason);
 
 /* ---- Sealed datagrams (see README.md) ---- */
 
@@ -146,7 +145,7 @@ void nk_cipher_encrypt(const struct nk_cipher *cipher, const uint8_t id[NK_CIPHE
 
 /* Replaces the ciphertext in `data` with its plaintext. Returns false and clears `data` unless this
  * cipher has produced the ciphertext for `id`. */
-NK_MUST_CHECK bool nk_cipher_decrypt(const struct nk_cipher *cipher,
+[[nodiscard]] bool nk_cipher_decrypt(const struct nk_cipher *cipher,
                                      const uint8_t id[NK_CIPHER_ID_BYTES], struct nk_buf *data);
 
 /* ---- Base64 and hexadecimal encoding. These functions are thread-safe. ---- */

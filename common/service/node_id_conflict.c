@@ -5,8 +5,8 @@ static const char key[] = "node_id_conflict";
 void nk_node_id_conflict_record(const struct nk_service_context *context)
 {
     const struct nk_meta *meta = &context->env->meta;
-    (void)!meta->ops->put(meta->ctx, nk_bytes_of_string(key),
-                          nk_bytes_of_string(context->config->node_id));
+    (void)meta->ops->put(meta->ctx, nk_bytes_of_string(key),
+                         nk_bytes_of_string(context->config->node_id));
 }
 
 enum nk_err nk_node_id_conflict_check(const struct nk_service_context *context,

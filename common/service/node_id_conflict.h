@@ -14,5 +14,5 @@ void nk_node_id_conflict_record(const struct nk_service_context *context);
 
 /* Checks for a recorded rejection at startup. Returns NK_CONFLICT if this node ID was rejected, or
  * the error from the metadata store, and appends an explanation to `reason`. */
-NK_MUST_CHECK enum nk_err nk_node_id_conflict_check(const struct nk_service_context *context,
-                                                    struct nk_text *reason);
+enum nk_err nk_node_id_conflict_check(const struct nk_service_context *context,
+                                      struct nk_text *reason);

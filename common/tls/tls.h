@@ -26,8 +26,8 @@ struct nk_tls_options {
 };
 
 /* Loads the configured files. Returns NK_INVALID if a file is unreadable or invalid. */
-NK_MUST_CHECK enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **out_tls,
-                                      struct nk_text *reason);
+enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **out_tls,
+                        struct nk_text *reason);
 void nk_tls_close(struct nk_tls **tls);
 
 /* Reloads the files if they have changed. If they are invalid, for example because the certificate
@@ -101,17 +101,16 @@ void nk_tls_stream_free(struct nk_tls_stream **stream);
  * the client certificate has expired since the handshake. Returns
  * NK_UNAVAILABLE if the client has sent an invalid record or a fatal alert. After an error, the
  * caller must discard `plaintext` and free the stream. */
-NK_MUST_CHECK enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream,
-                                                struct nk_bytes ciphertext,
-                                                struct nk_buf *plaintext, struct nk_buf *reply,
-                                                const char **out_rejection);
+enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream, struct nk_bytes ciphertext,
+                                  struct nk_buf *plaintext, struct nk_buf *reply,
+                                  const char **out_rejection);
 
 /* Encrypts data and appends it to `ciphertext`. The stream must have received plaintext before.
  * Returns NK_UNAVAILABLE if the session has failed. Returns NK_DENIED if the client certificate has
  * expired since the handshake, because a client can present a renewed certificate only on a new
  * connection, and would treat the errors of its streams as final. */
-NK_MUST_CHECK enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream,
-                                             struct nk_bytes plaintext, struct nk_buf *ciphertext);
+enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream, struct nk_bytes plaintext,
+                               struct nk_buf *ciphertext);
 
 /* Appends close_notify if the stream is established. The stream must not have failed. */
 void nk_tls_stream_end(struct nk_tls_stream *stream, struct nk_buf *ciphertext);

@@ -176,8 +176,8 @@ void nk_cluster_free(struct nk_cluster **cluster);
  *
  * The epoch never decreases. A snapshot from another publisher is stale until its epoch exceeds the
  * local one. That publisher learns the local epoch from the next registration or heartbeat. */
-NK_MUST_CHECK enum nk_err nk_cluster_update(struct nk_cluster *cluster,
-                                            const Norikv__Internal__V1__StateUpdate *update);
+enum nk_err nk_cluster_update(struct nk_cluster *cluster,
+                              const Norikv__Internal__V1__StateUpdate *update);
 
 /* Return the publisher, sequence number and epoch of the last update, or 0 before the first. */
 uint64_t nk_cluster_publisher(const struct nk_cluster *cluster);
@@ -225,9 +225,8 @@ uint32_t nk_cluster_version(const struct nk_cluster *cluster);
 /* Returns NK_INVALID and writes instructions to `reason` if `cluster_version` needs a migration
  * while an earlier release still runs in the cluster. This process must then exit, because the
  * upgrade would skip a release without a full stop. */
-NK_MUST_CHECK enum nk_err nk_cluster_check_releases(const struct nk_cluster *cluster,
-                                                    uint32_t cluster_version,
-                                                    struct nk_text *reason);
+enum nk_err nk_cluster_check_releases(const struct nk_cluster *cluster, uint32_t cluster_version,
+                                      struct nk_text *reason);
 
 /* ---- External views (cluster_view.c) ---- */
 
@@ -332,8 +331,8 @@ void nk_cluster_json_set_host(struct nk_buf *json, struct nk_bytes host_header);
 /* ---- Publisher interface ---- */
 
 /* Adds or replaces a member. Returns NK_BUSY if adding it would exceed NK_MEMBERS_MAX. */
-NK_MUST_CHECK enum nk_err nk_cluster_put_member(struct nk_cluster *cluster,
-                                                const struct nk_cluster_member *member);
+enum nk_err nk_cluster_put_member(struct nk_cluster *cluster,
+                                  const struct nk_cluster_member *member);
 void nk_cluster_remove_member(struct nk_cluster *cluster, const char *node_id, const char *role);
 void nk_cluster_put_shard(struct nk_cluster *cluster, const struct nk_cluster_shard *shard);
 
@@ -359,10 +358,10 @@ void nk_cluster_member_configure(struct nk_cluster_member *member, const struct 
 bool nk_cluster_role_valid(const char *role);
 
 /* Validate and convert a received message. Return NK_INVALID if any field is malformed. */
-NK_MUST_CHECK enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
-                                                 struct nk_cluster_member *out_member);
-NK_MUST_CHECK enum nk_err nk_cluster_shard_read(const Norikv__Internal__V1__ShardState *message,
-                                                struct nk_cluster_shard *out_shard);
+enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
+                                   struct nk_cluster_member *out_member);
+enum nk_err nk_cluster_shard_read(const Norikv__Internal__V1__ShardState *message,
+                                  struct nk_cluster_shard *out_shard);
 
 /* Convert a struct to a message that borrows from it. `replicas` must have space for
  * NK_CLUSTER_REPLICAS_MAX pointers. */

@@ -54,5 +54,5 @@ enum nk_err nk_gossip_client_fault(const struct nk_gossip_client *client);
 /* Applies nk_cluster_check_releases to the highest version that this process has seen in its own
  * cluster. A later view may show a lower version, if it lists only shardhosts that have missed the
  * advance. */
-NK_MUST_CHECK enum nk_err nk_gossip_client_check_version(const struct nk_gossip_client *client,
-                                                         struct nk_text *reason);
+enum nk_err nk_gossip_client_check_version(const struct nk_gossip_client *client,
+                                           struct nk_text *reason);

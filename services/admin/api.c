@@ -803,7 +803,7 @@ static void send_replies(const struct admin *admin, nk_peer peer,
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_SHARD_REPLIES, &batch.base);
     /* A send error can be ignored because the caller resends its request. */
-    (void)!admin->env->net.ops->send(admin->env->net.ctx, peer, nk_buf_bytes(&frame));
+    (void)admin->env->net.ops->send(admin->env->net.ctx, peer, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);
 }
 

@@ -49,10 +49,9 @@ uint64_t gateway_permissions_generation(const struct gateway *gateway);
  *
  * Returns NK_UNAUTHENTICATED or NK_DENIED, both of which are audited, or NK_UNAVAILABLE if the user
  * list is not current. On failure, appends the reason to `text`. Thread-safe. */
-NK_MUST_CHECK enum nk_err gateway_authorize(struct gateway *gateway,
-                                            const struct gateway_caller *caller,
-                                            enum gateway_permission permission, struct nk_bytes key,
-                                            struct nk_text *text);
+enum nk_err gateway_authorize(struct gateway *gateway, const struct gateway_caller *caller,
+                              enum gateway_permission permission, struct nk_bytes key,
+                              struct nk_text *text);
 
 /* Returns whether a request that needs `permission` would be queued because the gateway is still
  * loading the user list. In that case, the frontend must submit the request instead of calling
@@ -70,7 +69,7 @@ void gateway_submit(struct gateway *gateway, struct gateway_request *request);
 /* Like gateway_submit, but leaves waking the event loop to the caller, so that several requests
  * reach the same tick. Returns true if the caller must call gateway_wake before it blocks. Both
  * functions are thread-safe. */
-NK_MUST_CHECK bool gateway_enqueue(struct gateway *gateway, struct gateway_request *request);
+[[nodiscard]] bool gateway_enqueue(struct gateway *gateway, struct gateway_request *request);
 void gateway_wake(struct gateway *gateway);
 
 /* Adds a request that a frontend has rejected to the request metrics. Thread-safe. */
@@ -121,9 +120,8 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch);
 
 /* Appends the JSON body of /meta/user to `out`. Fails like gateway_authorize if the caller lacks
  * the view permission, and then appends nothing. Thread-safe. */
-NK_MUST_CHECK enum nk_err gateway_caller_json(struct gateway *gateway,
-                                              const struct gateway_caller *caller,
-                                              struct nk_buf *out, struct nk_text *text);
+enum nk_err gateway_caller_json(struct gateway *gateway, const struct gateway_caller *caller,
+                                struct nk_buf *out, struct nk_text *text);
 
 /* These functions append the JSON body of /meta/cluster and /meta/targets, respectively, to `out`.
  * Thread-safe. */

@@ -47,8 +47,8 @@ struct gossip_epoch {
  *
  * Performs blocking I/O, so it must be called before the event loop starts. `epoch` must not move
  * and `env` must stay valid until the last job has completed. */
-NK_MUST_CHECK enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const struct nk_env *env,
-                                            uint64_t wall_ms);
+enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const struct nk_env *env,
+                              uint64_t wall_ms);
 
 /* Records an epoch that another process has reported, so that the next local epoch is higher.
  * Returns false and ignores the value if it is out of range. */

@@ -74,25 +74,21 @@ enum gossip_registered {
 /* Adds or renews a registration and starts its lease. Returns NK_CONFLICT if a live process with a
  * higher incarnation or on another node has the same identity, or NK_BUSY if the table is
  * full. */
-NK_MUST_CHECK enum nk_err gossip_process_table_register(struct gossip_process_table *table,
-                                                        const struct nk_cluster_member *member,
-                                                        uint64_t now_us,
-                                                        enum gossip_registered *out_change);
+enum nk_err gossip_process_table_register(struct gossip_process_table *table,
+                                          const struct nk_cluster_member *member, uint64_t now_us,
+                                          enum gossip_registered *out_change);
 
 /* Renews a lease. Returns NK_NOT_FOUND if the process must register first, or NK_CONFLICT if a
  * higher incarnation has replaced it. */
-NK_MUST_CHECK enum nk_err gossip_process_table_heartbeat(struct gossip_process_table *table,
-                                                         const char *node_id, const char *role,
-                                                         uint64_t incarnation, uint64_t now_us);
+enum nk_err gossip_process_table_heartbeat(struct gossip_process_table *table, const char *node_id,
+                                           const char *role, uint64_t incarnation, uint64_t now_us);
 
 /* Imports the state of a process that is registered with `owner`. Returns NK_CONFLICT if the record
  * is stale because the process is alive locally or with another owner, or NK_BUSY if the table
  * is full. */
-NK_MUST_CHECK enum nk_err gossip_process_table_learn(struct gossip_process_table *table,
-                                                     const char *owner,
-                                                     const struct nk_cluster_member *member,
-                                                     uint64_t now_us,
-                                                     enum gossip_registered *out_change);
+enum nk_err gossip_process_table_learn(struct gossip_process_table *table, const char *owner,
+                                       const struct nk_cluster_member *member, uint64_t now_us,
+                                       enum gossip_registered *out_change);
 
 /* Gives a process one lease period to register elsewhere. Called when the remote gossip process
  * with which it was registered no longer lists it. */
@@ -100,9 +96,8 @@ void gossip_process_table_orphan(struct gossip_registration *registration, uint6
 
 /* Restores a registration from a previous run. The process is considered alive for one lease
  * period. Returns NK_BUSY if the table is full. */
-NK_MUST_CHECK enum nk_err gossip_process_table_restore(struct gossip_process_table *table,
-                                                       const struct nk_cluster_member *member,
-                                                       uint64_t now_us);
+enum nk_err gossip_process_table_restore(struct gossip_process_table *table,
+                                         const struct nk_cluster_member *member, uint64_t now_us);
 
 /* Returns the registration, or NULL if the process is unknown. */
 struct gossip_registration *gossip_process_table_find(struct gossip_process_table *table,

@@ -33,14 +33,12 @@ void gossip_processes_set_self(struct gossip_processes *processes,
 /* ---- Local processes ---- */
 
 /* Registers a local process. Returns the same errors as gossip_process_table_register. */
-NK_MUST_CHECK enum nk_err gossip_processes_register(struct gossip_processes *processes,
-                                                    const struct nk_cluster_member *member,
-                                                    uint64_t now_us);
+enum nk_err gossip_processes_register(struct gossip_processes *processes,
+                                      const struct nk_cluster_member *member, uint64_t now_us);
 
 /* Restores a registration saved by a previous run. Returns NK_BUSY if the process table is full. */
-NK_MUST_CHECK enum nk_err gossip_processes_restore(struct gossip_processes *processes,
-                                                   const struct nk_cluster_member *member,
-                                                   uint64_t now_us);
+enum nk_err gossip_processes_restore(struct gossip_processes *processes,
+                                     const struct nk_cluster_member *member, uint64_t now_us);
 void gossip_processes_report(struct gossip_processes *processes, const char *node_id,
                              const struct nk_cluster_shard *shard);
 

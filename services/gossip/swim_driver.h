@@ -75,8 +75,8 @@ uint64_t gossip_swim_driver_tick(struct gossip_swim_driver *driver, uint64_t now
 
 /* Returns NK_CONFLICT and writes a one-line explanation to `reason` if the process must exit
  * because a live node already uses its node ID. */
-NK_MUST_CHECK enum nk_err gossip_swim_driver_fault(const struct gossip_swim_driver *driver,
-                                                   struct nk_text *reason);
+enum nk_err gossip_swim_driver_fault(const struct gossip_swim_driver *driver,
+                                     struct nk_text *reason);
 
 /* These functions call swim_set_store and swim_ban_store. */
 void gossip_swim_driver_set_store(struct gossip_swim_driver *driver, uint64_t store);

@@ -19,8 +19,8 @@ void gossip_view_free(struct gossip_view **view);
 const struct nk_cluster *gossip_view_cluster(const struct gossip_view *view);
 
 /* Adds or replaces a member. Returns NK_BUSY if the view is full. */
-NK_MUST_CHECK enum nk_err gossip_view_put_member(struct gossip_view *view,
-                                                 const struct nk_cluster_member *member);
+enum nk_err gossip_view_put_member(struct gossip_view *view,
+                                   const struct nk_cluster_member *member);
 void gossip_view_remove_member(struct gossip_view *view, const char *node_id, const char *role);
 
 /* Applies a shard report from the shardhost on `node_id`. The report with the highest term takes

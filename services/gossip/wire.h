@@ -33,13 +33,12 @@ struct gossip_wire_report {
 
 /* These functions decode a message. They return NK_INVALID if it is malformed or has invalid
  * fields. */
-NK_MUST_CHECK enum nk_err gossip_wire_read_register(struct nk_bytes message, struct nk_arena *arena,
-                                                    struct gossip_wire_register *out_register);
-NK_MUST_CHECK enum nk_err gossip_wire_read_heartbeat(struct nk_bytes message,
-                                                     struct nk_arena *arena,
-                                                     struct gossip_wire_heartbeat *out_heartbeat);
-NK_MUST_CHECK enum nk_err gossip_wire_read_report(struct nk_bytes message, struct nk_arena *arena,
-                                                  struct gossip_wire_report *out_report);
+enum nk_err gossip_wire_read_register(struct nk_bytes message, struct nk_arena *arena,
+                                      struct gossip_wire_register *out_register);
+enum nk_err gossip_wire_read_heartbeat(struct nk_bytes message, struct nk_arena *arena,
+                                       struct gossip_wire_heartbeat *out_heartbeat);
+enum nk_err gossip_wire_read_report(struct nk_bytes message, struct nk_arena *arena,
+                                    struct gossip_wire_report *out_report);
 
 /* The response to a registration or a heartbeat. */
 struct gossip_wire_registered {
@@ -60,5 +59,5 @@ void gossip_wire_write_registered(const struct gossip_wire_registered *registere
 
 /* These functions encode and decode a persisted registration, which is a packed Member message. */
 void gossip_wire_write_member(const struct nk_cluster_member *member, struct nk_buf *out);
-NK_MUST_CHECK enum nk_err gossip_wire_read_member(struct nk_bytes bytes, struct nk_arena *arena,
-                                                  struct nk_cluster_member *out_member);
+enum nk_err gossip_wire_read_member(struct nk_bytes bytes, struct nk_arena *arena,
+                                    struct nk_cluster_member *out_member);

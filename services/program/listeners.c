@@ -6,7 +6,7 @@
 
 #include "services/program/program.h"
 
-enum listener {
+enum listener : uint8_t {
     LISTENER_RPC = 1,
     LISTENER_HTTP = 2,
 };
@@ -90,7 +90,7 @@ enum nk_err program_check_listeners(const struct nk_config *config, const struct
                       (nk_config_address_is_loopback(config->http_addr) ? 0 : LISTENER_HTTP);
     if (!is_recorded || exposed != previous) {
         /* The error is ignored, because a process must be able to start on a full disk. */
-        (void)!meta->ops->put(meta->ctx, nk_bytes_of_string(key), nk_bytes_of(&exposed, 1));
+        (void)meta->ops->put(meta->ctx, nk_bytes_of_string(key), nk_bytes_of(&exposed, 1));
     }
     return NK_OK;
 }

@@ -47,8 +47,7 @@ struct program_base {
  * Handles --help, --version, --print-config and --ready, and then sets *out_done. Returns
  * NK_UNAVAILABLE if --ready finds a process that is not ready, or NK_INVALID after printing an
  * error to stderr. The caller must always call program_close. */
-NK_MUST_CHECK enum nk_err program_settings(struct program_base *base, int argc, char **argv,
-                                           bool *out_done);
+enum nk_err program_settings(struct program_base *base, int argc, char **argv, bool *out_done);
 
 /* Warns about NORIKV_* environment variables that resemble the name of a setting. The warnings go
  * to the log if it is open, and to stderr otherwise. */
@@ -56,7 +55,7 @@ void program_warn_about_variables(const struct program_base *base);
 
 /* Sets up signals and logging, and opens and locks data_dir. Must be called before any thread is
  * started. */
-NK_MUST_CHECK enum nk_err program_open(struct program_base *base, struct nk_text *reason);
+enum nk_err program_open(struct program_base *base, struct nk_text *reason);
 
 void program_close(struct program_base *base);
 
@@ -78,9 +77,8 @@ void program_restrict_data_dir(const struct program_base *base);
  * the process has remote seeds or was reachable from other machines at its last start. Otherwise
  * records the addresses in the role's metadata. Must be called before the role uses the
  * metadata. */
-NK_MUST_CHECK enum nk_err program_check_listeners(const struct nk_config *config,
-                                                  const struct nk_meta *meta,
-                                                  struct nk_text *reason);
+enum nk_err program_check_listeners(const struct nk_config *config, const struct nk_meta *meta,
+                                    struct nk_text *reason);
 
 /* ---- Data directory locks ---- */
 
@@ -88,8 +86,8 @@ struct program_lock;
 
 /* Locks the directories that `role` writes. Returns NK_CONFLICT, with details in `reason`, if
  * another process holds a lock. */
-NK_MUST_CHECK enum nk_err program_lock(struct env_posix_fs *fs, const char *role,
-                                       struct program_lock **out_lock, struct nk_text *reason);
+enum nk_err program_lock(struct env_posix_fs *fs, const char *role, struct program_lock **out_lock,
+                         struct nk_text *reason);
 void program_unlock(struct program_lock **lock);
 
 /* ---- Secret and tokens ---- */
@@ -103,10 +101,8 @@ struct program_credentials {
 /* Reads the secret and token files named in context->config, and points the context to the results.
  * The admin token is read only if `has_users` is set. Returns NK_INVALID if a file is unreadable or
  * malformed. */
-NK_MUST_CHECK enum nk_err program_credentials_read(struct program_credentials *credentials,
-                                                   bool has_users,
-                                                   struct nk_service_context *context,
-                                                   struct nk_text *reason);
+enum nk_err program_credentials_read(struct program_credentials *credentials, bool has_users,
+                                     struct nk_service_context *context, struct nk_text *reason);
 
 /* ---- Run files ----
  *
@@ -128,17 +124,15 @@ struct program_run_file {
 };
 
 /* Atomically replaces the run file. The run directory must exist. `bus_addr` may be empty. */
-NK_MUST_CHECK enum nk_err program_run_file_write(const struct nk_fs *fs, const char *role,
-                                                 const char *node_id,
-                                                 const struct program_run_file *file,
-                                                 const char *bus_addr);
+enum nk_err program_run_file_write(const struct nk_fs *fs, const char *role, const char *node_id,
+                                   const struct program_run_file *file, const char *bus_addr);
 
 /* Returns whether the run file has been deleted. Recreates the run directory if necessary. */
 bool program_run_file_missing(const struct nk_fs *fs, const char *role);
 
 /* Reads a run file. Returns NK_INVALID if it is missing or malformed. */
-NK_MUST_CHECK enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role,
-                                                struct program_run_file *out_file);
+enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role,
+                                  struct program_run_file *out_file);
 
 /* Removes the run file. A crashed process leaves its file behind, so readers must check the PID. */
 void program_run_file_remove(const struct nk_fs *fs, const char *role);

@@ -518,8 +518,8 @@ static void save_bus_port(struct process *process)
         uint8_t value[2];
         nk_put_u16(value, port);
         /* A failure is harmless because peers also learn the port through gossip. */
-        (void)!meta->ops->put(meta->ctx, nk_bytes_of_string("bus-port"),
-                              nk_bytes_of(value, sizeof value));
+        (void)meta->ops->put(meta->ctx, nk_bytes_of_string("bus-port"),
+                             nk_bytes_of(value, sizeof value));
     }
 }
 

@@ -30,7 +30,7 @@ static enum nk_err remove_file(const struct nk_fs *fs, const char *name)
 {
     struct nk_file *file = NULL;
     if (nk_fs_open(fs, name, NK_FS_WRITE, &file) == NK_OK) {
-        (void)!nk_fs_truncate(fs, file, 0);
+        (void)nk_fs_truncate(fs, file, 0);
     }
     nk_fs_close(fs, &file);
     return nk_fs_remove(fs, name);
@@ -55,7 +55,7 @@ static enum nk_err create_file(const struct nk_fs *fs, const char *name, uint64_
     nk_free(words);
     nk_fs_close(fs, &file);
     if (err != NK_OK) {
-        (void)!remove_file(fs, name);
+        (void)remove_file(fs, name);
     }
     return err;
 }
@@ -76,12 +76,12 @@ void program_prepare_space(const struct nk_fs *fs, const char *role, uint64_t se
 {
     char name[NAME_BYTES_MAX];
     (void)snprintf(name, sizeof name, "run/%s.trial", role);
-    (void)!remove_file(fs, name);
+    (void)remove_file(fs, name);
     bool was_full = false;
     while (create_file(fs, name, seed) == NK_NO_SPACE && program_release_spare_space(fs)) {
         was_full = true;
     }
-    (void)!remove_file(fs, name);
+    (void)remove_file(fs, name);
     uint64_t free_bytes;
     uint64_t total_bytes;
     if (was_full || nk_fs_space(fs, &free_bytes, &total_bytes) != NK_OK ||
@@ -89,6 +89,6 @@ void program_prepare_space(const struct nk_fs *fs, const char *role, uint64_t se
         return;
     }
     for (int i = 0; i < SPARE_COUNT; i++) {
-        (void)!create_file(fs, spare_name(i, name), seed + (uint64_t)i);
+        (void)create_file(fs, spare_name(i, name), seed + (uint64_t)i);
     }
 }

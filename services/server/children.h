@@ -30,8 +30,8 @@ struct children_options {
 
 /* Locates the programs and removes stale run files, without starting any process. Returns
  * NK_NOT_FOUND if a program is missing, or NK_IO. */
-NK_MUST_CHECK enum nk_err children_open(const struct children_options *options,
-                                        struct children **out_children, struct nk_text *reason);
+enum nk_err children_open(const struct children_options *options, struct children **out_children,
+                          struct nk_text *reason);
 
 /* Supervises the child processes until a shutdown completes or one of them fails permanently.
  * Writes data_dir/run/server.json once all child processes are ready. Returns the server's exit

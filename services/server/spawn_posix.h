@@ -10,14 +10,14 @@
 
 /* Blocks SIGCHLD and returns a descriptor that becomes readable when a child exits. The caller
  * closes the descriptor. Returns NK_IO on failure. */
-NK_MUST_CHECK enum nk_err server_child_fd(int *out_fd);
+enum nk_err server_child_fd(int *out_fd);
 
 /* Discards the pending notifications on the descriptor. */
 void server_child_fd_drain(int fd);
 
 /* Finds norikv-<role> in this program's directory, in ../<role>/ as in a build tree, or in PATH.
  * Returns NK_NOT_FOUND, or NK_TOO_LARGE if the path does not fit. */
-NK_MUST_CHECK enum nk_err server_find_program(const char *role, struct nk_text *out_path);
+enum nk_err server_find_program(const char *role, struct nk_text *out_path);
 
 /* Executes `path` with the NULL-terminated `arguments` and with `input` as its stdin. The child
  * inherits the environment, stdout and stderr. Returns NK_IO, with a message in `reason`, if the
@@ -29,8 +29,8 @@ NK_MUST_CHECK enum nk_err server_find_program(const char *role, struct nk_text *
  * PR_SET_PDEATHSIG kills the child if the server dies. The kernel clears that setting for programs
  * with file capabilities or a set-user-ID bit, so `input` should be a pipe whose EOF also makes the
  * child exit. */
-NK_MUST_CHECK enum nk_err server_spawn(const char *path, const char *const *arguments, int input,
-                                       pid_t *out_pid, struct nk_text *reason);
+enum nk_err server_spawn(const char *path, const char *const *arguments, int input, pid_t *out_pid,
+                         struct nk_text *reason);
 
 /* Reaps one child, or returns false if no child has exited. *out_code is the exit status, or 128
  * plus the number of the signal that killed the child. */

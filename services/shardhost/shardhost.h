@@ -19,8 +19,8 @@ struct nk_cluster_member shardhost_member(const struct nk_service_context *conte
                                           const struct identity *identity);
 
 /* Salvages the data directory of a shardhost that is not running. See salvage/salvage.h. */
-NK_MUST_CHECK enum nk_err shardhost_salvage(const struct nk_service_context *context,
-                                            struct nk_buf *out, struct nk_text *reason);
+enum nk_err shardhost_salvage(const struct nk_service_context *context, struct nk_buf *out,
+                              struct nk_text *reason);
 
 /* ---- Inspection, for tests that compare replicas across processes ---- */
 

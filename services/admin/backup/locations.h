@@ -14,8 +14,8 @@
 
 /* Checks whether this process may start a backup of all shards or, with `one_shard`, a snapshot.
  * Returns NK_CONFLICT and appends instructions to `reason` if backup.target must be set first. */
-NK_MUST_CHECK enum nk_err locations_check_target(const struct admin *admin, bool one_shard,
-                                                 struct nk_text *reason);
+enum nk_err locations_check_target(const struct admin *admin, bool one_shard,
+                                   struct nk_text *reason);
 
 /* Records that this process has completed the backup of `entry` in the directory `cluster_id`. */
 void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *entry,

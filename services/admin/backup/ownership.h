@@ -76,24 +76,22 @@ bool ownership_retains(const struct ownership *ownership, const char *id);
 
 /* Reads the catalog of the cluster's directory, including recorded backups that the target does
  * not list yet. May block. The caller deinitializes the catalog even after an error. */
-NK_MUST_CHECK enum nk_err ownership_read_catalog(struct ownership *ownership,
-                                                 struct archive_catalog *out_catalog,
-                                                 struct nk_text *reason);
+enum nk_err ownership_read_catalog(struct ownership *ownership, struct archive_catalog *out_catalog,
+                                   struct nk_text *reason);
 
 /* Looks for a second writer and for missing backups. It does not write to the target, so it also
  * works if the target is full. May block. The caller must later pass the result to the admin state
  * with ownership_record. */
-NK_MUST_CHECK enum nk_err ownership_inspect(struct ownership *ownership, struct nk_text *reason);
+enum nk_err ownership_inspect(struct ownership *ownership, struct nk_text *reason);
 
 /* Inspects the directory again to check that backups can be deleted safely. Returns NK_CONFLICT if
  * deletion is suspended or a backup is missing, or the target's error if the inspection fails. May
  * block. */
-NK_MUST_CHECK enum nk_err ownership_check_deletion(struct ownership *ownership,
-                                                   struct nk_text *reason);
+enum nk_err ownership_check_deletion(struct ownership *ownership, struct nk_text *reason);
 
 /* Removes the manifest of an owned backup. Does nothing for any other ID. May block. */
-NK_MUST_CHECK enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
-                                                  struct nk_text *reason);
+enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
+                                    struct nk_text *reason);
 
 /* Returns the highest operation number whose objects may be garbage collected. `published_through`
  * is the last operation that is known to have published one of this cluster's backups, or 0. */

@@ -1201,7 +1201,7 @@ static void restore_schedules(struct job *job)
         nk_text_init(&ignored, memory, sizeof memory);
         schedule.paused = true;
         if (schedules_find(job->admin, schedule.name) == NULL) {
-            (void)!schedules_put(job->admin, &schedule, &ignored);
+            (void)schedules_put(job->admin, &schedule, &ignored);
         }
     }
 }

@@ -10,8 +10,8 @@ Norikv__V1__Schedule *schedules_find(const struct admin *admin, const char *name
 
 /* Adds or replaces a schedule. Returns NK_INVALID if it is malformed, or NK_CONFLICT if there are
  * too many schedules, and appends the cause to `reason`. */
-NK_MUST_CHECK enum nk_err schedules_put(struct admin *admin, const Norikv__V1__Schedule *schedule,
-                                        struct nk_text *reason);
+enum nk_err schedules_put(struct admin *admin, const Norikv__V1__Schedule *schedule,
+                          struct nk_text *reason);
 void schedules_remove(struct admin *admin, const Norikv__V1__Schedule *schedule);
 
 /* Adds an operation to the job queue for each schedule that is due. */

@@ -14,11 +14,9 @@
  * Returns NK_CONFLICT and fills in `reason` if one of those stores is reachable or does not belong
  * to a node in request->lost_nodes, or if one of those nodes has lost no store. The caller must
  * then discard `registry`. */
-NK_MUST_CHECK enum nk_err lost_stores_ban(const Norikv__V1__RecoverRequest *request,
-                                          const struct recovery_reports *reports,
-                                          const struct nk_cluster *gossip,
-                                          struct nk_cluster_registry *registry,
-                                          struct nk_text *reason);
+enum nk_err lost_stores_ban(const Norikv__V1__RecoverRequest *request,
+                            const struct recovery_reports *reports, const struct nk_cluster *gossip,
+                            struct nk_cluster_registry *registry, struct nk_text *reason);
 
 /* Returns whether an earlier record in `registry` has the node ID of the record at `position`. The
  * operator may then have meant the earlier store by that ID. */

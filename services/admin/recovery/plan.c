@@ -225,8 +225,8 @@ static void admit_salvaged_stores(struct recovery_plan *plan)
         const struct recovery_report *report = &plan->input.current->items[i];
         if (has_log_entries(report->message)) {
             /* A store that has been removed from the cluster is rejected. */
-            (void)!nk_cluster_registry_join(&plan->registry, report->message->store,
-                                            report->node_id);
+            (void)nk_cluster_registry_join(&plan->registry, report->message->store,
+                                           report->node_id);
         }
     }
 }

@@ -55,9 +55,8 @@ struct recovery_plan {
 /* Returns NK_CONFLICT and fills in `reason` if the recovery is not allowed, or if the request is
  * not bound to this plan although it must be. On success, the caller must release the plan with
  * recovery_plan_deinit. */
-NK_MUST_CHECK enum nk_err recovery_plan_init(const struct recovery_input *input,
-                                             struct recovery_plan *out_plan,
-                                             struct nk_text *reason);
+enum nk_err recovery_plan_init(const struct recovery_input *input, struct recovery_plan *out_plan,
+                               struct nk_text *reason);
 void recovery_plan_deinit(struct recovery_plan *plan);
 
 /* Appends the plan as a packed RecoverResponse. */

@@ -31,7 +31,7 @@ void recovery_reports_clear(struct recovery_reports *reports);
 
 /* Adds an untrusted RecoveryReport. Returns false if it is malformed, or if the set already has a
  * report from the same store. */
-NK_MUST_CHECK bool recovery_reports_add(struct recovery_reports *reports, const char *node_id,
+[[nodiscard]] bool recovery_reports_add(struct recovery_reports *reports, const char *node_id,
                                         struct nk_bytes encoded);
 
 /* Returns the report from a store, or NULL. */

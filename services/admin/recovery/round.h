@@ -22,5 +22,5 @@ void recovery_round_free(struct recovery_round **round);
 /* Advances the round. Returns NK_WOULD_BLOCK if it must be called again in the next tick. On
  * success, appends a RecoverResponse to `response`. Returns NK_INVALID or NK_CONFLICT and fills in
  * `reason` if the request is malformed or the recovery is not allowed. */
-NK_MUST_CHECK enum nk_err recovery_round_advance(struct recovery_round *round,
-                                                 struct nk_buf *response, struct nk_text *reason);
+enum nk_err recovery_round_advance(struct recovery_round *round, struct nk_buf *response,
+                                   struct nk_text *reason);

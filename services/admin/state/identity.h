@@ -17,11 +17,9 @@ struct admin_identity {
 
 /* Loads the identity, if one is stored. Returns NK_CORRUPT if the record is invalid, or
  * NK_FORMAT_TOO_NEW if a newer release wrote it. */
-NK_MUST_CHECK enum nk_err admin_identity_open(struct admin_identity *identity,
-                                              const struct nk_meta *meta);
+enum nk_err admin_identity_open(struct admin_identity *identity, const struct nk_meta *meta);
 
 /* Compares the stored identity with the identity that the live shardhosts report. If no identity is
  * stored yet, adopts and persists the reported one. Returns NK_CONFLICT if a shardhost belongs to
  * another cluster. After a write error, the identity remains unknown. */
-NK_MUST_CHECK enum nk_err admin_identity_learn(struct admin_identity *identity,
-                                               const struct nk_cluster *cluster);
+enum nk_err admin_identity_learn(struct admin_identity *identity, const struct nk_cluster *cluster);

@@ -30,8 +30,7 @@ void stability_record_start(struct stability *stability, const struct nk_meta *m
     nk_put_u32(value, RECORD_VERSION);
     nk_put_u32(value + 4, stability->interruptions);
     nk_put_u64(value + 8, stability->interrupted_ms);
-    (void)!meta->ops->put(meta->ctx, nk_bytes_of_string(meta_key),
-                          nk_bytes_of(value, sizeof value));
+    (void)meta->ops->put(meta->ctx, nk_bytes_of_string(meta_key), nk_bytes_of(value, sizeof value));
 }
 
 static bool series_has_ended(const struct stability *stability, uint64_t wall_ms)

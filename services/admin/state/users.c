@@ -552,7 +552,7 @@ void users_restore(struct admin *admin, const user_message *user)
     user_message restored = *user;
     restored.n_previous_tokens = 0;
     if (is_anonymous(user) || find_user(admin, user->name) == NULL) {
-        (void)!store_user(admin, restored, &response, &ignored);
+        (void)store_user(admin, restored, &response, &ignored);
     }
     nk_buf_deinit(&response);
 }

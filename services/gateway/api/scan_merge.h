@@ -20,6 +20,5 @@ struct scan_merge_input {
  * Returns NK_CORRUPT if an input is malformed, is out of order, or has a key that is not in
  * query->remaining, or if further pages would need a snapshot that the query lacks. The contents of
  * `out` are then unspecified. */
-NK_MUST_CHECK enum nk_err scan_merge(const struct scan_query *query,
-                                     const struct scan_merge_input *inputs, size_t input_count,
-                                     struct nk_buf *out);
+enum nk_err scan_merge(const struct scan_query *query, const struct scan_merge_input *inputs,
+                       size_t input_count, struct nk_buf *out);

@@ -12,5 +12,5 @@
  *
  * Returns false if the message is malformed. The call must then be rejected, because its receiver
  * might act on a different user or shard than the audit log records. */
-NK_MUST_CHECK bool audit_action_format(enum gateway_op op, struct nk_bytes message,
+[[nodiscard]] bool audit_action_format(enum gateway_op op, struct nk_bytes message,
                                        struct nk_buf *out);

@@ -76,34 +76,32 @@ void gateway_authorizer_audit_limit(struct gateway_authorizer *authorizer,
                                     const struct gateway_caller *caller, const char *reason);
 
 /* Checks a caller's permission. See gateway_authorize for the errors. Thread-safe. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
-                                                   const struct gateway_caller *caller,
-                                                   enum gateway_permission permission,
-                                                   struct nk_bytes key, struct nk_text *text);
+enum nk_err gateway_authorizer_check(struct gateway_authorizer *authorizer,
+                                     const struct gateway_caller *caller,
+                                     enum gateway_permission permission, struct nk_bytes key,
+                                     struct nk_text *text);
 
 /* Checks that the caller may read every key in `range`, whether or not the key exists. Returns the
  * errors of gateway_authorizer_check. Thread-safe. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer,
-                                                         const struct gateway_caller *caller,
-                                                         struct nk_key_range range,
-                                                         struct nk_text *text);
+enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer,
+                                           const struct gateway_caller *caller,
+                                           struct nk_key_range range, struct nk_text *text);
 
 /* Checks a caller's permission for a method of the etcd API, and selects the caller's keyspace.
  * Returns the errors of gateway_authorizer_check. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *authorizer,
-                                                             const struct gateway_caller *caller,
-                                                             enum gateway_permission permission,
-                                                             struct gateway_tenant *out_tenant,
-                                                             struct nk_text *text);
+enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *authorizer,
+                                               const struct gateway_caller *caller,
+                                               enum gateway_permission permission,
+                                               struct gateway_tenant *out_tenant,
+                                               struct nk_text *text);
 
 /* Checks that `keyspace` is still the caller's keyspace, and that the caller may read or write all
  * of `range` in it. Returns the errors of gateway_authorizer_check. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authorizer,
-                                                            const struct gateway_caller *caller,
-                                                            const char *keyspace,
-                                                            enum gateway_permission permission,
-                                                            struct nk_key_range range,
-                                                            struct nk_text *text);
+enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authorizer,
+                                              const struct gateway_caller *caller,
+                                              const char *keyspace,
+                                              enum gateway_permission permission,
+                                              struct nk_key_range range, struct nk_text *text);
 
 /* Returns the quota of a keyspace, or 0 if it has none or the user list has not been loaded. */
 uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer,
@@ -111,9 +109,8 @@ uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer,
 
 /* Authorizes an Admin call, records it in the audit log and sets request->user. Returns the errors
  * of gateway_authorizer_check, or NK_INVALID if the message is malformed. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer,
-                                                         struct gateway_request *request,
-                                                         struct nk_text *text);
+enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer,
+                                           struct gateway_request *request, struct nk_text *text);
 
 /* Returns whether the caller of an authorized request also has the permission for the Admin call
  * `op`. A missing permission is not audited, because the caller has not attempted that call. */
@@ -123,39 +120,38 @@ bool gateway_authorizer_permits(struct gateway_authorizer *authorizer,
 /* Authorizes a validated key-value request for `key`. If an authenticated user sent an idempotency
  * key, the message is rewritten with a key that is scoped to that user. Returns the errors of
  * gateway_authorizer_check. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_check_key_value(struct gateway_authorizer *authorizer,
-                                                             struct gateway_request *request,
-                                                             struct nk_bytes key,
-                                                             struct nk_bytes idempotency_key,
-                                                             struct nk_text *text);
+enum nk_err gateway_authorizer_check_key_value(struct gateway_authorizer *authorizer,
+                                               struct gateway_request *request, struct nk_bytes key,
+                                               struct nk_bytes idempotency_key,
+                                               struct nk_text *text);
 
 /* Authorizes every operation of a validated transaction against one version of the user list. The
  * idempotency key and the errors are handled as in gateway_authorizer_check_key_value, except that
  * *idempotency_key is cleared if the user may not write any key of the transaction. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
-                                                       struct gateway_request *request,
-                                                       const struct gateway_txn *txn,
-                                                       struct nk_bytes *idempotency_key,
-                                                       struct nk_text *text);
+enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
+                                         struct gateway_request *request,
+                                         const struct gateway_txn *txn,
+                                         struct nk_bytes *idempotency_key, struct nk_text *text);
 
 /* Authenticates a caller once, for a call that needs many checks. The identity borrows `caller`.
  * Returns NK_UNAUTHENTICATED if the credentials are invalid or the caller is anonymous and has no
  * permissions, or NK_UNAVAILABLE if the user list is stale. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_identify(struct gateway_authorizer *authorizer,
-                                                      const struct gateway_caller *caller,
-                                                      struct gateway_identity *out_identity,
-                                                      struct nk_text *text);
+enum nk_err gateway_authorizer_identify(struct gateway_authorizer *authorizer,
+                                        const struct gateway_caller *caller,
+                                        struct gateway_identity *out_identity,
+                                        struct nk_text *text);
 void gateway_identity_release(struct gateway_identity *identity);
 
 /* Appends the name and the permissions of the caller's user to `out` as JSON. Fails like
  * gateway_authorizer_identify. Thread-safe. */
-NK_MUST_CHECK enum nk_err gateway_authorizer_caller_json(struct gateway_authorizer *authorizer,
-                                                         const struct gateway_caller *caller,
-                                                         struct nk_buf *out, struct nk_text *text);
+enum nk_err gateway_authorizer_caller_json(struct gateway_authorizer *authorizer,
+                                           const struct gateway_caller *caller, struct nk_buf *out,
+                                           struct nk_text *text);
 
 /* Works like gateway_authorizer_check_key_value, but ignores request->caller. */
-NK_MUST_CHECK enum nk_err
-gateway_authorizer_check_key_value_as(struct gateway_authorizer *authorizer,
-                                      const struct gateway_identity *identity,
-                                      struct gateway_request *request, struct nk_bytes key,
-                                      struct nk_bytes idempotency_key, struct nk_text *text);
+enum nk_err gateway_authorizer_check_key_value_as(struct gateway_authorizer *authorizer,
+                                                  const struct gateway_identity *identity,
+                                                  struct gateway_request *request,
+                                                  struct nk_bytes key,
+                                                  struct nk_bytes idempotency_key,
+                                                  struct nk_text *text);

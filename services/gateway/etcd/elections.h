@@ -32,7 +32,7 @@ void etcd_elections_accept(struct etcd_elections *elections, struct gateway_requ
 
 /* Cancels a request. Returns false if the request remains borrowed until `released`, because it
  * must first leave its queue. */
-NK_MUST_CHECK bool etcd_elections_cancel(struct gateway_request *request);
+[[nodiscard]] bool etcd_elections_cancel(struct gateway_request *request);
 
 /* Continues the calls that are ready. Call it after etcd_calls_tick and before
  * etcd_watches_tick. */

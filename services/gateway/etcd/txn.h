@@ -107,8 +107,8 @@ void etcd_txn_deinit(struct etcd_txn *txn);
 keyspace_txn etcd_txn_message(const struct etcd_txn *txn);
 
 /* These functions return false if the response does not match the request. */
-NK_MUST_CHECK bool etcd_txn_add_results(struct etcd_txn *txn, const keyspace_response *response);
-NK_MUST_CHECK bool etcd_txn_add_page(struct etcd_txn *txn, const keyspace_response *response);
+[[nodiscard]] bool etcd_txn_add_results(struct etcd_txn *txn, const keyspace_response *response);
+[[nodiscard]] bool etcd_txn_add_page(struct etcd_txn *txn, const keyspace_response *response);
 
 /* Returns the read for the next missing page, or NULL if the results are complete. Writes the
  * size of what remains of the page's range, as far as the first page has reported it. */
@@ -117,5 +117,5 @@ keyspace_txn *etcd_txn_next_page(struct etcd_txn *txn, size_t *out_remaining_byt
 /* Performs a few milliseconds of the work of sorting and packing the response, whose type
  * corresponds to that of the request. Returns true once all of it has been appended to `out`. Every
  * call must have the same arguments. */
-NK_MUST_CHECK bool etcd_txn_pack_slice(struct etcd_txn *txn, const etcd_header *header,
+[[nodiscard]] bool etcd_txn_pack_slice(struct etcd_txn *txn, const etcd_header *header,
                                        struct nk_buf *out);

@@ -30,15 +30,13 @@ void etcd_watches_open(const struct etcd_watches_options *options,
 void etcd_watches_close(struct etcd_watches **watches);
 
 /* Authorizes and adds a stream of the kind GATEWAY_WATCH_ETCD. Sets its `text` on failure. */
-NK_MUST_CHECK enum nk_err etcd_watches_add(struct etcd_watches *watches,
-                                           struct gateway_watch *stream);
+enum nk_err etcd_watches_add(struct etcd_watches *watches, struct gateway_watch *stream);
 
 /* Adds a stream of the gateway itself, which is charged to `charge` unless that is NULL. If the
  * stream fails, it is removed and its `closed` callback is called. Its callbacks may call only
  * etcd_watches_send. `changed` consumes a response by clearing `backlog_bytes`. */
-NK_MUST_CHECK enum nk_err etcd_watches_add_internal(struct etcd_watches *watches,
-                                                    struct gateway_watch *stream,
-                                                    struct nk_charge *charge);
+enum nk_err etcd_watches_add_internal(struct etcd_watches *watches, struct gateway_watch *stream,
+                                      struct nk_charge *charge);
 
 /* Sends any message on a stream. Does nothing if the stream has ended. */
 void etcd_watches_send(struct gateway_watch *stream, const ProtobufCMessage *response);
@@ -57,7 +55,7 @@ void etcd_watches_half_close(struct gateway_watch *stream);
 
 /* Implements gateway_watch_consumed. Returns true if the caller must wake the event loop.
  * Thread-safe. */
-NK_MUST_CHECK bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream,
+[[nodiscard]] bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream,
                                          size_t size);
 
 /* Starts the reads and sends the progress responses that are due. Call it after

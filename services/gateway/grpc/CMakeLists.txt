@@ -17,4 +17,8 @@ nk_library(gateway_grpc LAYER 9
     transport/connections.c transport/field_counter.c transport/frames.c
   DEPS gateway nk_accounts nk_bridge nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
   SYSTEM grpc gpr pthread)
-nk_embed(gateway_grpc descriptor_set ${descriptors})
+set_source_files_properties(descriptors.c PROPERTIES OBJECT_DEPENDS ${descriptors}
+  COMPILE_OPTIONS --embed-dir=${CMAKE_CURRENT_BINARY_DIR})
+
+# Debian's ccache does not notice a change of a file that #embed reads.
+set_property(TARGET gateway_grpc PROPERTY C_COMPILER_LAUNCHER "")

@@ -4,9 +4,10 @@
 #include "common/base/units.h"
 #include "proto/wire.h"
 
-/* The build embeds the descriptors of all services as a google.protobuf.FileDescriptorSet. */
-extern const uint8_t descriptor_set[];
-extern const size_t descriptor_set_size;
+/* The descriptors of all services, as a google.protobuf.FileDescriptorSet. */
+static const uint8_t descriptor_set[] = {
+#embed "descriptors.ds"
+};
 
 /* Field numbers in google.protobuf.FileDescriptorSet and FileDescriptorProto. */
 #define FIELD_FILE    1
@@ -41,7 +42,7 @@ static struct nk_bytes first_field(struct nk_bytes message, uint32_t number);
 
 bool descriptors_next(size_t *position, struct descriptor_file *out_file)
 {
-    struct nk_bytes set = nk_bytes_of(descriptor_set, descriptor_set_size);
+    struct nk_bytes set = nk_bytes_of(descriptor_set, sizeof descriptor_set);
     struct nk_bytes file;
     if (!descriptor_next_field(set, FIELD_FILE, position, &file)) {
         return false;

@@ -47,10 +47,9 @@ struct gateway_grpc_options {
 /* Creates the frontend, and takes ownership of the non-blocking, listening sockets in `fds`.
  * Returns NK_BUSY and appends an explanation to `reason` if the process is out of descriptors. A
  * process can have only one frontend, which also receives gRPC's internal log messages. */
-NK_MUST_CHECK enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
-                                            const int *fds, size_t fd_count,
-                                            struct gateway_grpc **out_frontend,
-                                            struct nk_text *reason);
+enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options, const int *fds,
+                              size_t fd_count, struct gateway_grpc **out_frontend,
+                              struct nk_text *reason);
 
 /* Starts accepting calls. `gateway` is borrowed until gateway_grpc_close. Returns the descriptor
  * that the event loop must watch for gateway_grpc_poll, or -1 if the workers have threads. */

@@ -410,8 +410,8 @@ void frontend_log_deinit(void);
 /* ---- cluster_check.c ---- */
 
 /* Returns an error and writes its text if the call names a cluster other than the gateway's. */
-NK_MUST_CHECK enum nk_err frontend_call_check_cluster(const struct frontend_call *call,
-                                                      char out_reason[GATEWAY_TEXT_BYTES_MAX]);
+enum nk_err frontend_call_check_cluster(const struct frontend_call *call,
+                                        char out_reason[GATEWAY_TEXT_BYTES_MAX]);
 
 /* Returns the initial metadata of a unary response, or NULL. It contains the short cluster ID if
  * the call is administrative or names a cluster. */

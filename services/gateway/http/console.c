@@ -3,9 +3,17 @@
 #include "common/base/units.h"
 #include "common/secret/secret.h"
 
-/* The build embeds the files in console/ under these names. */
-extern const uint8_t http_console_markup[], http_console_script[], http_console_style[];
-extern const size_t http_console_markup_size, http_console_script_size, http_console_style_size;
+static const uint8_t http_console_markup[] = {
+#embed "console/page.html"
+};
+static const uint8_t http_console_style[] = {
+#embed "console/style.css"
+};
+
+/* The build joins the scripts in console/. */
+static const uint8_t http_console_script[] = {
+#embed "console.js"
+};
 
 /* The console displays untrusted keys and values. Its policy therefore forbids external resources
  * and the DOM functions that parse a string as HTML. It also prevents other sites from embedding
@@ -27,15 +35,15 @@ static void allow_inline_content(struct nk_buf *policy, const char *directive,
 
 void http_console_respond(struct nk_http_exchange *exchange)
 {
-    struct nk_bytes style = nk_bytes_of(http_console_style, http_console_style_size);
-    struct nk_bytes script = nk_bytes_of(http_console_script, http_console_script_size);
+    struct nk_bytes style = nk_bytes_of(http_console_style, sizeof http_console_style);
+    struct nk_bytes script = nk_bytes_of(http_console_script, sizeof http_console_script);
     const struct nk_bytes parts[] = {
         nk_bytes_of_string("<!doctype html>\n<html lang=\"en\">\n<style>"),
         style,
         nk_bytes_of_string("</style>\n<script type=\"module\">"),
         script,
         nk_bytes_of_string("</script>\n"),
-        nk_bytes_of(http_console_markup, http_console_markup_size),
+        nk_bytes_of(http_console_markup, sizeof http_console_markup),
     };
     struct nk_buf body = {0};
     for (size_t i = 0; i < NK_COUNT_OF(parts); i++) {

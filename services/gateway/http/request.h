@@ -50,19 +50,16 @@ struct http_request {
 /* Parses a request. Returns NK_INVALID if it is malformed, or NK_TOO_LARGE if the key exceeds
  * `key_bytes_max`, which must be at most NK_KEY_BYTES_MAX. On failure, appends the cause to
  * `reason`. An empty key is accepted here and rejected by the gateway. */
-NK_MUST_CHECK
 enum nk_err http_request_read(const struct http_parts *parts, size_t key_bytes_max,
                               struct http_request *out_request, struct nk_text *reason);
 
 /* Copies the Idempotency-Key header, or an empty string if there is no such header. Returns
  * NK_INVALID and appends to `reason` if the header is malformed. An empty header is rejected,
  * because it would silently disable the deduplication that the client requested. */
-NK_MUST_CHECK
 enum nk_err http_request_read_idempotency_key(const struct http_header *header,
                                               char out_key[NK_IDEMPOTENCY_KEY_BYTES_MAX + 1],
                                               struct nk_text *reason);
 
 /* Returns NK_INVALID and appends to `reason` if the request has a conditional header. A POST must
  * not ignore such a header, because the client expects it to prevent the write. */
-NK_MUST_CHECK
 enum nk_err http_request_reject_conditions(const struct http_parts *parts, struct nk_text *reason);

@@ -35,7 +35,7 @@ void lock_waits_close(struct lock_waits **waits);
 
 /* Validates and authorizes a watch of the kind GATEWAY_WATCH_LOCK, and appends it to the queue of
  * its key. On failure, writes the status message to `watch->text`. */
-NK_MUST_CHECK enum nk_err lock_waits_add(struct lock_waits *waits, struct gateway_watch *watch);
+enum nk_err lock_waits_add(struct lock_waits *waits, struct gateway_watch *watch);
 
 /* Removes a wait without calling `failed`. Does nothing if the wait is not in the set. */
 void lock_waits_remove(struct lock_waits *waits, struct gateway_watch *watch);

@@ -30,9 +30,8 @@ struct gateway_op_list {
  * Returns NK_INVALID if the message is malformed, has no operations, or has an Op in which not
  * exactly one known operation is set. Returns NK_TOO_LARGE if it has more than `count_max`
  * operations or more than NK_REQUEST_BYTES_MAX bytes. On failure, appends the reason to `text`. */
-NK_MUST_CHECK enum nk_err gateway_op_list_open(struct nk_bytes message, size_t count_max,
-                                               struct gateway_op_list *out_list,
-                                               struct nk_text *text);
+enum nk_err gateway_op_list_open(struct nk_bytes message, size_t count_max,
+                                 struct gateway_op_list *out_list, struct nk_text *text);
 
 /* Returns the next operation, or false after the last operation. */
 bool gateway_op_list_next(struct gateway_op_list *list, struct gateway_nested_op *out_op);

@@ -13,7 +13,5 @@
  *
  * Returns NK_INVALID if the message is malformed, or NK_TOO_LARGE if a field is too long. On
  * failure, appends the reason to `text`. */
-NK_MUST_CHECK enum nk_err gateway_validate_range(struct nk_bytes message,
-                                                 struct nk_key_bound *storage,
-                                                 struct nk_key_range *out_range,
-                                                 struct nk_text *text);
+enum nk_err gateway_validate_range(struct nk_bytes message, struct nk_key_bound *storage,
+                                   struct nk_key_range *out_range, struct nk_text *text);

@@ -60,12 +60,12 @@ struct scan_query {
 /* Validates a request into *query. Returns NK_INVALID if the message, a field or the page token
  * is malformed, or NK_TOO_LARGE if a bound is too long. On failure, appends the reason to
  * `text`. */
-NK_MUST_CHECK enum nk_err scan_query_parse(struct nk_bytes message, struct scan_query *query,
-                                           struct nk_text *text);
+enum nk_err scan_query_parse(struct nk_bytes message, struct scan_query *query,
+                             struct nk_text *text);
 
 /* Makes the query and its tokens refer to a snapshot. `snapshot` is borrowed. Returns false if an
  * argument is empty or too long. */
-NK_MUST_CHECK bool scan_query_set_snapshot(struct scan_query *query, struct nk_bytes node,
+[[nodiscard]] bool scan_query_set_snapshot(struct scan_query *query, struct nk_bytes node,
                                            struct nk_bytes snapshot);
 
 /* Appends the token of the page that follows `last_key`, which must be in query->remaining. */

@@ -33,9 +33,9 @@ bool gateway_token_has_kind(struct nk_bytes token, enum gateway_token_kind kind)
 /* Verifies a token and returns its payload, which points into `token`. Returns NK_INVALID if the
  * token is corrupt, is of another kind or has an unknown format, and appends the reason to
  * `text`. */
-NK_MUST_CHECK enum nk_err gateway_token_decode(enum gateway_token_kind kind, struct nk_bytes token,
-                                               struct nk_bytes *out_payload, struct nk_text *text);
+enum nk_err gateway_token_decode(enum gateway_token_kind kind, struct nk_bytes token,
+                                 struct nk_bytes *out_payload, struct nk_text *text);
 
 /* Appends the error message for a corrupt token to `text` and returns NK_INVALID. Call it if the
  * payload is malformed. */
-NK_MUST_CHECK enum nk_err gateway_token_reject(enum gateway_token_kind kind, struct nk_text *text);
+enum nk_err gateway_token_reject(enum gateway_token_kind kind, struct nk_text *text);

@@ -18,10 +18,9 @@ struct gateway_txn {
  * In *out_checked, `key` is the first key, which has the same routing key as all others. A
  * read-only transaction has no idempotency key, because its response is not stored. Errors are
  * reported as in gateway_validate_key_value. */
-NK_MUST_CHECK enum nk_err gateway_validate_txn(struct nk_bytes message,
-                                               const struct gateway_limits *limits,
-                                               struct gateway_validated_request *out_checked,
-                                               struct gateway_txn *out_txn, struct nk_text *text);
+enum nk_err gateway_validate_txn(struct nk_bytes message, const struct gateway_limits *limits,
+                                 struct gateway_validated_request *out_checked,
+                                 struct gateway_txn *out_txn, struct nk_text *text);
 
 /* Returns whether a valid transaction contains a put, a delete, an increment or a touch. */
 bool gateway_txn_writes_keys(const struct gateway_txn *txn);

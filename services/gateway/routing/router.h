@@ -85,7 +85,7 @@ uint32_t gateway_router_shard_of_key(const struct gateway_router *router, struct
 
 /* Finds the only shard that can hold keys of `range`. Returns false if the keys may be in several
  * shards. */
-NK_MUST_CHECK bool gateway_router_shard_of_range(const struct gateway_router *router,
+[[nodiscard]] bool gateway_router_shard_of_range(const struct gateway_router *router,
                                                  struct nk_key_range range, uint32_t *out_shard);
 
 /* Returns the node for attempt number `attempt` (starting at 0) of a request, or GATEWAY_NODE_NONE

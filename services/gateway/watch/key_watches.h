@@ -46,8 +46,8 @@ void key_watches_close(struct key_watches **watches);
 
 /* Validates, authorizes and adds a watch. Returns one of the errors that gateway_watch_open lists,
  * and then writes the status message to `watch->text`. */
-NK_MUST_CHECK enum nk_err key_watches_add(struct key_watches *watches, struct gateway_watch *watch,
-                                          uint64_t now_us);
+enum nk_err key_watches_add(struct key_watches *watches, struct gateway_watch *watch,
+                            uint64_t now_us);
 
 /* Removes a watch without calling `failed`. Does nothing if the watch is not in the set. */
 void key_watches_remove(struct key_watches *watches, struct gateway_watch *watch);

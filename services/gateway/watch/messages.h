@@ -26,16 +26,15 @@ struct watch_request {
 /* Validates a packed norikv.v1.WatchRequest. The result borrows `message` and `storage`. Returns
  * NK_INVALID if the message is malformed, or NK_TOO_LARGE if a key exceeds its limit. On failure,
  * appends the reason to `text`. */
-NK_MUST_CHECK enum nk_err watch_request_decode(struct nk_bytes message, size_t key_bytes_max,
-                                               struct nk_key_bound *storage,
-                                               struct watch_request *out_request,
-                                               struct nk_text *text);
+enum nk_err watch_request_decode(struct nk_bytes message, size_t key_bytes_max,
+                                 struct nk_key_bound *storage, struct watch_request *out_request,
+                                 struct nk_text *text);
 
 /* Validate a packed WaitForLockRequest and HeartbeatRequest, with the errors of
  * watch_request_decode. The key borrows `message`. */
-NK_MUST_CHECK enum nk_err lock_request_decode(struct nk_bytes message, size_t key_bytes_max,
-                                              struct nk_bytes *out_key, struct nk_text *text);
-NK_MUST_CHECK enum nk_err heartbeat_request_validate(struct nk_bytes message, struct nk_text *text);
+enum nk_err lock_request_decode(struct nk_bytes message, size_t key_bytes_max,
+                                struct nk_bytes *out_key, struct nk_text *text);
+enum nk_err heartbeat_request_validate(struct nk_bytes message, struct nk_text *text);
 
 /* Returns the heartbeat interval in the request of a watch, or 0 if it has no valid interval. */
 uint32_t watch_heartbeat_interval_ms(enum gateway_watch_kind kind, struct nk_bytes message);
@@ -61,8 +60,8 @@ struct watch_event {
 
 /* Reads the event at `*position` in WatchEntry.events, and advances past it. The position starts at
  * 0. Returns NK_NOT_FOUND at the end, or NK_INVALID if the event is malformed or has no key. */
-NK_MUST_CHECK enum nk_err watch_event_next(struct nk_bytes events, size_t *position,
-                                           struct watch_event *out_event);
+enum nk_err watch_event_next(struct nk_bytes events, size_t *position,
+                             struct watch_event *out_event);
 
 /* These functions append one field of a norikv.v1.WatchResponse to `response`. */
 void watch_response_add_event(struct nk_buf *response, const struct watch_event *event,

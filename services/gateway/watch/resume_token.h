@@ -38,5 +38,5 @@ void resume_token_encode(const struct resume_token *token, const uint64_t *curso
 /* Validates an untrusted token. Each call of nk_read_varint on *out_cursors, which borrows `bytes`,
  * then yields the next cursor. Returns NK_INVALID if the token is malformed, and appends the reason
  * to `text`. */
-NK_MUST_CHECK enum nk_err resume_token_decode(struct nk_bytes bytes, struct resume_token *out_token,
-                                              struct nk_reader *out_cursors, struct nk_text *text);
+enum nk_err resume_token_decode(struct nk_bytes bytes, struct resume_token *out_token,
+                                struct nk_reader *out_cursors, struct nk_text *text);

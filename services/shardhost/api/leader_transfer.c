@@ -138,7 +138,7 @@ static void transfer_leadership(const struct request *request, const struct tran
         redirect_transfer(request, request->replica->host->config->node_id);
     } else {
         /* If the transfer fails, the gateway's next attempt repeats it. */
-        (void)!replica_transfer_leadership(request->replica, target_member->id);
+        (void)replica_transfer_leadership(request->replica, target_member->id);
         redirect_transfer(request, target->to);
     }
 }

@@ -20,7 +20,5 @@ struct manual_move {
  * to the replica on `move->to` if the move is complete or unnecessary. Returns NK_BUSY if the
  * caller must repeat the request. Returns NK_CONFLICT and sets *out_message if the request does not
  * match the group. Must be called on the event loop thread. */
-NK_MUST_CHECK enum nk_err manual_move_advance(struct replica *replica,
-                                              const struct manual_move *move,
-                                              const struct raft_member **out_voter,
-                                              const char **out_message);
+enum nk_err manual_move_advance(struct replica *replica, const struct manual_move *move,
+                                const struct raft_member **out_voter, const char **out_message);

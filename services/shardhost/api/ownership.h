@@ -10,9 +10,9 @@
 
 /* Returns true if `key` belongs to the request's shard. Every key belongs to the system shard.
  * Otherwise, responds to the request with NK_INVALID and returns false. */
-NK_MUST_CHECK bool ownership_require_key(const struct request *request, struct nk_bytes key);
+[[nodiscard]] bool ownership_require_key(const struct request *request, struct nk_bytes key);
 
 /* Checks the keys of a transaction like ownership_require_key. They must also have the same routing
  * key. */
-NK_MUST_CHECK bool ownership_require_keys(const struct request *request,
+[[nodiscard]] bool ownership_require_keys(const struct request *request,
                                           const struct nk_bytes *keys, size_t count);

@@ -1088,7 +1088,7 @@ static void adopt_copy(struct host *host, const struct leftover *leftover)
     if (replica == NULL || replica->raft == NULL || replica->installer.fetch != NULL ||
         lsm_copy_open(host->engine, directory, &copy) != NK_OK) {
         /* If the deletion fails, it is retried at the next start. */
-        (void)!lsm_remove(host->engine, directory);
+        (void)lsm_remove(host->engine, directory);
         return;
     }
     struct snapshot_fetch *fetch = create_fetch(replica);

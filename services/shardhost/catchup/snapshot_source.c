@@ -490,7 +490,7 @@ static void send_chunk(struct host *host, nk_peer to,
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_CHUNK, &message->base);
     /* If the chunk is lost, the follower requests it again. */
-    (void)!host->env->net.ops->send(host->env->net.ctx, to, nk_buf_bytes(&frame));
+    (void)host->env->net.ops->send(host->env->net.ctx, to, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);
 }
 

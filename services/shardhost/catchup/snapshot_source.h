@@ -28,7 +28,7 @@ bool snapshot_source_yield_follower(struct host *host);
 /* Returns NK_OK if a new checkpoint would contain all entries up to `index`. Otherwise, requests a
  * flush and returns NK_WOULD_BLOCK, or NK_NO_SPACE if the last flush failed because the disk was
  * full. */
-NK_MUST_CHECK enum nk_err snapshot_source_flush(struct replica *replica, raft_index index);
+enum nk_err snapshot_source_flush(struct replica *replica, raft_index index);
 
 /* ---- Followers ---- */
 
@@ -54,16 +54,15 @@ void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes requ
 /* Pins a checkpoint that contains the entries up to `index` for the admin operation `operation`,
  * replacing the checkpoint of any other backup. The call is idempotent. *out_tables is valid until
  * the next call to this module. Fails like snapshot_source_flush. */
-NK_MUST_CHECK enum nk_err snapshot_source_pin_backup(struct replica *replica, uint64_t operation,
-                                                     raft_index index, uint64_t *out_id,
-                                                     const struct lsm_checkpoint **out_tables);
+enum nk_err snapshot_source_pin_backup(struct replica *replica, uint64_t operation,
+                                       raft_index index, uint64_t *out_id,
+                                       const struct lsm_checkpoint **out_tables);
 
 /* Starts reading a chunk of a backup's checkpoint, or verifying a file, on a worker. On NK_OK, the
  * response is sent to `caller` when the worker has finished. Returns NK_INVALID or NK_BUSY, or, if
  * the checkpoint was released, NK_NO_SPACE if it has yielded and NK_NOT_FOUND otherwise. */
-NK_MUST_CHECK enum nk_err
-snapshot_source_read_backup(struct replica *replica, struct caller caller,
-                            const Norikv__Internal__V1__ReadCheckpointRequest *request);
+enum nk_err snapshot_source_read_backup(struct replica *replica, struct caller caller,
+                                        const Norikv__Internal__V1__ReadCheckpointRequest *request);
 
 /* Restarts the idle timeout of an operation's checkpoints. Reads do not restart it. */
 void snapshot_source_renew_backup(struct host *host, uint64_t operation);

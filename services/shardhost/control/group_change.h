@@ -22,8 +22,7 @@ bool group_change_propose(struct replica *replica, const struct placement_plan *
 
 /* Works like replica_transfer_leadership, but returns NK_BUSY if an earlier transfer has failed too
  * recently. The delay doubles with each failure, because writes wait during every attempt. */
-NK_MUST_CHECK enum nk_err group_change_transfer_leadership(struct replica *replica,
-                                                           raft_id successor);
+enum nk_err group_change_transfer_leadership(struct replica *replica, raft_id successor);
 
 /* Counts a configuration change for the next summary. `reason` must be a static string. */
 void group_change_record(struct host *host, const char *reason);

@@ -29,7 +29,7 @@ const char *registry_leader_node(const struct host *host);
 
 /* Returns NK_OK if this host leads the system shard and its copy of the registry is the latest
  * version. Otherwise, returns NK_NOT_LEADER, or NK_WOULD_BLOCK if a change may be in progress. */
-NK_MUST_CHECK enum nk_err registry_leader_check_current(const struct host *host);
+enum nk_err registry_leader_check_current(const struct host *host);
 
 /* Proposes a modified copy of the latest registry, and releases the copy. The proposal may be lost,
  * so the caller must check later whether the change is still needed. */
@@ -41,5 +41,5 @@ void registry_leader_propose(struct host *host, struct nk_cluster_registry *regi
  * Returns NK_OK once the removal is committed, NK_WOULD_BLOCK if the caller must call again later,
  * NK_NOT_LEADER if this host does not lead the system shard, or NK_CONFLICT if the node cannot be
  * removed. In the last case, `reason` explains why. */
-NK_MUST_CHECK enum nk_err registry_leader_remove_node(struct host *host, const char *node_id,
-                                                      bool alive, struct nk_text *reason);
+enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, bool alive,
+                                        struct nk_text *reason);

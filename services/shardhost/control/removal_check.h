@@ -48,7 +48,7 @@ void removal_check_deinit(struct removal_check *check);
  * Returns false if the current round concerns another question or other stores, in which case the
  * caller must ignore the findings and retry. That round is not interrupted, because concurrent
  * callers would otherwise prevent each other from finishing. */
-NK_MUST_CHECK bool removal_check_refresh(struct host *host, struct removal_check *check,
+[[nodiscard]] bool removal_check_refresh(struct host *host, struct removal_check *check,
                                          enum removal_check_question question,
                                          const uint64_t *stores, size_t count);
 

@@ -14,8 +14,7 @@
 
 /* Returns NK_NOT_FOUND if a part of the data directory has been lost. `is_new` means that no
  * identity was found. */
-NK_MUST_CHECK enum nk_err data_dir_check(const struct host *host, bool is_new,
-                                         struct nk_text *reason);
+enum nk_err data_dir_check(const struct host *host, bool is_new, struct nk_text *reason);
 
 struct data_trees {
     uint32_t shard_count;
@@ -27,10 +26,9 @@ struct data_trees {
 
 /* Lists the shards that have a table directory. The caller must free `seen`, even after an
  * error. */
-NK_MUST_CHECK enum nk_err data_dir_list_trees(const struct host *host,
-                                              struct data_trees *out_trees);
+enum nk_err data_dir_list_trees(const struct host *host, struct data_trees *out_trees);
 
 /* Appends the numbers of the earlier stores in lost/ or salvaged/ to `out_numbers`, as uint64_t.
  * Returns NK_NOT_FOUND if `parent` does not exist. */
-NK_MUST_CHECK enum nk_err data_dir_list_stores(const struct nk_fs *fs, const char *parent,
-                                               struct nk_buf *out_numbers);
+enum nk_err data_dir_list_stores(const struct nk_fs *fs, const char *parent,
+                                 struct nk_buf *out_numbers);

@@ -13,15 +13,14 @@
  *
  * The replica campaigns after its election timeout, or immediately if the caller calls
  * replica_campaign. Returns the errors of lsm_open, in which case nothing has changed. */
-NK_MUST_CHECK enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id replica,
-                                                   const struct raft_configuration *first,
-                                                   struct replica **out_replica);
+enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id replica,
+                                     const struct raft_configuration *first,
+                                     struct replica **out_replica);
 
 /* Opens the state machine and Raft node of a shard that was found in the log. Takes ownership of
  * `db` on success. `replica` is the replica ID recorded in the log, which must not be 0. */
-NK_MUST_CHECK enum nk_err lifecycle_open_replica(struct host *host, uint32_t id, struct lsm_db **db,
-                                                 raft_id replica,
-                                                 const struct raft_restore *restore);
+enum nk_err lifecycle_open_replica(struct host *host, uint32_t id, struct lsm_db **db,
+                                   raft_id replica, const struct raft_restore *restore);
 
 /* Opens a replica that has an intact log but corrupt tables, so that another member can repair it
  * with a snapshot. The corrupt tables remain on disk until the snapshot has arrived. */

@@ -95,7 +95,7 @@ static uint64_t directory_bytes(const struct nk_fs *fs, const char *directory)
 {
     uint64_t total_bytes = 0;
     struct nk_buf names = {0};
-    (void)!nk_fs_list(fs, directory, collect_name, &names);
+    (void)nk_fs_list(fs, directory, collect_name, &names);
     for (size_t at = 0; at < names.size; at += strlen((const char *)names.data + at) + 1) {
         char path[2 * PATH_BYTES];
         (void)snprintf(path, sizeof path, "%s/%s", directory, (const char *)names.data + at);
@@ -129,7 +129,7 @@ static void load_incident(struct lost_data *lost, uint64_t incident)
         tree_directory(lost, &tree, path);
         tree.bytes = directory_bytes(&host->env->fs, path);
         if (tree.bytes > 0) {
-            (void)!lsm_read_position(host->engine, path, &tree.position);
+            (void)lsm_read_position(host->engine, path, &tree.position);
             lost->trees = nk_grow(lost->trees, lost->tree_count, &lost->tree_capacity, sizeof tree);
             lost->trees[lost->tree_count++] = tree;
         }

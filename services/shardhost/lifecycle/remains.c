@@ -57,7 +57,7 @@ static bool is_tree_corrupt(const struct remains *remains, uint32_t id, enum nk_
     (void)snprintf(path, sizeof path, "%scorrupt-shard-%" PRIu32, remains->directory, id);
     bool is_verified = remains->options.verify_tables;
     if (is_verified && err == NK_OK) {
-        (void)!nk_fs_remove(fs, path);
+        (void)nk_fs_remove(fs, path);
         return false;
     }
     struct nk_file *marker = NULL;

@@ -117,18 +117,18 @@ void remains_deinit(struct remains *remains);
 
 /* Reads the tables and the log of the current store into empty remains. Fails after any I/O error,
  * because an unreadable file may be intact, and explains the error in `reason`. */
-NK_MUST_CHECK enum nk_err remains_read(struct remains *remains, struct nk_text *reason);
+enum nk_err remains_read(struct remains *remains, struct nk_text *reason);
 
 /* Reads the earlier stores in the numbered subdirectories of `parent`, which may be missing. Each
  * shard takes the remains with the highest last position, which never count as complete. Fails like
  * remains_read, but still considers the other subdirectories. */
-NK_MUST_CHECK enum nk_err remains_add_earlier_stores(struct remains *remains, const char *parent,
-                                                     struct nk_text *reason);
+enum nk_err remains_add_earlier_stores(struct remains *remains, const char *parent,
+                                       struct nk_text *reason);
 
 /* Durably saves the intact trees of the current store below `prefix`, such as "lost/1/". If
  * `prefix` is "", saves the trees of earlier stores in the current store instead. The tables are
  * hard links. */
-NK_MUST_CHECK enum nk_err remains_link_tables(const struct remains *remains, const char *prefix);
+enum nk_err remains_link_tables(const struct remains *remains, const char *prefix);
 
 /* Returns the position of the last entry of the remains, which is zero if nothing is left. */
 struct lsm_sequence remains_last_position(const struct shard_remains *shard);

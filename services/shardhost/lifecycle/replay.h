@@ -83,7 +83,7 @@ void replay_add(struct replay *replay, const struct raftlog_record *record);
 /* Validates the result after the last record. Returns NK_CORRUPT if the log and the tables are
  * inconsistent, or NK_FORMAT_TOO_NEW if a newer version wrote an entry. *out_what then describes
  * the problem. */
-NK_MUST_CHECK enum nk_err replay_check(const struct replay *replay, const char **out_what);
+enum nk_err replay_check(const struct replay *replay, const char **out_what);
 
 /* Returns whether the tables lack entries that the log has already released, which means that the
  * tables are missing or outdated. */

@@ -65,8 +65,8 @@ void lease_table_forget(struct replica *replica);
 /* Finds a keyspace of an open shard that this replica leads. Returns NK_NOT_FOUND if the keyspace
  * does not exist, or NK_WOULD_BLOCK until its leases have been loaded. The replica then resumes the
  * requests that await a leader. The result is valid until the next tick or applied entry. */
-NK_MUST_CHECK enum nk_err lease_table_find(const struct replica *replica, struct nk_bytes name,
-                                           const struct lease_keyspace **out_keyspace);
+enum nk_err lease_table_find(const struct replica *replica, struct nk_bytes name,
+                             const struct lease_keyspace **out_keyspace);
 
 /* Iterates like nk_map_next over the keyspaces of a leader, as far as they are known. */
 const struct lease_keyspace *lease_table_next(const struct replica *replica, size_t *position);

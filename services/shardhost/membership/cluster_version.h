@@ -22,7 +22,7 @@ bool cluster_version_is_read_only(const struct host *host);
 
 /* Returns NK_FORMAT_TOO_NEW and writes a message to `reason` if this program is older than the
  * given cluster version. */
-NK_MUST_CHECK enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason);
+enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason);
 
 /* Returns a running process of any role that is older than `version` according to gossip, or NULL
  * if there is none. The pointer is valid until the next update from gossip. */

@@ -16,7 +16,7 @@ struct host;
  *
  * Returns NK_CONFLICT if the data directory is a known duplicate or banned, NK_INVALID if the
  * history is corrupt, or an I/O error. `reason` then explains the failure. */
-NK_MUST_CHECK enum nk_err fencing_open(struct host *host, struct nk_text *reason);
+enum nk_err fencing_open(struct host *host, struct nk_text *reason);
 
 /* Releases host->fencing, which may be NULL. No job may be running. */
 void fencing_close(struct host *host);
@@ -41,4 +41,4 @@ const char *fencing_explanation(const struct host *host);
 
 /* Returns NK_CONFLICT and fills in `reason` if the process must exit because its store is a
  * duplicate or is banned. */
-NK_MUST_CHECK enum nk_err fencing_fault(const struct host *host, struct nk_text *reason);
+enum nk_err fencing_fault(const struct host *host, struct nk_text *reason);

@@ -75,8 +75,8 @@ enum nk_err former_peers_fault(const struct host *host, struct nk_text *reason)
 
     /* If the write fails, the next probe stops the restarted process again. */
     const struct nk_meta *meta = &host->env->meta;
-    (void)!meta->ops->put(meta->ctx, nk_bytes_of_string(key),
-                          nk_bytes_of_string(host->config->node_id));
+    (void)meta->ops->put(meta->ctx, nk_bytes_of_string(key),
+                         nk_bytes_of_string(host->config->node_id));
     nk_text_add(reason, explanation);
     return NK_CONFLICT;
 }

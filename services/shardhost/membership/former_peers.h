@@ -22,11 +22,11 @@ struct host;
 
 /* Returns NK_CONFLICT if the store has been stopped before, or the error of the metadata store, and
  * appends an explanation to `reason`. Accesses the disk, so call it during startup. */
-NK_MUST_CHECK enum nk_err former_peers_check(const struct host *host, struct nk_text *reason);
+enum nk_err former_peers_check(const struct host *host, struct nk_text *reason);
 
 /* Returns NK_CONFLICT and appends an explanation to `reason` if the process must exit. In that
  * case, the function first writes the record synchronously. */
-NK_MUST_CHECK enum nk_err former_peers_fault(const struct host *host, struct nk_text *reason);
+enum nk_err former_peers_fault(const struct host *host, struct nk_text *reason);
 
 /* Returns whether this host's cluster has other nodes, but the host would not wait for them if it
  * started with an empty disk, because it has no seeds or cluster.bootstrap_expect is 1. */

@@ -75,16 +75,14 @@ bool verification_permits_copy(const struct replica *replica);
  * have the same data. Returns NK_OK or NK_BUSY, after which the caller must retry until the shard
  * is no longer diverged. Returns NK_CONFLICT, and sets *out_message, if the member cannot be the
  * source of a rebuild. */
-NK_MUST_CHECK enum nk_err verification_keep_member(struct replica *replica,
-                                                   const struct raft_member *member,
-                                                   const char **out_message);
+enum nk_err verification_keep_member(struct replica *replica, const struct raft_member *member,
+                                     const char **out_message);
 
 /* Checks that the last resolution has kept `member`, in a shard that is no longer diverged. Returns
  * NK_OK if it has, and NK_BUSY until the member has sent a digest or requested a snapshot. Returns
  * NK_CONFLICT, and sets *out_message, if the member is unreachable. */
-NK_MUST_CHECK enum nk_err verification_check_kept(struct replica *replica,
-                                                  const struct raft_member *member,
-                                                  const char **out_message);
+enum nk_err verification_check_kept(struct replica *replica, const struct raft_member *member,
+                                    const char **out_message);
 
 /* ---- Reports ---- */
 

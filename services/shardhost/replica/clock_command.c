@@ -24,7 +24,7 @@ void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_
     if (replica->state == REPLICA_RUNNING && replica->is_leader &&
         needs_clock_command(replica, now_us, wall_ms)) {
         /* If the proposal is rejected, the next call retries. */
-        (void)!replica_propose_clock(replica, &message);
+        (void)replica_propose_clock(replica, &message);
     }
 }
 

@@ -26,8 +26,8 @@
  * and sets *out_message, which is valid until the next call or proposal. NK_NOT_LEADER means that a
  * quorum has disk space but this host does not, so leadership is about to be transferred. NK_BUSY
  * means that the write may wait. */
-NK_MUST_CHECK enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put,
-                                                    const char **out_message);
+enum nk_err disk_pressure_check_write(const struct replica *replica, bool is_put,
+                                      const char **out_message);
 
 /* Returns whether the disk of any host restricts writes. This check is cheap. */
 bool disk_pressure_is_restricted(const struct host *host);

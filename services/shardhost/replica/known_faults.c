@@ -108,7 +108,7 @@ enum nk_err known_faults_verify(struct host *host, uint32_t shard, struct lsm_db
     nk_buf_deinit(&table);
     if (err == NK_OK) {
         /* After a failure, the next start repeats the verification. */
-        (void)!meta->ops->remove(meta->ctx, record_key(shard, key));
+        (void)meta->ops->remove(meta->ctx, record_key(shard, key));
     }
     return err;
 }

@@ -20,10 +20,10 @@ void known_faults_save(struct host *host);
  * record if they are intact. Returns NK_OK if there is no record. Otherwise, may return NK_BUSY, or
  * NK_CORRUPT or NK_IO with details in lsm_last_fault. Blocks on the disk, so call it only during
  * startup. */
-NK_MUST_CHECK enum nk_err known_faults_verify(struct host *host, uint32_t shard, struct lsm_db *db);
+enum nk_err known_faults_verify(struct host *host, uint32_t shard, struct lsm_db *db);
 
 /* Verifies the checksums of all tables, and fails like known_faults_verify. Blocks on the disk. */
-NK_MUST_CHECK enum nk_err known_faults_verify_all_tables(struct lsm_db *db);
+enum nk_err known_faults_verify_all_tables(struct lsm_db *db);
 
 void known_faults_open(struct host *host);
 void known_faults_close(struct host *host);

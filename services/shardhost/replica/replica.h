@@ -624,8 +624,7 @@ struct kv_divergence replica_logged_divergence(const struct replica *replica);
 /* Returns NK_AWAITING_RESTORE or NK_RESTORING if the shard is closed to clients, and NK_OK
  * otherwise. For a closed shard, sets *out_message to the error message unless `out_message` is
  * NULL. */
-NK_MUST_CHECK enum nk_err replica_check_open(const struct replica *replica,
-                                             const char **out_message);
+enum nk_err replica_check_open(const struct replica *replica, const char **out_message);
 
 /* Returns whether the replica participates in its Raft group, which means that it is running or
  * repairing. */
@@ -656,13 +655,12 @@ uint32_t replica_replication_factor(const struct replica *replica);
 /* Proposes a write, which `decoded` describes. The response is sent when the entry has been
  * applied. Returns NK_NOT_LEADER, or NK_BUSY if the shard has too many unapplied entries. A failed
  * call has no effect. */
-NK_MUST_CHECK enum nk_err replica_propose(const struct request *write,
-                                          const struct kv_request *decoded,
-                                          const struct kv_stamp *stamp, raft_index *out_index);
+enum nk_err replica_propose(const struct request *write, const struct kv_request *decoded,
+                            const struct kv_stamp *stamp, raft_index *out_index);
 
 /* Proposes a command for which no client is waiting. Fails like replica_propose. */
-NK_MUST_CHECK enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,
-                                                   struct nk_bytes request, raft_index *out_index);
+enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,
+                                     struct nk_bytes request, raft_index *out_index);
 
 /* Returns the header (struct kv_stamp) for a command that is proposed now. It consists of the
  * current log time and the default lifetime of an idempotency record. */
@@ -703,12 +701,11 @@ void replica_tick(struct replica *replica);
 
 /* Proposes a change to the `after` roles in `wanted`. Returns NK_NOT_LEADER, NK_INVALID, or NK_BUSY
  * if the caller must retry later. Only one change can be in progress. */
-NK_MUST_CHECK enum nk_err replica_configure(struct replica *replica,
-                                            const struct raft_configuration *wanted);
+enum nk_err replica_configure(struct replica *replica, const struct raft_configuration *wanted);
 
 /* Transfers leadership to `successor`, or to the replica with the longest log if `successor` is 0.
  * Returns NK_NOT_LEADER, or NK_INVALID if the successor is not another voter. */
-NK_MUST_CHECK enum nk_err replica_transfer_leadership(struct replica *replica, raft_id successor);
+enum nk_err replica_transfer_leadership(struct replica *replica, raft_id successor);
 
 /* Starts an election without waiting for the election timeout. */
 void replica_campaign(struct replica *replica);
@@ -719,25 +716,24 @@ void replica_campaign(struct replica *replica);
  * applied. The copy then becomes resumable (work_queues.h). Returns NK_NOT_LEADER if this replica
  * does not lead, or NK_BUSY for a client's read if raft.max_pending_read_index reads are already
  * waiting for confirmation. Nothing is queued in either case. */
-NK_MUST_CHECK enum nk_err replica_await_read_index(const struct request *get);
+enum nk_err replica_await_read_index(const struct request *get);
 
 /* Starts to confirm a read index without queuing a request. The caller polls raft_read_check.
  * Returns NK_NOT_LEADER if this replica does not lead. */
-NK_MUST_CHECK enum nk_err replica_begin_read_index(struct replica *replica,
-                                                   struct raft_read *out_read);
+enum nk_err replica_begin_read_index(struct replica *replica, struct raft_read *out_read);
 
 /* ---- CLOCK commands (clock_command.c) ---- */
 
 /* Proposes a CLOCK command, unless one is already in progress. During a leader transfer, succeeds
  * without proposing a command, so the caller must repeat the call while it waits. Fails like
  * replica_await_clock. */
-NK_MUST_CHECK enum nk_err replica_propose_clock(struct replica *replica, const char **out_message);
+enum nk_err replica_propose_clock(struct replica *replica, const char **out_message);
 
 /* Queues a copy of the request until a CLOCK command has advanced log time, or until the end of a
  * leader transfer that prevents the command. All reads share one such command, which may predate
  * this call, so a resumed read may have to wait again. On NK_NO_SPACE, NK_BUSY or NK_NOT_LEADER,
  * nothing is queued and *out_message is the error message for the client. */
-NK_MUST_CHECK enum nk_err replica_await_clock(const struct request *get, const char **out_message);
+enum nk_err replica_await_clock(const struct request *get, const char **out_message);
 
 /* Proposes a CLOCK command if an idle shard needs a new timestamp, either because log time would be
  * wrong after a restart or failover (log_clock_needs_stamp), or because so much data has expired
@@ -836,7 +832,7 @@ void replica_request_repair(struct replica *replica);
 
 /* Reopens the state machine after a snapshot that ends at `index` has replaced the tables. Fails
  * like kv_open, and quarantines the replica in that case. */
-NK_MUST_CHECK enum nk_err replica_reopen(struct replica *replica, raft_index index);
+enum nk_err replica_reopen(struct replica *replica, raft_index index);
 
 /* Fails the pending requests of a replica that is no longer a member, and stops its participation
  * in the group. The replica must not be the leader. */

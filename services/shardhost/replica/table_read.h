@@ -43,21 +43,19 @@ struct table_read {
  * called on the event loop thread and must call table_read_end. If the request's tenant has to wait
  * for a worker, the request is queued instead (scheduler_enqueue). Returns NK_BUSY, with no effect,
  * if the workers' queue is full. */
-NK_MUST_CHECK enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys,
-                                           size_t key_count, void (*run)(struct nk_job *job),
-                                           void (*done)(struct nk_job *job));
+enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys, size_t key_count,
+                             void (*run)(struct nk_job *job), void (*done)(struct nk_job *job));
 
 /* Works like table_read_begin, but a query that is not a lookup needs a slot. Sets *query to NULL
  * if it takes ownership of the query. */
-NK_MUST_CHECK enum nk_err table_read_begin_query(const struct request *request,
-                                                 struct kv_query **query,
-                                                 void (*run)(struct nk_job *job),
-                                                 void (*done)(struct nk_job *job));
+enum nk_err table_read_begin_query(const struct request *request, struct kv_query **query,
+                                   void (*run)(struct nk_job *job),
+                                   void (*done)(struct nk_job *job));
 
 /* Submits the next slice of a query from `done`, with a new snapshot. The replica must be running.
  * Returns NK_BUSY if the workers' queue is full, or NK_WOULD_BLOCK if the query must give its slot
  * to another tenant, and wait for a slot again. */
-NK_MUST_CHECK enum nk_err table_read_continue(struct table_read *read);
+enum nk_err table_read_continue(struct table_read *read);
 
 /* Removes the request from replica->requests.awaiting_tables and returns it, or returns NULL if it
  * has expired or was canceled. The request is valid until table_read_end. Must be called on the

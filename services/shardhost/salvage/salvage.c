@@ -771,7 +771,7 @@ static enum nk_err replace_with_empty_store(struct salvage *salvage, const struc
                                             struct nk_text *reason)
 {
     static const char *const names[] = {DATA_LOG_DIRECTORY, DATA_TREES_DIRECTORY, NEW_LOG};
-    (void)!remove_log(salvage->fs, PARTIAL_LOG);
+    (void)remove_log(salvage->fs, PARTIAL_LOG);
     enum nk_err err = create_salvage_directory(salvage);
     for (size_t i = 0; err == NK_OK && i < NK_COUNT_OF(names); i++) {
         err = move_to_salvage_directory(salvage, "", names[i]);

@@ -12,8 +12,8 @@
  * On success, appends a report for the operator to `out`. A store that needs no salvage is not
  * changed. On failure, explains the error in `reason`, and the call can be repeated, as it can
  * after a crash. */
-NK_MUST_CHECK enum nk_err salvage_store(const struct nk_service_context *context,
-                                        struct nk_buf *out, struct nk_text *reason);
+enum nk_err salvage_store(const struct nk_service_context *context, struct nk_buf *out,
+                          struct nk_text *reason);
 
 /* Resets a store that has failed to start, and whose data other nodes have. This is a salvage that
  * moves the old files to lost/ and restarts no group. If the salvage fails, the new store is empty.

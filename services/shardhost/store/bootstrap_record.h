@@ -20,10 +20,9 @@ struct bootstrap_record {
 };
 
 /* Reads the record. Returns NK_NOT_FOUND if this store did not bootstrap a cluster. */
-NK_MUST_CHECK enum nk_err bootstrap_record_read(const struct nk_meta *meta,
-                                                struct bootstrap_record *out_record);
+enum nk_err bootstrap_record_read(const struct nk_meta *meta, struct bootstrap_record *out_record);
 
 /* Writes the record durably. */
-NK_MUST_CHECK enum nk_err bootstrap_record_write(const struct nk_meta *meta,
-                                                 const struct bootstrap_record *record);
-NK_MUST_CHECK enum nk_err bootstrap_record_remove(const struct nk_meta *meta);
+enum nk_err bootstrap_record_write(const struct nk_meta *meta,
+                                   const struct bootstrap_record *record);
+enum nk_err bootstrap_record_remove(const struct nk_meta *meta);

@@ -40,8 +40,8 @@ bool group_commit_full(const struct group_commit *commit);
 /* Returns NK_OK if the log can accept new requests. Otherwise, sets *out_message for the client and
  * returns NK_NO_SPACE if the disk is full, or NK_BUSY if the group commit is stalled or out of file
  * descriptors. */
-NK_MUST_CHECK enum nk_err group_commit_check_writable(const struct group_commit *commit,
-                                                      const char **out_message);
+enum nk_err group_commit_check_writable(const struct group_commit *commit,
+                                        const char **out_message);
 
 /* Returns why the current group commit has not completed: NK_NO_SPACE if the disk is full, NK_BUSY
  * if file descriptors or kernel memory are exhausted, or NK_TIMEOUT if the disk is not

@@ -71,12 +71,12 @@ bool identity_has_cluster(const struct identity *identity);
 /* Reads the identity. Returns NK_NOT_FOUND if it does not exist, or NK_INVALID if the data belongs
  * to another node or has a different number of shards. Every error other than NK_NOT_FOUND is
  * explained in `reason`. */
-NK_MUST_CHECK enum nk_err identity_read(const struct nk_service_context *context,
-                                        struct identity *out_identity, struct nk_text *reason);
+enum nk_err identity_read(const struct nk_service_context *context, struct identity *out_identity,
+                          struct nk_text *reason);
 
 /* Increments the incarnation and writes the identity durably. */
-NK_MUST_CHECK enum nk_err identity_start(const struct nk_service_context *context,
-                                         struct identity *identity, struct nk_text *reason);
+enum nk_err identity_start(const struct nk_service_context *context, struct identity *identity,
+                           struct nk_text *reason);
 
 /* Lowers support_ms to the value of the current configuration. Call it once support_ms has elapsed
  * since startup. Returns true if the value changed and the identity should be written. Skipping
@@ -89,5 +89,5 @@ void identity_write_async(const struct nk_config *config, const struct identity 
                           struct meta_value *value);
 
 /* Writes the identity durably. */
-NK_MUST_CHECK enum nk_err identity_write(const struct nk_service_context *context,
-                                         const struct identity *identity, struct nk_text *reason);
+enum nk_err identity_write(const struct nk_service_context *context,
+                           const struct identity *identity, struct nk_text *reason);

@@ -40,17 +40,17 @@ struct replica_ids {
 };
 
 /* Loads the IDs. On failure, fills in `reason` and leaves nothing to close. */
-NK_MUST_CHECK enum nk_err replica_ids_open(const struct nk_service_context *context,
-                                           struct replica_ids *out_ids, struct nk_text *reason);
+enum nk_err replica_ids_open(const struct nk_service_context *context, struct replica_ids *out_ids,
+                             struct nk_text *reason);
 void replica_ids_close(struct replica_ids *ids);
 
 /* Durably deletes all IDs. This is safe only for a new store, because no old message can be
  * addressed to it. */
-NK_MUST_CHECK enum nk_err replica_ids_remove(const struct nk_service_context *context);
+enum nk_err replica_ids_remove(const struct nk_service_context *context);
 
 /* Raises the ID of a shard in memory. Call replica_ids_write to persist it. */
 void replica_ids_raise(struct replica_ids *ids, uint32_t shard, uint64_t id);
 
 /* Writes each dirty value in its own transaction. Failed writes are retried by the next call.
  * Blocks on the disk, so it must run on a worker, and no ID may be raised while it runs. */
-NK_MUST_CHECK enum nk_err replica_ids_write(struct replica_ids *ids);
+enum nk_err replica_ids_write(struct replica_ids *ids);

@@ -82,9 +82,8 @@ bool peer_stream_acknowledge(struct peer_stream *stream, uint64_t number, uint64
  * complete, as an encoded PeerFrame that may be empty. It is borrowed until the next call of this
  * function, of peer_stream_release_messages or of peer_stream_reset. Returns NK_CORRUPT if the
  * fragments are not a sequence of messages, or if a message exceeds NK_FRAME_BYTES_MAX. */
-NK_MUST_CHECK enum nk_err peer_stream_reassemble(struct peer_stream *stream,
-                                                 struct nk_bytes fragment, uint64_t now_us,
-                                                 struct nk_bytes *out_messages);
+enum nk_err peer_stream_reassemble(struct peer_stream *stream, struct nk_bytes fragment,
+                                   uint64_t now_us, struct nk_bytes *out_messages);
 
 /* Frees the reassembled messages, unless an incomplete message follows them. */
 void peer_stream_release_messages(struct peer_stream *stream);

@@ -331,7 +331,7 @@ static struct nk_fs fs_of(const char *root)
 static void touch_name(const char *name)
 {
     struct nk_fs fs = fs_of("/tmp");
-    (void)!nk_fs_sync_dir(&fs, name);
+    (void)nk_fs_sync_dir(&fs, name);
 }
 
 Test(env_posix_fs, aborts_on_absolute_name, .signal = SIGABRT)
@@ -357,7 +357,7 @@ Test(env_posix_fs, aborts_on_trailing_dot_dot, .signal = SIGABRT)
 Test(env_posix_fs, aborts_on_empty_name, .signal = SIGABRT)
 {
     struct nk_fs fs = fs_of("/tmp");
-    (void)!nk_fs_remove(&fs, "");
+    (void)nk_fs_remove(&fs, "");
 }
 
 Test(env_posix_fs, aborts_on_write_to_read_only_file, .signal = SIGABRT)
@@ -365,7 +365,7 @@ Test(env_posix_fs, aborts_on_write_to_read_only_file, .signal = SIGABRT)
     struct nk_fs fs = fs_of("/etc");
     struct nk_file *file = NULL;
     cr_assert_eq(nk_fs_open(&fs, "passwd", NK_FS_READ, &file), NK_OK);
-    (void)!nk_fs_pwrite(&fs, file, 0, nk_bytes_of_string("y"));
+    (void)nk_fs_pwrite(&fs, file, 0, nk_bytes_of_string("y"));
 }
 
 Test(env_posix_fs, read_only_root_must_exist)
@@ -405,11 +405,11 @@ Test(env_posix_fs, aborts_on_create_in_read_only_root, .signal = SIGABRT)
 {
     struct nk_fs fs = open_read_only_root();
     struct nk_file *file = NULL;
-    (void)!nk_fs_open(&fs, "a", NK_FS_CREATE, &file);
+    (void)nk_fs_open(&fs, "a", NK_FS_CREATE, &file);
 }
 
 Test(env_posix_fs, aborts_on_remove_in_read_only_root, .signal = SIGABRT)
 {
     struct nk_fs fs = open_read_only_root();
-    (void)!nk_fs_remove(&fs, "a");
+    (void)nk_fs_remove(&fs, "a");
 }

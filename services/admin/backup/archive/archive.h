@@ -96,21 +96,19 @@ struct archive_object archive_object_of(const Norikv__Internal__V1__ArchivedObje
 void archive_object_name(const struct archive_object *object, char out[ARCHIVE_NAME_SIZE]);
 
 /* Encrypts the data if the object has a key, and writes it. `data` must match the object's hash. */
-NK_MUST_CHECK enum nk_err archive_object_put(const struct archive *archive,
-                                             const struct archive_object *object,
-                                             struct nk_bytes data, struct nk_text *reason);
+enum nk_err archive_object_put(const struct archive *archive, const struct archive_object *object,
+                               struct nk_bytes data, struct nk_text *reason);
 
 /* Reads and decrypts an object into *out_data, replacing its contents. Returns NK_CORRUPT if the
  * object is missing, does not match its hash or fails authentication. */
-NK_MUST_CHECK enum nk_err archive_object_get(const struct archive *archive,
-                                             const struct archive_object *object, size_t size_max,
-                                             struct nk_buf *out_data, struct nk_text *reason);
+enum nk_err archive_object_get(const struct archive *archive, const struct archive_object *object,
+                               size_t size_max, struct nk_buf *out_data, struct nk_text *reason);
 
 /* Checks that an object can be read, without downloading it. Returns NK_NOT_FOUND or
  * NK_AWAITING_RESTORE, without appending to `reason`, if the object is missing or archived. Sets
  * *out_expires_ms to the time at which the target deletes the object, or to 0. */
-NK_MUST_CHECK enum nk_err archive_object_find(const struct archive *archive, const char *name,
-                                              uint64_t *out_expires_ms, struct nk_text *reason);
+enum nk_err archive_object_find(const struct archive *archive, const char *name,
+                                uint64_t *out_expires_ms, struct nk_text *reason);
 
 enum archive_mark {
     /* The object is corrupt or missing. */
@@ -119,17 +117,16 @@ enum archive_mark {
 };
 
 /* Sets or clears a mark of an object. */
-NK_MUST_CHECK enum nk_err archive_object_mark(const struct archive *archive, const char *name,
-                                              enum archive_mark mark, bool is_set,
-                                              struct nk_text *reason);
+enum nk_err archive_object_mark(const struct archive *archive, const char *name,
+                                enum archive_mark mark, bool is_set, struct nk_text *reason);
 
 /* These functions write and look up a marker file, which admin processes use to check that they
  * share the same target. The lookup returns NK_NOT_FOUND if the marker does not exist.
  * *out_expires_ms is set as by archive_object_find. */
-NK_MUST_CHECK enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
-                                             uint64_t *out_expires_ms, struct nk_text *reason);
-NK_MUST_CHECK enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
-                                              struct nk_text *reason);
+enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
+                               uint64_t *out_expires_ms, struct nk_text *reason);
+enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
+                                struct nk_text *reason);
 
 /* Each of these files holds one random token. The tokens identify the cluster that is writing to
  * the directory. */
@@ -139,15 +136,13 @@ enum archive_token_file {
     ARCHIVE_TOKEN_NOTICE,
 };
 
-NK_MUST_CHECK enum nk_err archive_token_put(const struct archive *archive,
-                                            enum archive_token_file file, uint64_t token,
-                                            struct nk_text *reason);
+enum nk_err archive_token_put(const struct archive *archive, enum archive_token_file file,
+                              uint64_t token, struct nk_text *reason);
 
 /* Reads a token file. Returns NK_NOT_FOUND, without appending to `reason`, if the file does not
  * exist. If the file does not contain a valid token, the token is reported as UINT64_MAX. */
-NK_MUST_CHECK enum nk_err archive_token_get(const struct archive *archive,
-                                            enum archive_token_file file, uint64_t *out_token,
-                                            struct nk_text *reason);
+enum nk_err archive_token_get(const struct archive *archive, enum archive_token_file file,
+                              uint64_t *out_token, struct nk_text *reason);
 
 /* ---- Manifests (manifest.c) ---- */
 
@@ -171,16 +166,15 @@ void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest,
  * summary. Returns NK_CORRUPT or NK_FORMAT_TOO_NEW on failure, or NK_UNAUTHENTICATED if `keys`
  * lacks the manifest's key. An unencrypted manifest is accepted even if there are keys, so a caller
  * that relies on the contents must also call archive_manifest_require_authentic. */
-NK_MUST_CHECK enum nk_err archive_manifest_decode(struct nk_bytes bytes,
-                                                  const struct nk_secret *keys,
-                                                  struct nk_arena *arena,
-                                                  Norikv__Internal__V1__Manifest **out_manifest);
+enum nk_err archive_manifest_decode(struct nk_bytes bytes, const struct nk_secret *keys,
+                                    struct nk_arena *arena,
+                                    Norikv__Internal__V1__Manifest **out_manifest);
 
 /* Reads and decodes a manifest. Returns NK_NOT_FOUND or an error of archive_manifest_decode. */
-NK_MUST_CHECK enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
-                                               struct nk_arena *arena,
-                                               Norikv__Internal__V1__Manifest **out_manifest,
-                                               struct nk_text *reason);
+enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
+                                 struct nk_arena *arena,
+                                 Norikv__Internal__V1__Manifest **out_manifest,
+                                 struct nk_text *reason);
 
 /* The fields of an encrypted manifest that can be read without its key. They are not authenticated
  * in that case. */
@@ -190,10 +184,10 @@ struct archive_label {
 };
 
 /* Works like archive_manifest_get, and sets *out_label if the result is NK_UNAUTHENTICATED. */
-NK_MUST_CHECK enum nk_err
-archive_manifest_get_labeled(const struct archive *archive, const char *id, struct nk_arena *arena,
-                             Norikv__Internal__V1__Manifest **out_manifest,
-                             struct archive_label *out_label, struct nk_text *reason);
+enum nk_err archive_manifest_get_labeled(const struct archive *archive, const char *id,
+                                         struct nk_arena *arena,
+                                         Norikv__Internal__V1__Manifest **out_manifest,
+                                         struct archive_label *out_label, struct nk_text *reason);
 
 /* Returns whether the manifest is not encrypted although the target has keys. */
 bool archive_manifest_lacks_authentication(const struct archive *archive,
@@ -201,10 +195,9 @@ bool archive_manifest_lacks_authentication(const struct archive *archive,
 
 /* Returns NK_UNAUTHENTICATED and explains how to override the check if the manifest lacks
  * authentication. Does not block. */
-NK_MUST_CHECK enum nk_err
-archive_manifest_require_authentic(const struct archive *archive,
-                                   const Norikv__Internal__V1__Manifest *manifest,
-                                   struct nk_text *reason);
+enum nk_err archive_manifest_require_authentic(const struct archive *archive,
+                                               const Norikv__Internal__V1__Manifest *manifest,
+                                               struct nk_text *reason);
 
 /* Computes a hash of the manifest's users, including their credentials and the permissions of
  * anonymous clients. */
@@ -213,14 +206,14 @@ void archive_manifest_hash_users(const Norikv__Internal__V1__Manifest *manifest,
 
 /* Checks whether the manifest exists. The manifest is looked up by name, because a directory
  * listing may be out of date. */
-NK_MUST_CHECK enum nk_err archive_manifest_exists(const struct archive *archive, const char *id,
-                                                  bool *out_exists, struct nk_text *reason);
+enum nk_err archive_manifest_exists(const struct archive *archive, const char *id, bool *out_exists,
+                                    struct nk_text *reason);
 
 /* Writing the manifest publishes a backup, and removing the manifest deletes the backup. */
-NK_MUST_CHECK enum nk_err archive_manifest_put(const struct archive *archive, const char *id,
-                                               struct nk_bytes encoded, struct nk_text *reason);
-NK_MUST_CHECK enum nk_err archive_manifest_remove(const struct archive *archive, const char *id,
-                                                  struct nk_text *reason);
+enum nk_err archive_manifest_put(const struct archive *archive, const char *id,
+                                 struct nk_bytes encoded, struct nk_text *reason);
+enum nk_err archive_manifest_remove(const struct archive *archive, const char *id,
+                                    struct nk_text *reason);
 
 /* Returns whether the cluster with the given ID, or a clone of that cluster, made the backup. This
  * includes the backups from before a salvage changed the ID. */
@@ -238,22 +231,20 @@ void archive_manifest_visit(const Norikv__Internal__V1__Manifest *manifest,
 
 /* Lists the cluster directories at a target. The caller frees *out_archives, even after an
  * error. */
-NK_MUST_CHECK enum nk_err archive_list(const struct nk_target *target,
-                                       struct archive **out_archives, size_t *out_count,
-                                       struct nk_text *reason);
+enum nk_err archive_list(const struct nk_target *target, struct archive **out_archives,
+                         size_t *out_count, struct nk_text *reason);
 
 /* Lists the backups in the directory, and appends each backup ID as a NUL-terminated string. */
-NK_MUST_CHECK enum nk_err archive_list_backups(const struct archive *archive,
-                                               struct nk_buf *out_ids, struct nk_text *reason);
+enum nk_err archive_list_backups(const struct archive *archive, struct nk_buf *out_ids,
+                                 struct nk_text *reason);
 
 /* Adds the name of each object that is marked as corrupt to the set `out_names`. */
-NK_MUST_CHECK enum nk_err archive_list_corrupt_objects(const struct archive *archive,
-                                                       struct nk_map *out_names,
-                                                       struct nk_text *reason);
+enum nk_err archive_list_corrupt_objects(const struct archive *archive, struct nk_map *out_names,
+                                         struct nk_text *reason);
 
 /* Finds the directory that contains a backup. Returns NK_NOT_FOUND if there is no such backup. */
-NK_MUST_CHECK enum nk_err archive_find(const struct nk_target *target, const char *id,
-                                       struct archive *out_archive, struct nk_text *reason);
+enum nk_err archive_find(const struct nk_target *target, const char *id,
+                         struct archive *out_archive, struct nk_text *reason);
 
 /* The backups and objects of one directory, according to its manifests. */
 struct archive_catalog {
@@ -278,25 +269,22 @@ struct archive_catalog {
 
 /* Reads all manifests in the directory. The caller must call archive_catalog_deinit even after an
  * error. archive_catalog_deinit also accepts a zero-initialized catalog. */
-NK_MUST_CHECK enum nk_err archive_catalog_read(const struct archive *archive,
-                                               struct archive_catalog *out_catalog,
-                                               struct nk_text *reason);
+enum nk_err archive_catalog_read(const struct archive *archive, struct archive_catalog *out_catalog,
+                                 struct nk_text *reason);
 
 /* Reads the catalog like archive_catalog_read, and includes the backups in `known_ids` even if
  * the target does not list them yet. Those backups need not exist. */
-NK_MUST_CHECK enum nk_err archive_catalog_read_with(const struct archive *archive,
-                                                    char *const *known_ids, size_t known_count,
-                                                    struct archive_catalog *out_catalog,
-                                                    struct nk_text *reason);
+enum nk_err archive_catalog_read_with(const struct archive *archive, char *const *known_ids,
+                                      size_t known_count, struct archive_catalog *out_catalog,
+                                      struct nk_text *reason);
 void archive_catalog_deinit(struct archive_catalog *catalog);
 
 /* Deletes unreferenced objects and temporary files that were written by operations up to
  * `operation`. All those operations must have stopped writing before the catalog was read, and the
  * catalog must include the recent backups. If the target protects some objects from deletion,
  * deletes the others and returns NK_CONFLICT. */
-NK_MUST_CHECK enum nk_err archive_sweep(const struct archive *archive,
-                                        const struct archive_catalog *catalog, uint64_t operation,
-                                        struct nk_text *reason);
+enum nk_err archive_sweep(const struct archive *archive, const struct archive_catalog *catalog,
+                          uint64_t operation, struct nk_text *reason);
 
 /* ---- The objects that the target really has (inventory.c) ----
  *
@@ -313,23 +301,21 @@ struct archive_reusable_object {
      * be rewritten under the same name. */
     bool usable;
 };
-NK_MUST_CHECK enum nk_err archive_read_reusable_objects(const struct archive *archive,
-                                                        struct archive_catalog *catalog,
-                                                        uint64_t operation,
-                                                        struct nk_map *out_reusable,
-                                                        struct nk_text *reason);
+enum nk_err archive_read_reusable_objects(const struct archive *archive,
+                                          struct archive_catalog *catalog, uint64_t operation,
+                                          struct nk_map *out_reusable, struct nk_text *reason);
 
 /* Checks that every object of the manifest exists, without verifying its contents. Returns
  * NK_NOT_FOUND if an object is missing, and NK_AWAITING_RESTORE if an object is archived. */
-NK_MUST_CHECK enum nk_err
-archive_check_objects_exist(const struct archive *archive,
-                            const Norikv__Internal__V1__Manifest *manifest, struct nk_text *reason);
+enum nk_err archive_check_objects_exist(const struct archive *archive,
+                                        const Norikv__Internal__V1__Manifest *manifest,
+                                        struct nk_text *reason);
 
 /* Looks up an object again before it is marked as missing, with the results of archive_object_find.
  * Returns NK_IO unless a listing first shows a backup, because an unmounted volume looks like an
  * empty directory. */
-NK_MUST_CHECK enum nk_err archive_confirm_missing(const struct archive *archive, const char *name,
-                                                  struct nk_text *reason);
+enum nk_err archive_confirm_missing(const struct archive *archive, const char *name,
+                                    struct nk_text *reason);
 
 struct archive_survey {
     /* Set if marks were added, so that the states in the catalog are out of date. */
@@ -343,9 +329,8 @@ struct archive_survey {
 };
 
 /* Marks the objects of the catalog that are missing or archived. */
-NK_MUST_CHECK enum nk_err archive_survey(const struct archive *archive,
-                                         const struct archive_catalog *catalog,
-                                         struct archive_survey *out_survey, struct nk_text *reason);
+enum nk_err archive_survey(const struct archive *archive, const struct archive_catalog *catalog,
+                           struct archive_survey *out_survey, struct nk_text *reason);
 
 /* ---- Reading the LSM tree of a shard directly from the target (tree.c) ----
  *
@@ -361,10 +346,9 @@ struct archive_tree;
 
 /* Opens the tree, borrowing `archive` and `shard`. The caller must close *out_tree even after an
  * error. */
-NK_MUST_CHECK enum nk_err archive_tree_open(const struct archive *archive,
-                                            const Norikv__Internal__V1__ArchivedShard *shard,
-                                            size_t cache_size, struct archive_tree **out_tree,
-                                            struct nk_text *reason);
+enum nk_err archive_tree_open(const struct archive *archive,
+                              const Norikv__Internal__V1__ArchivedShard *shard, size_t cache_size,
+                              struct archive_tree **out_tree, struct nk_text *reason);
 
 /* Frees the tree and sets *tree to NULL. Does not block. */
 void archive_tree_close(struct archive_tree **tree);
@@ -372,9 +356,8 @@ void archive_tree_close(struct archive_tree **tree);
 /* Returns the reader, which the tree owns. Use archive_tree_explain to translate its errors to
  * those described above. */
 struct checkpoint_reader *archive_tree_reader(const struct archive_tree *tree);
-NK_MUST_CHECK enum nk_err archive_tree_explain(const struct archive_tree *tree, enum nk_err err,
-                                               struct nk_text *reason);
+enum nk_err archive_tree_explain(const struct archive_tree *tree, enum nk_err err,
+                                 struct nk_text *reason);
 
 /* Reads an entire table and verifies its block checksums. */
-NK_MUST_CHECK enum nk_err archive_tree_check(struct archive_tree *tree, const char *file,
-                                             struct nk_text *reason);
+enum nk_err archive_tree_check(struct archive_tree *tree, const char *file, struct nk_text *reason);

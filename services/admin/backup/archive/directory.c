@@ -177,7 +177,7 @@ static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes da
         }
 
         /* If this fails, a later sweep removes the temporary file. */
-        (void)!nk_fs_remove(fs, temporary_path);
+        (void)nk_fs_remove(fs, temporary_path);
     }
     return err;
 }

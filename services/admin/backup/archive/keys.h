@@ -13,7 +13,7 @@ enum archive_content {
 };
 
 /* Derives the cipher of a key. Returns false if `keys` is NULL or lacks that key. */
-NK_MUST_CHECK bool archive_find_cipher(const struct nk_secret *keys, uint64_t key_id,
+[[nodiscard]] bool archive_find_cipher(const struct nk_secret *keys, uint64_t key_id,
                                        enum archive_content content, struct nk_cipher *out_cipher);
 
 /* Computes the ID under which `cipher` encrypts the data. object.c implements it. */

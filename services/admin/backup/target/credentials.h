@@ -22,9 +22,8 @@ const char *credentials_source_setting(const struct credentials_source *source);
 
 /* Copies the current credentials to the empty struct *out_credentials. Returns NK_IO if a retry may
  * succeed, and otherwise NK_DENIED. May block, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err credentials_source_get(struct credentials_source *source,
-                                                 struct credentials *out_credentials,
-                                                 struct nk_text *reason);
+enum nk_err credentials_source_get(struct credentials_source *source,
+                                   struct credentials *out_credentials, struct nk_text *reason);
 
 /* Discards the cached credentials, because S3 has reported that they have expired. */
 void credentials_source_expire(struct credentials_source *source);

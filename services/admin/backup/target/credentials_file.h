@@ -30,6 +30,5 @@ bool credentials_is_token(struct nk_bytes text);
 
 /* Parses either AWS's shared credentials file, or the values on separate lines. Returns NK_INVALID
  * for any other file. `reason` never quotes the file. */
-NK_MUST_CHECK enum nk_err credentials_file_parse(struct nk_bytes file,
-                                                 struct credentials *out_credentials,
-                                                 struct nk_text *reason);
+enum nk_err credentials_file_parse(struct nk_bytes file, struct credentials *out_credentials,
+                                   struct nk_text *reason);

@@ -60,8 +60,8 @@ void http_append_escaped(struct nk_buf *out, const char *text);
 
 /* Sends the request. Returns NK_OK if the server has responded with any status. Otherwise, appends
  * the cause to `reason`, and returns NK_DENIED if the configuration is wrong, or NK_IO. */
-NK_MUST_CHECK enum nk_err http_send(struct http_client *client, struct http_request *request,
-                                    struct nk_text *reason);
+enum nk_err http_send(struct http_client *client, struct http_request *request,
+                      struct nk_text *reason);
 
 /* Returns whether a response reports a failure that may be transient. `error_code` is the code in
  * the response's XML document, or "". */

@@ -8,8 +8,7 @@ struct s3;
 
 /* Returns NK_INVALID if backup.target or the URL of an endpoint is malformed. Borrows `config` and
  * `system`. */
-NK_MUST_CHECK enum nk_err s3_open(const struct nk_config *config,
-                                  const struct admin_target_system *system, struct s3 **out_s3,
-                                  struct nk_text *reason);
+enum nk_err s3_open(const struct nk_config *config, const struct admin_target_system *system,
+                    struct s3 **out_s3, struct nk_text *reason);
 void s3_close(struct s3 **s3);
 struct nk_target s3_target(struct s3 *s3);

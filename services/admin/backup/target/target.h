@@ -23,10 +23,9 @@ struct admin_target;
 /* Creates the target without accessing the server or the directory, which may become available only
  * later. Must be called before other threads use libcurl. Returns NK_INVALID if the settings are
  * malformed. */
-NK_MUST_CHECK enum nk_err admin_target_open(const struct nk_config *config,
-                                            const struct admin_target_system *system,
-                                            struct admin_target **out_target,
-                                            struct nk_text *reason);
+enum nk_err admin_target_open(const struct nk_config *config,
+                              const struct admin_target_system *system,
+                              struct admin_target **out_target, struct nk_text *reason);
 
 /* Frees the target and sets *target to NULL. No call may be in progress. */
 void admin_target_close(struct admin_target **target);

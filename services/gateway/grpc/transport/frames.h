@@ -202,9 +202,9 @@ bool frames_parse_id(struct nk_bytes value, uint64_t *out_connection, uint32_t *
 
 /* Opens the charge of a call for its stream plus `bytes`, as nk_charge_open does. Returns
  * NK_CANCELLED if the stream has closed, or NK_BUSY if the call does not fit. */
-NK_MUST_CHECK enum nk_err frames_call_open(struct frames_call *call, struct frames *frames,
-                                           uint32_t stream_id, struct nk_account *account,
-                                           size_t bytes, struct nk_reclaim_queue *queue);
+enum nk_err frames_call_open(struct frames_call *call, struct frames *frames, uint32_t stream_id,
+                             struct nk_account *account, size_t bytes,
+                             struct nk_reclaim_queue *queue);
 
 /* Reports that a message of `bytes` has been taken from gRPC, and releases its part of the
  * charge. That part is at least GATEWAY_REQUEST_COPIES times its size. */

@@ -16,14 +16,13 @@ uint64_t bootstrap_tick(struct host *host);
 
 /* Creates the system shard on the store that bootstrapped the cluster, unless the shard is already
  * in the log. */
-NK_MUST_CHECK enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reason);
+enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reason);
 
 /* Makes `identity` the first store of a new cluster and persists it. `stores` lists the initial
  * members of the system shard, starting with this store. */
-NK_MUST_CHECK enum nk_err bootstrap_new_cluster(const struct nk_service_context *context,
-                                                struct identity *identity, const uint64_t *stores,
-                                                size_t store_count, struct nk_prng *prng,
-                                                struct nk_text *reason);
+enum nk_err bootstrap_new_cluster(const struct nk_service_context *context,
+                                  struct identity *identity, const uint64_t *stores,
+                                  size_t store_count, struct nk_prng *prng, struct nk_text *reason);
 
 void bootstrap_open(struct host *host);
 void bootstrap_close(struct host *host);

@@ -33,17 +33,15 @@ struct checkpoint_record {
 
 /* Opens the checkpoint in `directory`, borrowing `fs` until the reader is closed. Returns
  * NK_CORRUPT unless the checkpoint ends at the log entry `index`. No file is modified. */
-NK_MUST_CHECK enum nk_err checkpoint_reader_open(const struct nk_fs *fs, const char *directory,
-                                                 uint64_t index,
-                                                 struct checkpoint_reader **out_reader);
+enum nk_err checkpoint_reader_open(const struct nk_fs *fs, const char *directory, uint64_t index,
+                                   struct checkpoint_reader **out_reader);
 
 /* Frees the reader and sets *reader to NULL. Closing NULL is a no-op. */
 void checkpoint_reader_close(struct checkpoint_reader **reader);
 
 /* Reads an entire table and verifies its checksums. Returns NK_OK if `file` is not a table of the
  * checkpoint. */
-NK_MUST_CHECK enum nk_err checkpoint_reader_check(struct checkpoint_reader *reader,
-                                                  const char *file);
+enum nk_err checkpoint_reader_check(struct checkpoint_reader *reader, const char *file);
 
 /* Starts to iterate over the keys in [start, limit), where an empty key means unbounded. With
  * `whole_shard`, the sessions and the keyspaces follow the keys. May be called only once. */
@@ -55,11 +53,10 @@ void checkpoint_reader_select_keyspace(struct checkpoint_reader *reader, struct 
 
 /* Returns the next selected record that is live at `time_ms` or at the checkpoint's log time,
  * whichever is later. The record is valid until the next call. Returns NK_NOT_FOUND at the end. */
-NK_MUST_CHECK enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,
-                                                 struct checkpoint_record *out_record);
+enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,
+                                   struct checkpoint_record *out_record);
 
 /* Checks the invariants of the keyspaces in the tables of a shard's directory, which may belong
  * to a running node. Returns NK_CORRUPT and describes the first violation in `problem`. */
-NK_MUST_CHECK enum nk_err checkpoint_reader_check_keyspaces(const struct nk_fs *fs,
-                                                            const char *directory,
-                                                            struct nk_text *problem);
+enum nk_err checkpoint_reader_check_keyspaces(const struct nk_fs *fs, const char *directory,
+                                              struct nk_text *problem);

@@ -68,8 +68,8 @@ struct kv_command {
 
 /* Decodes a command. Returns NK_CORRUPT if the payload is malformed, or NK_FORMAT_TOO_NEW if a
  * newer version wrote it. The command may point into `payload`. */
-NK_MUST_CHECK enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_arena *arena,
-                                            struct kv_command *out_command);
+enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_arena *arena,
+                              struct kv_command *out_command);
 
 /* Decodes a client request into the request fields of *command. Returns false if it is
  * malformed. The fields may point into `request`. */

@@ -29,6 +29,5 @@ static inline bool kv_index_record_is_current(const struct kv_swept_record *reco
 
 /* Executes a decoded sweep, and returns the same errors as kv_apply. Sets result->err to
  * NK_CONFLICT if the sweep does not match the state of the index. */
-NK_MUST_CHECK enum nk_err kv_sweep_execute(struct kv *kv, struct lsm_sequence version,
-                                           const struct kv_sweep_request *request,
-                                           struct kv_result *result);
+enum nk_err kv_sweep_execute(struct kv *kv, struct lsm_sequence version,
+                             const struct kv_sweep_request *request, struct kv_result *result);

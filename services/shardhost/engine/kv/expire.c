@@ -4,12 +4,14 @@
 
 #include "expire.h"
 
+#include <stdckdint.h>
+
 #include "common/base/units.h"
 
 uint64_t kv_expire_at(uint64_t time_ms, uint64_t ttl_ms)
 {
-    uint64_t expire_at_ms = ttl_ms > UINT64_MAX - time_ms ? UINT64_MAX : time_ms + ttl_ms;
-    return nk_max_u64(expire_at_ms, 1);
+    uint64_t expire_at_ms;
+    return ckd_add(&expire_at_ms, time_ms, ttl_ms) ? UINT64_MAX : nk_max_u64(expire_at_ms, 1);
 }
 
 bool kv_entry_is_live(const struct lsm_entry *entry, uint64_t time_ms)

@@ -6,6 +6,7 @@
 #include "key_ops.h"
 
 #include <inttypes.h>
+#include <stdckdint.h>
 #include <stdio.h>
 
 #include "common/base/alloc.h"
@@ -42,8 +43,8 @@ static bool parse_counter(struct nk_bytes text, int64_t *out_counter)
                            &magnitude)) {
         return false;
     }
-    return sign_bytes > 0 ? !__builtin_sub_overflow(0, magnitude, out_counter)
-                          : !__builtin_add_overflow(0, magnitude, out_counter);
+    return sign_bytes > 0 ? !ckd_sub(out_counter, 0, magnitude)
+                          : !ckd_add(out_counter, 0, magnitude);
 }
 
 /* A key is live exactly if it has a version, because log indexes start at 1. */
@@ -86,7 +87,7 @@ static enum kv_op_status add_to_counter(const struct kv *kv, const struct kv_key
     if (!parse_counter(value, &counter)) {
         return KV_STATUS_NOT_INTEGER;
     }
-    if (__builtin_add_overflow(counter, op->delta, &result->counter)) {
+    if (ckd_add(&result->counter, counter, op->delta)) {
         return KV_STATUS_OVERFLOW;
     }
     result->ttl_ms = remaining_ttl_ms(kv, entry);

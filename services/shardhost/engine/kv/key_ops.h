@@ -11,6 +11,5 @@
  *
  * Returns the errors of kv_read, in which case nothing was written. With NK_WOULD_BLOCK, the keys
  * of all records that are known to be needed have been reported. */
-NK_MUST_CHECK enum nk_err kv_key_ops_execute(struct kv *kv, struct lsm_sequence version,
-                                             const struct kv_command *command,
-                                             struct kv_result *result);
+enum nk_err kv_key_ops_execute(struct kv *kv, struct lsm_sequence version,
+                               const struct kv_command *command, struct kv_result *result);

@@ -26,7 +26,7 @@
 /* The first byte of the tree keys of sessions. It must be the engine's `ephemeral_prefix`. */
 #define KV_SESSION_PREFIX 's'
 
-enum kv_op {
+enum kv_op : uint8_t {
     /* The request is a norikv.v1.PutRequest. */
     KV_OP_PUT = 1,
     /* The request is a norikv.v1.DeleteRequest. */
@@ -142,8 +142,7 @@ struct kv;
 /* Opens the state machine on `db`, which must outlive it. Returns NK_CORRUPT if the state image is
  * malformed, belongs to another shard, or has an earlier log time than the tree, and
  * NK_FORMAT_TOO_NEW if a newer version wrote it. */
-NK_MUST_CHECK enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options,
-                                  struct kv **out_kv);
+enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct kv **out_kv);
 void kv_close(struct kv **kv);
 
 /* Reports all later changes to `observer`. */
@@ -194,11 +193,11 @@ struct kv_request {
  * command that cannot be decoded stops the shard on every replica. Returns NK_INVALID if the
  * request is malformed or exceeds the limits in common/base/limits.h, or if a transaction writes a
  * key twice. */
-NK_MUST_CHECK enum nk_err kv_request_decode(struct kv *kv, enum kv_op op, struct nk_bytes packed,
-                                            struct kv_request *out_request);
+enum nk_err kv_request_decode(struct kv *kv, enum kv_op op, struct nk_bytes packed,
+                              struct kv_request *out_request);
 
 /* Validates a request like kv_request_decode, for a caller that needs no description. */
-NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes packed);
+enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes packed);
 
 /* Checks whether the records that kv_apply will read at log time `time_ms` are in memory. These are
  * the records of the request's keys and of its session.
@@ -207,8 +206,8 @@ NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct 
  * with their keys. The caller should then run kv_reader_fetch on a worker before proposing the
  * request, because otherwise this command and all later ones would wait for the read during
  * apply. */
-NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, const struct kv_request *request,
-                                      uint64_t time_ms, struct nk_buf *out_keys);
+enum nk_err kv_prefetch(struct kv *kv, const struct kv_request *request, uint64_t time_ms,
+                        struct nk_buf *out_keys);
 
 /* Returns an approximate upper bound on the number of records that applying the request will read
  * or write. Does not read from disk. */
@@ -343,7 +342,6 @@ struct kv_result {
  *
  * After NK_CORRUPT, NK_FORMAT_TOO_NEW or NK_IO, the shard must stop, because skipping an entry
  * would make the replicas diverge. */
-NK_MUST_CHECK
 enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
                      struct nk_buf *out_keys, struct kv_result *out_result);
 
@@ -384,7 +382,6 @@ struct kv_value {
 /* Reads the live value of `key` at the current log time. Returns NK_NOT_FOUND if the key is
  * missing, deleted or expired. With LSM_MEMORY, may return NK_WOULD_BLOCK, in which case the caller
  * should repeat the read on a worker with a kv_reader. `out_bytes` may be NULL. */
-NK_MUST_CHECK
 enum nk_err kv_get(struct kv *kv, struct nk_bytes key, enum lsm_reach reach,
                    struct kv_value *out_value, struct nk_buf *out_bytes);
 
@@ -398,19 +395,17 @@ struct kv_reader {
 };
 void kv_reader_acquire(struct kv *kv, struct kv_reader *out_reader);
 void kv_reader_release(struct kv_reader *reader);
-NK_MUST_CHECK
 enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
                           struct kv_value *out_value, struct nk_buf *out_bytes);
 
 /* Loads the records that kv_prefetch or kv_prefetch_command requested into the block cache. Returns
  * the first read error, if any. */
-NK_MUST_CHECK
 enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys);
 
 /* Appends copies of the records that kv_apply requested to `out_records`. Returns the first read
  * error, if any. */
-NK_MUST_CHECK enum nk_err kv_reader_copy(const struct kv_reader *reader, struct nk_bytes keys,
-                                         struct nk_buf *out_records);
+enum nk_err kv_reader_copy(const struct kv_reader *reader, struct nk_bytes keys,
+                           struct nk_buf *out_records);
 
 /* Makes the result of kv_reader_copy available to kv_apply until an entry has been applied. No
  * entry may have been applied since the reader was acquired. Leaves `records` empty. */
@@ -418,7 +413,7 @@ void kv_provide_records(struct kv *kv, struct nk_buf *records);
 
 /* Determines whether the shard has any live key or any keyspace, scanning until it finds one. May
  * be called on any thread. Returns NK_BUSY or a read error on failure. */
-NK_MUST_CHECK enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has);
+enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has);
 
 /* ---- Records (records.c) ----
  *
@@ -454,7 +449,7 @@ void kv_records_close(struct kv_records *records);
 
 /* Returns the newest record of the next key, which is valid until the next call. Returns
  * NK_NOT_FOUND at the end, or an error of lsm_iter_next. */
-NK_MUST_CHECK enum nk_err kv_records_next(struct kv_records *records, struct kv_record *out_record);
+enum nk_err kv_records_next(struct kv_records *records, struct kv_record *out_record);
 
 /* Returns the hash of a live record. The data hash of a replica starts at 0, and is the `seed` for
  * each of its live records in turn. */
@@ -593,8 +588,8 @@ void kv_export_close(struct kv_export **export);
 
 /* Returns the next record that is live at `time_ms` or at the tree's log time, whichever is later.
  * The record is valid until the next call. Returns NK_NOT_FOUND at the end. */
-NK_MUST_CHECK enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
-                                         struct kv_exported *out_record);
+enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
+                           struct kv_exported *out_record);
 
 /* ---- Scans (scan.c) ----
  *
@@ -671,7 +666,7 @@ void kv_scan_close(struct kv_scan **scan);
 /* Performs about `work` units of work, and blocks on disk I/O. Returns NK_OK if the page is
  * complete, or NK_WOULD_BLOCK if the function must be called again. Any other result is an error of
  * lsm_iter_next, and ends the scan. */
-NK_MUST_CHECK enum nk_err kv_scan_run(struct kv_scan *scan, size_t work);
+enum nk_err kv_scan_run(struct kv_scan *scan, size_t work);
 
 /* Tries to complete the page within `work` units and without disk I/O. Returns false if that is not
  * possible, in which case kv_scan_run starts from the beginning. */
@@ -776,7 +771,7 @@ void kv_sweep_end(struct kv_sweep *sweep);
  *
  * Returns NK_BUSY if the process is out of file descriptors or kernel memory, or NK_CORRUPT or
  * NK_IO. Blocks on disk I/O, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err kv_sweep_plan(struct kv_sweep *sweep);
+enum nk_err kv_sweep_plan(struct kv_sweep *sweep);
 
 /* ---- Warming (common/base/warm.h) ---- */
 

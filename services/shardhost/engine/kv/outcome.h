@@ -14,9 +14,8 @@ void kv_outcome_encode(const struct kv_command *command, const struct kv_result 
  *
  * Returns NK_INVALID if the outcome belongs to a different request, NK_CORRUPT if it is malformed,
  * or NK_FORMAT_TOO_NEW if a newer version wrote it. */
-NK_MUST_CHECK enum nk_err kv_outcome_decode(struct nk_bytes record,
-                                            const struct kv_command *command,
-                                            struct kv_result *out_result);
+enum nk_err kv_outcome_decode(struct nk_bytes record, const struct kv_command *command,
+                              struct kv_result *out_result);
 
 /* Validates an outcome and extracts the hash of its routing key. Returns false if the record is
  * malformed. */

@@ -11,6 +11,5 @@ void kv_restore_key(struct kv_key *key, const Norikv__Internal__V1__RestoredReco
 /* Executes a restore command that is within the size limits, and returns the same errors as
  * kv_apply. Sets result->err to NK_CONFLICT if the command is not allowed in the shard's phase, or
  * to the result of kv_phase_error if it requires an open shard. */
-NK_MUST_CHECK enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
-                                             const struct kv_command *command,
-                                             struct kv_result *result);
+enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
+                               const struct kv_command *command, struct kv_result *result);

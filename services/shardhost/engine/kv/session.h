@@ -10,8 +10,8 @@
  *
  * Returns NK_OK and the stored result if the same request was executed before, NK_INVALID if a
  * different request used the key, NK_NOT_FOUND if there is no live session, or a read error. */
-NK_MUST_CHECK enum nk_err kv_session_find(struct kv *kv, const struct kv_command *command,
-                                          struct kv_result *out_result);
+enum nk_err kv_session_find(struct kv *kv, const struct kv_command *command,
+                            struct kv_result *out_result);
 
 /* Creates the command's session, which must not exist. Does not access the disk. */
 void kv_session_store(struct kv *kv, struct lsm_sequence version, const struct kv_command *command,

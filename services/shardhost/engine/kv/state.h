@@ -79,7 +79,7 @@ struct kv {
 };
 
 /* The key spaces of the tree, identified by the first byte of a key. */
-enum kv_space {
+enum kv_space : uint8_t {
     KV_SPACE_KEYSPACE_COPY = 'c',
     KV_SPACE_KEYSPACE_DATA = 'e',
     KV_SPACE_KEYSPACE_GARBAGE = 'g',
@@ -125,12 +125,12 @@ static inline uint64_t kv_get_ordered_u64(const uint8_t *in)
 /* Reads a record during kv_apply. Returns NK_WOULD_BLOCK if it must be fetched from disk first. A
  * value is truncated to KV_READ_VALUE_BYTES_MAX, so that the time and the memory for applying a
  * command do not depend on the sizes of the values that it reads. */
-NK_MUST_CHECK enum nk_err kv_read(struct kv *kv, const struct kv_key *key,
-                                  struct lsm_entry *out_entry, struct nk_buf *out_value);
+enum nk_err kv_read(struct kv *kv, const struct kv_key *key, struct lsm_entry *out_entry,
+                    struct nk_buf *out_value);
 
 /* Reads a record like kv_read, but does not truncate its value. */
-NK_MUST_CHECK enum nk_err kv_read_whole(struct kv *kv, const struct kv_key *key,
-                                        struct lsm_entry *out_entry, struct nk_buf *out_value);
+enum nk_err kv_read_whole(struct kv *kv, const struct kv_key *key, struct lsm_entry *out_entry,
+                          struct nk_buf *out_value);
 
 /* If a list of keys starts with this 16-bit number, the rest is for keyspace_plan_deferred. */
 #define KV_DEFERRED_PLAN 0

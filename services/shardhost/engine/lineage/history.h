@@ -83,4 +83,4 @@ bool history_contradicts(const struct history *history, struct history_point see
 void history_encode(const struct history *history, struct nk_buf *out);
 
 /* Decodes untrusted bytes. Returns NK_CORRUPT or NK_FORMAT_TOO_NEW if they cannot be used. */
-NK_MUST_CHECK enum nk_err history_decode(struct nk_bytes bytes, struct history *out_history);
+enum nk_err history_decode(struct nk_bytes bytes, struct history *out_history);

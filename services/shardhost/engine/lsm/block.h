@@ -33,29 +33,29 @@ struct lsm_block_cursor {
      .key_bytes_max = LSM_KEY_BYTES_MAX}
 
 /* Positions the cursor before the first entry of `raw`, which must outlive the cursor. */
-NK_MUST_CHECK enum nk_err lsm_block_open(struct lsm_block_cursor *cursor, struct nk_bytes raw);
+enum nk_err lsm_block_open(struct lsm_block_cursor *cursor, struct nk_bytes raw);
 
 /* Advances to the next entry. Returns NK_NOT_FOUND at the end of the block. */
-NK_MUST_CHECK enum nk_err lsm_block_next(struct lsm_block_cursor *cursor);
+enum nk_err lsm_block_next(struct lsm_block_cursor *cursor);
 
 /* Moves to the previous entry. Returns NK_NOT_FOUND if the cursor is at the first entry. */
-NK_MUST_CHECK enum nk_err lsm_block_prev(struct lsm_block_cursor *cursor);
+enum nk_err lsm_block_prev(struct lsm_block_cursor *cursor);
 
 /* Moves to the last entry. A valid block has at least one entry. */
-NK_MUST_CHECK enum nk_err lsm_block_last(struct lsm_block_cursor *cursor);
+enum nk_err lsm_block_last(struct lsm_block_cursor *cursor);
 
 /* Positions the cursor before the entry at a restart point, which stores its key in full. `restart`
  * must be less than restart_count. */
-NK_MUST_CHECK enum nk_err lsm_block_seek_restart(struct lsm_block_cursor *cursor, uint32_t restart);
+enum nk_err lsm_block_seek_restart(struct lsm_block_cursor *cursor, uint32_t restart);
 
 /* Moves to the first entry whose key is at or after `key`. Returns NK_NOT_FOUND if there is no such
  * entry. */
-NK_MUST_CHECK enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key);
+enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key);
 
 /* Moves to the last entry whose key is before `key`, or equal to it if `inclusive` is set. Returns
  * NK_NOT_FOUND if there is no such entry. */
-NK_MUST_CHECK enum nk_err lsm_block_seek_back(struct lsm_block_cursor *cursor, struct nk_bytes key,
-                                              bool inclusive);
+enum nk_err lsm_block_seek_back(struct lsm_block_cursor *cursor, struct nk_bytes key,
+                                bool inclusive);
 
 static inline struct nk_bytes lsm_block_key(const struct lsm_block_cursor *cursor)
 {

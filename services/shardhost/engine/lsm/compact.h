@@ -155,7 +155,7 @@ struct lsm_compaction {
     struct lsm_version *result;
     size_t subcompactions_finished;
     size_t subcompaction_count;
-    struct lsm_subcompaction subcompactions[];
+    [[gnu::counted_by(subcompaction_count)]] struct lsm_subcompaction subcompactions[];
 };
 
 /* ---- Event loop thread ---- */
@@ -185,8 +185,8 @@ uint64_t lsm_compaction_duplicate_bytes(const struct lsm_compaction *compaction)
 /* Merges about `budget_bytes` of records, or performs an install. Sets *out_done if the
  * subcompaction has finished or sub->result is ready to be installed. An error terminates the
  * subcompaction, unless it occurred during an install, which can be retried. */
-NK_MUST_CHECK enum nk_err lsm_subcompaction_step(struct lsm_subcompaction *sub, size_t budget_bytes,
-                                                 bool *out_done);
+enum nk_err lsm_subcompaction_step(struct lsm_subcompaction *sub, size_t budget_bytes,
+                                   bool *out_done);
 
 /* Returns the latest expiry time of the records that compaction drops once `position` is
  * durable. */

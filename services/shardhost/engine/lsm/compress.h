@@ -11,5 +11,4 @@ enum lsm_compression lsm_compress(enum lsm_compression wanted, struct nk_bytes r
 
 /* Decompresses `stored` into the `raw_size` bytes at `out`. Returns NK_CORRUPT if the compression
  * type is unknown or the data does not decompress to exactly that size. */
-NK_MUST_CHECK enum nk_err lsm_decompress(uint8_t type, struct nk_bytes stored, uint8_t *out,
-                                         size_t raw_size);
+enum nk_err lsm_decompress(uint8_t type, struct nk_bytes stored, uint8_t *out, size_t raw_size);

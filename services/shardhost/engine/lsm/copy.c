@@ -105,7 +105,7 @@ void lsm_copy_free(struct lsm_copy **copy_p)
 void lsm_copy_remove(struct lsm_copy *copy)
 {
     for (const struct lsm_copy *at = copy; at != NULL; at = at->previous) {
-        (void)!lsm_directory_remove(at->engine->io.fs, at->directory);
+        (void)lsm_directory_remove(at->engine->io.fs, at->directory);
     }
 }
 

@@ -51,9 +51,8 @@ void lsm_flush_prepare(struct lsm_flush *flush, struct lsm_memtable *memtable,
 
 /* Writes about `budget_bytes` of records, or installs the finished table. Sets *out_done when
  * `result` is available. May return NK_NO_SPACE or NK_IO, in which case the next call retries. */
-NK_MUST_CHECK enum nk_err lsm_flush_step(struct lsm_flush *flush, struct lsm_version_set *versions,
-                                         const struct lsm_options *options, size_t budget_bytes,
-                                         bool *out_done);
+enum nk_err lsm_flush_step(struct lsm_flush *flush, struct lsm_version_set *versions,
+                           const struct lsm_options *options, size_t budget_bytes, bool *out_done);
 
 /* Deletes the table that is being written, which the next step starts again. Blocks on disk I/O,
  * and must be called on a worker while no step is running. */

@@ -29,8 +29,8 @@ void lsm_ingest_free(struct lsm_ingest **ingest);
  * Returns NK_CORRUPT if the checkpoint is missing or corrupt, NK_CONFLICT if it is older than the
  * database, or NK_NO_SPACE or NK_IO. If `linked` is set after an error, the next call retries.
  * Otherwise the database is unchanged, and the caller must call lsm_ingest_discard. */
-NK_MUST_CHECK enum nk_err lsm_ingest_step(struct lsm_ingest *ingest,
-                                          struct lsm_version_set *versions, bool *out_done);
+enum nk_err lsm_ingest_step(struct lsm_ingest *ingest, struct lsm_version_set *versions,
+                            bool *out_done);
 
 /* Marks the tables that were linked before an error as obsolete. */
 void lsm_ingest_discard(struct lsm_ingest *ingest, struct lsm_version_set *versions);

@@ -67,5 +67,5 @@ static inline bool lsm_entry_equal(const struct lsm_entry *a, const struct lsm_e
 
 /* Splits the payload of a data block entry into its metadata and its value. Returns NK_CORRUPT if
  * the payload is malformed. */
-NK_MUST_CHECK enum nk_err lsm_entry_decode(struct nk_bytes payload, struct lsm_entry *out_entry,
-                                           struct nk_bytes *out_value);
+enum nk_err lsm_entry_decode(struct nk_bytes payload, struct lsm_entry *out_entry,
+                             struct nk_bytes *out_value);

@@ -32,7 +32,7 @@ struct lsm_sequence {
     uint64_t index;
 };
 
-enum lsm_compression {
+enum lsm_compression : uint8_t {
     LSM_COMPRESSION_NONE = 0,
     LSM_COMPRESSION_LZ4 = 1,
     LSM_COMPRESSION_ZSTD = 2,
@@ -188,7 +188,6 @@ struct lsm_stats *lsm_engine_stats(struct lsm_engine *engine);
  * Returns NK_CORRUPT or NK_FORMAT_TOO_NEW without modifying any file, and describes the error in
  * *out_fault unless it is NULL. Blocks on disk I/O. May be called on any thread, provided that no
  * other thread opens or removes the same directory. */
-NK_MUST_CHECK
 enum nk_err lsm_open(struct lsm_engine *engine, const char *directory, struct lsm_db **out_db,
                      struct lsm_fault *out_fault);
 
@@ -202,14 +201,14 @@ void lsm_close(struct lsm_db **db);
 
 /* Reads the durable position of a closed database without modifying it. Returns NK_NOT_FOUND if the
  * directory has no manifest, or NK_CORRUPT, NK_BUSY or NK_IO. Blocks on disk I/O. */
-NK_MUST_CHECK enum nk_err lsm_read_position(struct lsm_engine *engine, const char *directory,
-                                            struct lsm_sequence *out_position);
+enum nk_err lsm_read_position(struct lsm_engine *engine, const char *directory,
+                              struct lsm_sequence *out_position);
 
 /* Removes a closed database or a checkpoint, and succeeds if it does not exist. The removal is
  * atomic: after a crash, the next lsm_open or lsm_remove deletes any remaining files. After NK_IO,
  * the call must be retried before the directory is reused. Blocks on disk I/O, and may be called on
  * any thread. */
-NK_MUST_CHECK enum nk_err lsm_remove(struct lsm_engine *engine, const char *directory);
+enum nk_err lsm_remove(struct lsm_engine *engine, const char *directory);
 
 const struct lsm_fault *lsm_last_fault(const struct lsm_db *db);
 
@@ -360,7 +359,7 @@ bool lsm_compaction_pending(const struct lsm_db *db);
  * canceled, and background work is paused. NK_NO_SPACE and NK_BUSY (out of file descriptors or
  * kernel memory) are temporary, so call lsm_resume_work later. For NK_IO and NK_CORRUPT,
  * lsm_last_fault reports the file and offset. */
-NK_MUST_CHECK enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more);
+enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more);
 
 /* Releases a worker that lsm_engine_pick assigned, whether or not it called lsm_work. `now_us` uses
  * the same clock as lsm_engine_pick. */
@@ -482,7 +481,6 @@ enum lsm_reach {
  * Returns NK_NOT_FOUND if the key has no record, NK_WOULD_BLOCK as described for LSM_MEMORY, or
  * NK_BUSY if the process is out of file descriptors or kernel memory. For NK_CORRUPT and NK_IO,
  * lsm_last_fault has the details. */
-NK_MUST_CHECK
 enum nk_err lsm_get(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
                     struct lsm_entry *out_entry, struct nk_buf *out_value);
 
@@ -492,7 +490,6 @@ bool lsm_tables_need_read(struct lsm_db *db, struct nk_bytes key);
 
 /* Looks up a key like lsm_get, but copies at most `value_bytes_max` bytes of its value. The limit
  * must not be 0. */
-NK_MUST_CHECK
 enum nk_err lsm_get_truncated(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
                               size_t value_bytes_max, struct lsm_entry *out_entry,
                               struct nk_buf *out_value);
@@ -544,7 +541,6 @@ void lsm_snapshot_list_retained(const struct lsm_snapshot *snapshot,
                                 void *visitor);
 
 /* Looks up a key in a snapshot, like lsm_get. May be called concurrently from any thread. */
-NK_MUST_CHECK
 enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
                              enum lsm_reach reach, struct lsm_entry *out_entry,
                              struct nk_buf *out_value);
@@ -554,8 +550,7 @@ enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
  *
  * May return NK_BUSY, or NK_CORRUPT or NK_IO with details in lsm_last_fault. Blocks on disk I/O,
  * and may be called on any thread. */
-NK_MUST_CHECK enum nk_err lsm_snapshot_check_memory(const struct lsm_snapshot *snapshot,
-                                                    size_t table);
+enum nk_err lsm_snapshot_check_memory(const struct lsm_snapshot *snapshot, size_t table);
 
 /* A bidirectional iterator over the newest record of each key in a snapshot, including tombstones,
  * in bytewise key order. The iterator is positioned between two records. lsm_iter_next returns the
@@ -577,16 +572,14 @@ void lsm_iter_open_uncached(struct lsm_snapshot *snapshot, struct nk_bytes start
 /* Returns the next or previous record, or NK_NOT_FOUND at the end of the range. The key and value
  * are valid until the iterator moves. If `out_value` is NULL, a large value is not read from
  * disk. */
-NK_MUST_CHECK
 enum nk_err lsm_iter_next(struct lsm_iter *iter, struct nk_bytes *out_key,
                           struct lsm_entry *out_entry, struct nk_bytes *out_value);
-NK_MUST_CHECK
 enum nk_err lsm_iter_prev(struct lsm_iter *iter, struct nk_bytes *out_key,
                           struct lsm_entry *out_entry, struct nk_bytes *out_value);
 
 /* Returns the value of the record that lsm_iter_next or lsm_iter_prev has just returned, and reads
  * it from disk if necessary. */
-NK_MUST_CHECK enum nk_err lsm_iter_value(struct lsm_iter *iter, struct nk_bytes *out_value);
+enum nk_err lsm_iter_value(struct lsm_iter *iter, struct nk_bytes *out_value);
 
 /* Positions the iterator just before the first key at or after `key`, clamped to the bounds. */
 void lsm_iter_seek(struct lsm_iter *iter, struct nk_bytes key);
@@ -701,27 +694,25 @@ void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
  *
  * Returns NK_NOT_FOUND if there is no such file, or NK_BUSY or NK_IO. Blocks on disk I/O, and may
  * be called concurrently from any thread. */
-NK_MUST_CHECK enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *checkpoint,
-                                              const char *file, uint64_t offset, size_t size_max,
-                                              struct nk_buf *out_data, uint64_t *out_size);
+enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *checkpoint, const char *file,
+                                uint64_t offset, size_t size_max, struct nk_buf *out_data,
+                                uint64_t *out_size);
 
 /* Durably saves the checkpoint as a database in `directory`, by linking its tables. A table whose
  * file is missing is skipped. After an error or a crash, the call can be repeated with a checkpoint
  * of the same database. Blocks on disk I/O, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err lsm_checkpoint_save(const struct lsm_checkpoint *checkpoint,
-                                              const char *directory);
+enum nk_err lsm_checkpoint_save(const struct lsm_checkpoint *checkpoint, const char *directory);
 
 /* Verifies the checksums of the table named `file`, on disk and as in lsm_snapshot_check_memory.
  * Returns NK_OK if the checkpoint has no such table. May return NK_BUSY, or NK_CORRUPT or NK_IO
  * with details in lsm_last_fault. Blocks on disk I/O, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint,
-                                               const char *file);
+enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint, const char *file);
 
 /* Verifies one table per call, from the newest to the oldest, and sets *out_bytes to its size.
  * *number is a cursor that starts at 0 and is reset to 0 after the last table. It remains valid for
  * later checkpoints of the same database. */
-NK_MUST_CHECK enum nk_err lsm_checkpoint_check_next(const struct lsm_checkpoint *checkpoint,
-                                                    uint64_t *number, uint64_t *out_bytes);
+enum nk_err lsm_checkpoint_check_next(const struct lsm_checkpoint *checkpoint, uint64_t *number,
+                                      uint64_t *out_bytes);
 
 /* ---- Copying checkpoints ----
  *
@@ -747,8 +738,8 @@ void lsm_copy_new(struct lsm_engine *engine, const char *directory, struct lsm_c
  * `previous` argument of lsm_copy_new, and its tables are verified before they are reused. Returns
  * NK_NOT_FOUND if the directory has no manifest, or NK_CORRUPT, NK_BUSY or NK_IO. Blocks on disk
  * I/O. */
-NK_MUST_CHECK enum nk_err lsm_copy_open(struct lsm_engine *engine, const char *directory,
-                                        struct lsm_copy **out_copy);
+enum nk_err lsm_copy_open(struct lsm_engine *engine, const char *directory,
+                          struct lsm_copy **out_copy);
 
 /* Frees the copy without deleting its files. */
 void lsm_copy_free(struct lsm_copy **copy);
@@ -774,7 +765,7 @@ uint64_t lsm_copy_missing_bytes(const struct lsm_copy *copy);
  * NK_CORRUPT if the file is corrupt and must be fetched again from the beginning; lsm_copy_fault
  * has the details. After NK_NO_SPACE, NK_BUSY or NK_IO, nothing has been appended, and
  * lsm_copy_file returns the offset from which to continue. */
-NK_MUST_CHECK enum nk_err lsm_copy_add(struct lsm_copy *copy, uint64_t size, struct nk_bytes data);
+enum nk_err lsm_copy_add(struct lsm_copy *copy, uint64_t size, struct nk_bytes data);
 
 /* Returns whether lsm_copy_link must be called. This is true after the manifest has been received,
  * until all reusable tables have been linked. */
@@ -784,7 +775,7 @@ bool lsm_copy_links(const struct lsm_copy *copy);
 bool lsm_copy_has_previous(const struct lsm_copy *copy);
 
 /* Links a batch of tables from the previous copies. May return NK_NO_SPACE, NK_BUSY or NK_IO. */
-NK_MUST_CHECK enum nk_err lsm_copy_link(struct lsm_copy *copy);
+enum nk_err lsm_copy_link(struct lsm_copy *copy);
 
 /* Returns the details of the copy's most recent error. */
 const struct lsm_fault *lsm_copy_fault(struct lsm_copy *copy);

@@ -32,18 +32,17 @@ void lsm_manifest_init(struct lsm_manifest *manifest, const struct nk_fs *fs, co
 /* Decodes a manifest into an empty state. Sets *out_committed to false if the last records may not
  * have been synced. On NK_CORRUPT or NK_FORMAT_TOO_NEW, *out_offset is the location of the error
  * and the state is invalid. */
-NK_MUST_CHECK enum nk_err lsm_manifest_decode(struct nk_bytes bytes,
-                                              struct lsm_manifest_state *state, bool *out_committed,
-                                              uint64_t *out_offset);
+enum nk_err lsm_manifest_decode(struct nk_bytes bytes, struct lsm_manifest_state *state,
+                                bool *out_committed, uint64_t *out_offset);
 
 /* Reads the manifest into an empty state. Returns NK_NOT_FOUND if the file does not exist. Other
  * errors are recorded in `faults`. */
-NK_MUST_CHECK enum nk_err lsm_manifest_load(struct lsm_manifest *manifest,
-                                            struct lsm_manifest_state *state, bool *out_committed);
+enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest_state *state,
+                              bool *out_committed);
 
 /* Syncs the trailing records after lsm_manifest_load has reported them as uncommitted. The records
  * are rewritten in place, so this works on a full disk. The caller must sync the directory. */
-NK_MUST_CHECK enum nk_err lsm_manifest_sync(struct lsm_manifest *manifest);
+enum nk_err lsm_manifest_sync(struct lsm_manifest *manifest);
 
 /* Encodes a complete manifest file for the given state into `out`, which must be empty. */
 void lsm_manifest_encode(const struct lsm_position *position, uint64_t number_next,
@@ -51,10 +50,8 @@ void lsm_manifest_encode(const struct lsm_position *position, uint64_t number_ne
 
 /* Replaces the manifest with a new file that contains only the given state. Returns the same errors
  * as lsm_manifest_install. */
-NK_MUST_CHECK enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest,
-                                               const struct lsm_position *position,
-                                               uint64_t number_next,
-                                               const struct lsm_version *version);
+enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest, const struct lsm_position *position,
+                                 uint64_t number_next, const struct lsm_version *version);
 
 /* Appends `edit`, the payload of one record, and syncs it. If the file is due to be rewritten,
  * writes a new file from `position`, `number_next` and `version` instead, which must describe the
@@ -62,10 +59,9 @@ NK_MUST_CHECK enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest,
  *
  * After NK_NO_SPACE, NK_BUSY or NK_IO, it is unknown whether the edit would survive a crash until a
  * later install succeeds. */
-NK_MUST_CHECK enum nk_err lsm_manifest_install(struct lsm_manifest *manifest, struct nk_bytes edit,
-                                               const struct lsm_position *position,
-                                               uint64_t number_next,
-                                               const struct lsm_version *version);
+enum nk_err lsm_manifest_install(struct lsm_manifest *manifest, struct nk_bytes edit,
+                                 const struct lsm_position *position, uint64_t number_next,
+                                 const struct lsm_version *version);
 
 /* ---- Low-level decoding, exported for inspect/ ---- */
 
@@ -85,12 +81,11 @@ struct lsm_slot {
 };
 
 /* Decodes a slot. May return NK_CORRUPT or NK_FORMAT_TOO_NEW. */
-NK_MUST_CHECK enum nk_err lsm_slot_decode(const uint8_t in[LSM_SLOT_BYTES],
-                                          struct lsm_slot *out_slot);
+enum nk_err lsm_slot_decode(const uint8_t in[LSM_SLOT_BYTES], struct lsm_slot *out_slot);
 
 /* Finds the newest valid slot in a file. Returns NK_CORRUPT if the file is shorter than
  * LSM_RECORDS_AT bytes, or an error of lsm_slot_decode. */
-NK_MUST_CHECK enum nk_err lsm_slot_newest(struct nk_bytes bytes, struct lsm_slot *out_slot);
+enum nk_err lsm_slot_newest(struct nk_bytes bytes, struct lsm_slot *out_slot);
 
 /* Decodes the record at `offset`, which must not exceed bytes.size. Returns false if the record is
  * truncated or fails its checksum. */

@@ -78,12 +78,11 @@ struct lsm_edit {
 
 /* Decodes the next edit of a payload. Returns NK_NOT_FOUND at the end, or NK_CORRUPT if the edit is
  * truncated or of an unknown kind. */
-NK_MUST_CHECK enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit);
+enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit);
 
 /* Applies the payload of one record. Returns NK_CORRUPT if the payload is malformed or inconsistent
  * with the state, which is then invalid. Must not be called after `tables` has been reordered. */
-NK_MUST_CHECK enum nk_err lsm_manifest_state_apply(struct lsm_manifest_state *state,
-                                                   struct nk_bytes payload);
+enum nk_err lsm_manifest_state_apply(struct lsm_manifest_state *state, struct nk_bytes payload);
 
 /* ---- Writing records: each function appends edits to a payload ---- */
 

@@ -83,15 +83,15 @@ void lsm_merge_add_tables(struct lsm_merge *merge, struct lsm_table *const *tabl
  *
  * Depending on the scope, may also return NK_WOULD_BLOCK. The next call must then have the same
  * arguments, and continues with the sources that are not yet positioned. */
-NK_MUST_CHECK enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key,
-                                         bool inclusive, bool forward);
+enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key, bool inclusive,
+                           bool forward);
 
 /* Advances in the direction of the last seek, which must have succeeded. Returns the same errors as
  * lsm_merge_seek. */
-NK_MUST_CHECK enum nk_err lsm_merge_next(struct lsm_merge *merge);
+enum nk_err lsm_merge_next(struct lsm_merge *merge);
 
 /* Loads the value of the current record, which is necessary only if the merge has a scope. */
-NK_MUST_CHECK enum nk_err lsm_merge_load_value(struct lsm_merge *merge);
+enum nk_err lsm_merge_load_value(struct lsm_merge *merge);
 
 /* Returns the current record, which is valid until the merge moves. A value that has not been
  * loaded is empty. */

@@ -259,7 +259,7 @@ static void remove_file(const struct lsm_version_set *versions, const char *name
     char path[NK_PATH_BYTES_MAX];
     lsm_path(versions->directory, name, path);
     /* A failure is harmless, because the number is never reused and the next open retries. */
-    (void)!nk_fs_remove(versions->io->fs, path);
+    (void)nk_fs_remove(versions->io->fs, path);
 }
 
 /* Deletes the files that the manifest does not list. */

@@ -242,7 +242,7 @@ void lsm_obsolete_remove(struct lsm_obsolete *obsolete, size_t count_max, bool r
             char name[LSM_FILE_NAME_BYTES_MAX];
             lsm_table_name(table->meta.number, name);
             lsm_path(table->directory, name, path);
-            (void)!nk_fs_remove(table->io->fs, path);
+            (void)nk_fs_remove(table->io->fs, path);
         }
         free_table(table);
     }

@@ -181,8 +181,8 @@ size_t lsm_table_find_overlapping(struct lsm_table *const *tables, size_t count,
 
 /* Returns NK_NOT_FOUND if a filter of the table rules out `hash`, and NK_OK if it does not or if
  * the table has no such filter. May also return the errors of lsm_table_block. */
-NK_MUST_CHECK enum nk_err lsm_table_check_filter(struct lsm_table *table, enum lsm_filter_kind kind,
-                                                 uint64_t hash, struct lsm_lookup *lookup);
+enum nk_err lsm_table_check_filter(struct lsm_table *table, enum lsm_filter_kind kind,
+                                   uint64_t hash, struct lsm_lookup *lookup);
 
 /* Determines the hash with which the prefix filter can show that the table has no key in `range`.
  * Returns false if the keys of the range share no prefix, or unless the table has keys on both
@@ -212,34 +212,33 @@ const struct lsm_cached *lsm_table_pinned_top(struct lsm_table *table);
 /* ---- For table_reader.c ---- */
 
 /* Returns the footer, reading it from disk if necessary. The footer is owned by the table. */
-NK_MUST_CHECK enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
-                                           const struct lsm_footer **out_footer);
+enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
+                             const struct lsm_footer **out_footer);
 
 /* Returns a reference to the verified block at `handle`. */
-NK_MUST_CHECK enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
-                                          enum lsm_cache_class class, struct lsm_lookup *lookup,
-                                          struct lsm_cached **out_block);
+enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
+                            enum lsm_cache_class class, struct lsm_lookup *lookup,
+                            struct lsm_cached **out_block);
 
 /* Returns the top-level index at `handle`, like lsm_table_block. If the block could not be pinned,
  * *out_reference is set to a reference that the caller must release. Otherwise the table owns the
  * block. */
-NK_MUST_CHECK enum nk_err lsm_table_top(struct lsm_table *table, struct lsm_handle handle,
-                                        struct lsm_lookup *lookup, struct lsm_cached **out_block,
-                                        struct lsm_cached **out_reference);
+enum nk_err lsm_table_top(struct lsm_table *table, struct lsm_handle handle,
+                          struct lsm_lookup *lookup, struct lsm_cached **out_block,
+                          struct lsm_cached **out_reference);
 
 /* Calls lsm_cache_demote for a block of the table. */
 void lsm_table_demote_block(struct lsm_table *table, struct lsm_cached *block);
 
 /* Reads exactly `size` bytes at `offset`. A short read means that the file is corrupt. Blocks on
  * disk I/O. */
-NK_MUST_CHECK enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *out,
-                                         size_t size);
+enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *out, size_t size);
 
 /* Verifies and decompresses `stored`, which holds the block at `handle` and its trailer. *out_raw
  * points into `buffer`, or into `stored` if the block is not compressed. */
-NK_MUST_CHECK enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
-                                           const uint8_t *stored, struct nk_buf *buffer,
-                                           struct nk_bytes *out_raw);
+enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
+                             const uint8_t *stored, struct nk_buf *buffer,
+                             struct nk_bytes *out_raw);
 
 /* Records an error in this table and returns `err`. */
 enum nk_err lsm_table_fault(struct lsm_table *table, enum nk_err err, uint64_t offset,
@@ -253,7 +252,7 @@ void lsm_table_evict_if_corrupt(struct lsm_table *table, struct lsm_handle handl
 /* Verifies the copies of the filters and of the top-level index, and evicts those that are corrupt.
  * Returns NK_CORRUPT if the metadata or the footer has changed in memory, because they cannot be
  * replaced while the table is open. */
-NK_MUST_CHECK enum nk_err lsm_table_check_metadata(struct lsm_table *table);
+enum nk_err lsm_table_check_metadata(struct lsm_table *table);
 
 /* ---- For table_builder.c ---- */
 

@@ -507,6 +507,6 @@ void lsm_table_builder_abandon(struct lsm_table_builder **builder)
     }
     nk_fs_close((*builder)->io->fs, &(*builder)->file);
     /* If this fails, the file is deleted as an orphan at the next open. */
-    (void)!nk_fs_remove((*builder)->io->fs, (*builder)->path);
+    (void)nk_fs_remove((*builder)->io->fs, (*builder)->path);
     lsm_table_builder_close(builder);
 }

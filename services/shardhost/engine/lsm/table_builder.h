@@ -9,16 +9,15 @@ struct lsm_table_builder;
 
 /* Creates the file for table `number`. After NK_NO_SPACE or NK_IO, no builder is returned, but the
  * file may exist. */
-NK_MUST_CHECK enum nk_err lsm_table_builder_open(const struct lsm_io *io, const char *directory,
-                                                 struct lsm_fault_box *faults, uint64_t number,
-                                                 const struct lsm_options *options,
-                                                 struct lsm_table_builder **out_builder);
+enum nk_err lsm_table_builder_open(const struct lsm_io *io, const char *directory,
+                                   struct lsm_fault_box *faults, uint64_t number,
+                                   const struct lsm_options *options,
+                                   struct lsm_table_builder **out_builder);
 
 /* Adds a record, whose key must be greater than the previous key. After NK_NO_SPACE or NK_IO, the
  * builder must be abandoned. */
-NK_MUST_CHECK enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder,
-                                                struct nk_bytes key, const struct lsm_entry *entry,
-                                                struct nk_bytes value);
+enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder, struct nk_bytes key,
+                                  const struct lsm_entry *entry, struct nk_bytes value);
 
 /* Returns the approximate size of the file so far. */
 uint64_t lsm_table_builder_bytes(const struct lsm_table_builder *builder);
@@ -31,8 +30,8 @@ bool lsm_table_builder_full(const struct lsm_table_builder *builder);
 /* Finishes and syncs the file, which must contain at least one record. The caller must still sync
  * the directory with lsm_sync_directory. On success, frees the builder and returns the table, whose
  * index and filters are already cached. On failure, the builder must be abandoned. */
-NK_MUST_CHECK enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
-                                                   struct lsm_table **out_table);
+enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
+                                     struct lsm_table **out_table);
 
 /* Frees the builder and leaves the unfinished file on disk. Does nothing if *builder is NULL. */
 void lsm_table_builder_close(struct lsm_table_builder **builder);

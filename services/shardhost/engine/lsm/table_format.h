@@ -101,13 +101,12 @@ struct lsm_handle lsm_footer_partition(const struct lsm_footer *footer, size_t n
 void lsm_footer_encode(const struct lsm_footer *footer, uint8_t out[LSM_FOOTER_BYTES]);
 
 /* Decodes the footer from the last bytes of a file. May return NK_CORRUPT or NK_FORMAT_TOO_NEW. */
-NK_MUST_CHECK enum nk_err lsm_footer_decode(const uint8_t in[LSM_FOOTER_BYTES], uint64_t file_size,
-                                            struct lsm_footer *out_footer);
+enum nk_err lsm_footer_decode(const uint8_t in[LSM_FOOTER_BYTES], uint64_t file_size,
+                              struct lsm_footer *out_footer);
 
 /* Encodes the properties block, which contains all metadata except the number, size and digest. */
 void lsm_properties_encode(const struct lsm_table_meta *meta, struct nk_buf *out);
 
 /* Decodes the properties block, leaving the number, size and digest in *out_meta unchanged. The
  * keys point into `bytes`. Returns NK_CORRUPT if the block is malformed. */
-NK_MUST_CHECK enum nk_err lsm_properties_decode(struct nk_bytes bytes,
-                                                struct lsm_table_meta *out_meta);
+enum nk_err lsm_properties_decode(struct nk_bytes bytes, struct lsm_table_meta *out_meta);

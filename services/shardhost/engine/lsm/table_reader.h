@@ -7,9 +7,9 @@
 
 /* Looks up `key`, whose filter hash is `hash`. Replaces the contents of *out_value unless it is
  * NULL. May return NK_NOT_FOUND, NK_WOULD_BLOCK, NK_IO, NK_CORRUPT or NK_FORMAT_TOO_NEW. */
-NK_MUST_CHECK enum nk_err lsm_table_get(struct lsm_table *table, struct nk_bytes key, uint64_t hash,
-                                        struct lsm_lookup *lookup, struct lsm_entry *out_entry,
-                                        struct nk_buf *out_value);
+enum nk_err lsm_table_get(struct lsm_table *table, struct nk_bytes key, uint64_t hash,
+                          struct lsm_lookup *lookup, struct lsm_entry *out_entry,
+                          struct nk_buf *out_value);
 
 /* A buffer for large sequential reads that bypass the block cache. Compactions use it because they
  * read each table once and then delete it. Initialize `size_bytes` and zero the other fields. The
@@ -97,20 +97,19 @@ void lsm_table_cursor_deinit(struct lsm_table_cursor *cursor);
 
 /* Moves to the first key at or after `key`. Returns NK_NOT_FOUND if there is no such key, or any of
  * the errors of lsm_table_get. */
-NK_MUST_CHECK enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor,
-                                                struct nk_bytes key);
+enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor, struct nk_bytes key);
 
 /* Moves to the last key before `key`, or equal to it if `inclusive` is set. A NULL `key` selects
  * the last key. */
-NK_MUST_CHECK enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor,
-                                                     const struct nk_bytes *key, bool inclusive);
+enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor, const struct nk_bytes *key,
+                                       bool inclusive);
 
 /* Moves to the next or previous key. Returns NK_NOT_FOUND at either end of the table. */
-NK_MUST_CHECK enum nk_err lsm_table_cursor_next(struct lsm_table_cursor *cursor);
-NK_MUST_CHECK enum nk_err lsm_table_cursor_prev(struct lsm_table_cursor *cursor);
+enum nk_err lsm_table_cursor_next(struct lsm_table_cursor *cursor);
+enum nk_err lsm_table_cursor_prev(struct lsm_table_cursor *cursor);
 
 /* Loads cursor->value if the current record was read from the index. */
-NK_MUST_CHECK enum nk_err lsm_table_cursor_load_value(struct lsm_table_cursor *cursor);
+enum nk_err lsm_table_cursor_load_value(struct lsm_table_cursor *cursor);
 
 static inline struct nk_bytes lsm_table_cursor_key(const struct lsm_table_cursor *cursor)
 {

@@ -48,7 +48,7 @@ void lsm_version_set_deinit(struct lsm_version_set *versions);
 
 /* Loads the manifest and deletes the files that it does not list. Blocks on disk I/O. Returns the
  * same errors as lsm_open. */
-NK_MUST_CHECK enum nk_err lsm_version_set_recover(struct lsm_version_set *versions);
+enum nk_err lsm_version_set_recover(struct lsm_version_set *versions);
 
 /* Initializes the version set of an empty database without accessing the disk. */
 void lsm_version_set_init_empty(struct lsm_version_set *versions);
@@ -56,7 +56,7 @@ void lsm_version_set_init_empty(struct lsm_version_set *versions);
 /* Creates the directory and an empty manifest unless they already exist. Because this precedes the
  * first table, tables without a manifest always indicate corruption. The caller must hold the
  * install token. May return NK_NO_SPACE or NK_IO. */
-NK_MUST_CHECK enum nk_err lsm_version_set_create(struct lsm_version_set *versions);
+enum nk_err lsm_version_set_create(struct lsm_version_set *versions);
 
 /* ---- Any thread ---- */
 
@@ -64,7 +64,7 @@ uint64_t lsm_new_table_number(struct lsm_version_set *versions);
 
 /* Syncs the database directory, which makes the entries of new tables durable. May return
  * NK_NO_SPACE or NK_IO. */
-NK_MUST_CHECK enum nk_err lsm_sync_directory(struct lsm_version_set *versions);
+enum nk_err lsm_sync_directory(struct lsm_version_set *versions);
 
 /* Acquires the install token. Returns false if it is already held. */
 bool lsm_install_begin(struct lsm_version_set *versions);
@@ -75,17 +75,14 @@ void lsm_install_cancel(struct lsm_version_set *versions);
 /* Persists `change` in the manifest, together with `position` unless it is NULL. On success, the
  * event loop must pass *out_version to lsm_install_finish. After NK_NO_SPACE or NK_IO, the change
  * may or may not be durable, so the same change must be installed again. */
-NK_MUST_CHECK enum nk_err lsm_install(struct lsm_version_set *versions,
-                                      const struct lsm_position *position,
-                                      const struct lsm_change *change,
-                                      struct lsm_version **out_version);
+enum nk_err lsm_install(struct lsm_version_set *versions, const struct lsm_position *position,
+                        const struct lsm_change *change, struct lsm_version **out_version);
 
 /* Works like lsm_install, for the change that replaces all current tables with `added`. */
-NK_MUST_CHECK enum nk_err lsm_install_replacement(struct lsm_version_set *versions,
-                                                  const struct lsm_position *position,
-                                                  const struct lsm_level_table *added,
-                                                  size_t added_count,
-                                                  struct lsm_version **out_version);
+enum nk_err lsm_install_replacement(struct lsm_version_set *versions,
+                                    const struct lsm_position *position,
+                                    const struct lsm_level_table *added, size_t added_count,
+                                    struct lsm_version **out_version);
 
 /* ---- Event loop thread ---- */
 

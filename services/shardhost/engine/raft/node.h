@@ -242,11 +242,10 @@ bool raft_established(const struct raft_node *node);
 void raft_leader_advance(struct raft_node *node);
 void raft_leader_tick(struct raft_node *node);
 uint64_t raft_leader_next_tick(const struct raft_node *node);
-NK_MUST_CHECK enum nk_err raft_propose(struct raft_node *node, const struct nk_bytes *payloads,
-                                       size_t count, raft_index *out_first);
-NK_MUST_CHECK enum nk_err raft_configure(struct raft_node *node,
-                                         const struct raft_configuration *wanted);
-NK_MUST_CHECK enum nk_err raft_transfer_leadership(struct raft_node *node, raft_id successor);
+enum nk_err raft_propose(struct raft_node *node, const struct nk_bytes *payloads, size_t count,
+                         raft_index *out_first);
+enum nk_err raft_configure(struct raft_node *node, const struct raft_configuration *wanted);
+enum nk_err raft_transfer_leadership(struct raft_node *node, raft_id successor);
 
 /* ---- replication.c ---- */
 

@@ -289,7 +289,6 @@ struct raft_ready {
  *
  * While an fsync of its log has been pending for more than one second, the host must not deliver
  * ticks to followers, so that they do not campaign. */
-NK_MUST_CHECK
 enum nk_err raft_step(struct raft_node *node, const struct raft_event *event, uint64_t now_ms,
                       struct raft_ready *out_ready);
 
@@ -342,7 +341,7 @@ struct raft_read {
 
 /* Starts a linearizable read. The host must then call liveness_request_heartbeat for each store
  * that raft_read_quorum selects. Returns NK_NOT_LEADER if this replica is not the leader. */
-NK_MUST_CHECK enum nk_err raft_read_begin(const struct raft_node *node, struct raft_read *out_read);
+enum nk_err raft_read_begin(const struct raft_node *node, struct raft_read *out_read);
 
 /* Selects the followers that form a quorum with this leader and are expected to reply first. Writes
  * their stores to `out_stores`, and returns their number. If one of them fails to reply, the
@@ -353,8 +352,7 @@ size_t raft_read_quorum(const struct raft_node *node, uint64_t now_ms,
 /* Returns NK_OK if the read is confirmed, NK_WOULD_BLOCK if the host should check again after the
  * next heartbeat reply, or NK_NOT_LEADER if leadership was lost. Reads are confirmed in the order
  * in which they started. */
-NK_MUST_CHECK enum nk_err raft_read_check(const struct raft_node *node,
-                                          const struct raft_read *read);
+enum nk_err raft_read_check(const struct raft_node *node, const struct raft_read *read);
 
 /* Returns the time as of which this follower is known to be up to date, meaning that it has applied
  * all entries that were committed before that time. Returns 0 if no such time is known. */

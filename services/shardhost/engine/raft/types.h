@@ -11,7 +11,7 @@
 typedef uint64_t raft_index;
 typedef uint64_t raft_term;
 
-enum raft_entry_kind {
+enum raft_entry_kind : uint8_t {
     /* The empty entry with which a leader starts its term (dissertation section 6.4). */
     RAFT_ENTRY_NOOP = 1,
     /* A command for the state machine. */

@@ -86,25 +86,25 @@ enum nk_err raftlog_files_fault(struct raftlog_files *files, enum nk_err err, co
 /* Registers a file for reuse. raftlog_files_trim_spares deletes the spares in excess of
  * options.recycled_max. */
 void raftlog_files_add_spare(struct raftlog_files *files, const char *name);
-NK_MUST_CHECK enum nk_err raftlog_files_trim_spares(struct raftlog_files *files);
+enum nk_err raftlog_files_trim_spares(struct raftlog_files *files);
 
 /* Retries a directory sync that failed with NK_BUSY. It must succeed before the directory is
  * modified again. */
-NK_MUST_CHECK enum nk_err raftlog_files_sync_directory(struct raftlog_files *files);
+enum nk_err raftlog_files_sync_directory(struct raftlog_files *files);
 
 /* Creates the next segment and makes it the newest segment. After NK_NO_SPACE or NK_BUSY, the
  * caller must retry, unless files->sequence shows that the segment was created despite the
  * error. */
-NK_MUST_CHECK enum nk_err raftlog_files_roll(struct raftlog_files *files,
-                                             const struct raftlog_segment_header *header);
+enum nk_err raftlog_files_roll(struct raftlog_files *files,
+                               const struct raftlog_segment_header *header);
 
 /* Renames the marker file so that its name contains the sequence number of the newest segment, and
  * syncs the rename. The caller may retry after NK_NO_SPACE or NK_BUSY. */
-NK_MUST_CHECK enum nk_err raftlog_files_update_marker(struct raftlog_files *files);
+enum nk_err raftlog_files_update_marker(struct raftlog_files *files);
 
 /* Writes `bytes` to the newest segment, syncs it and updates the marker file. */
-NK_MUST_CHECK enum nk_err raftlog_files_append(struct raftlog_files *files, uint64_t offset,
-                                               struct nk_bytes bytes);
+enum nk_err raftlog_files_append(struct raftlog_files *files, uint64_t offset,
+                                 struct nk_bytes bytes);
 
 /* Frees disk space after NK_NO_SPACE by deleting a spare or, if there are no spares, by shrinking
  * the reserve by about `bytes`. Returns false if nothing can be freed, or on failure, in which case
@@ -117,14 +117,13 @@ bool raftlog_files_free_space(struct raftlog_files *files, uint64_t bytes, enum 
 void raftlog_files_fill_reserve(struct raftlog_files *files);
 
 /* Recycles or deletes the oldest segment. */
-NK_MUST_CHECK enum nk_err raftlog_files_drop(struct raftlog_files *files, uint64_t sequence);
+enum nk_err raftlog_files_drop(struct raftlog_files *files, uint64_t sequence);
 
 /* Writes a sync marker stating that the newest segment is durable up to `end`. The marker itself is
  * not synced, and it is skipped if disk space or file descriptors are exhausted. */
-NK_MUST_CHECK enum nk_err raftlog_files_write_sync_marker(struct raftlog_files *files,
-                                                          uint64_t end);
+enum nk_err raftlog_files_write_sync_marker(struct raftlog_files *files, uint64_t end);
 
 /* Sets *out_end to the offset up to which segment `sequence` is known to have been durable, or to 0
  * if there is no valid marker. */
-NK_MUST_CHECK enum nk_err raftlog_read_sync_marker(const struct nk_fs *fs, const char *marker_path,
-                                                   uint64_t sequence, uint64_t *out_end);
+enum nk_err raftlog_read_sync_marker(const struct nk_fs *fs, const char *marker_path,
+                                     uint64_t sequence, uint64_t *out_end);

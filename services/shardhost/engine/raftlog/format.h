@@ -64,8 +64,8 @@ void raftlog_segment_header_encode(const struct raftlog_segment_header *header,
 
 /* Decodes a segment header. Returns NK_CORRUPT if it is invalid, or NK_FORMAT_TOO_NEW if a later
  * version wrote it. */
-NK_MUST_CHECK enum nk_err raftlog_segment_header_decode(const uint8_t in[RAFTLOG_SECTOR_BYTES],
-                                                        struct raftlog_segment_header *out_header);
+enum nk_err raftlog_segment_header_decode(const uint8_t in[RAFTLOG_SECTOR_BYTES],
+                                          struct raftlog_segment_header *out_header);
 
 /* Encodes a batch header, leaving the checksum zero. */
 void raftlog_batch_header_encode(const struct raftlog_batch_header *header,

@@ -40,7 +40,7 @@ struct raftlog_options {
 };
 
 /* The kinds of records. Each record belongs to one shard. */
-enum raftlog_kind {
+enum raftlog_kind : uint8_t {
     /* A Raft entry. It overwrites all earlier entries of the shard with the same or a higher
      * index. */
     RAFTLOG_ENTRY = 1,
@@ -126,8 +126,7 @@ struct raftlog_torn_tail {
 
 /* Sets *out_exists to whether `directory` contains a live or dropped segment. If it does not,
  * raftlog_open will create a new log. Does not modify anything. */
-NK_MUST_CHECK enum nk_err raftlog_exists(const struct nk_fs *fs, const char *directory,
-                                         bool *out_exists);
+enum nk_err raftlog_exists(const struct nk_fs *fs, const char *directory, bool *out_exists);
 
 /* Opens the log in `directory`, creating it if necessary, and passes every valid record to `visit`
  * in the order in which it was written. Payloads are valid only during the callback. All visited
@@ -145,7 +144,6 @@ NK_MUST_CHECK enum nk_err raftlog_exists(const struct nk_fs *fs, const char *dir
  * Returns NK_CORRUPT if any other synced data is invalid or a segment is missing, and
  * NK_FORMAT_TOO_NEW if a later version wrote the log. The files are not modified in these cases. On
  * any failure, fills in *out_fault unless it is NULL. */
-NK_MUST_CHECK
 enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
                          const struct raftlog_options *options,
                          void (*visit)(void *visitor, const struct raftlog_record *record),
@@ -186,7 +184,7 @@ bool raftlog_begin_group_commit(struct raftlog *log);
  * exhausted. The group commit may then be partially written, and the caller must retry. Any other
  * error is permanent and should terminate the process, because the state of the disk is unknown
  * after a failed fsync. */
-NK_MUST_CHECK enum nk_err raftlog_write_and_sync(struct raftlog *log);
+enum nk_err raftlog_write_and_sync(struct raftlog *log);
 
 /* Completes the group commit after raftlog_write_and_sync has succeeded. */
 void raftlog_end_group_commit(struct raftlog *log);
@@ -292,10 +290,9 @@ static inline bool raftlog_may_have_lost(struct raftlog_losses losses, uint32_t 
 /* Reads the intact records of a log that may be corrupt, incomplete or missing. Does not modify
  * anything. Blocks on I/O. Returns NK_FORMAT_TOO_NEW if a later version wrote the log, NK_IO or
  * NK_BUSY, and describes the error in *out_fault unless it is NULL. */
-NK_MUST_CHECK enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *directory,
-                                          const struct raftlog_salvage *salvage,
-                                          struct raftlog_losses *out_losses,
-                                          struct raftlog_fault *out_fault);
+enum nk_err raftlog_salvage(const struct nk_fs *fs, const char *directory,
+                            const struct raftlog_salvage *salvage,
+                            struct raftlog_losses *out_losses, struct raftlog_fault *out_fault);
 
 /* ---- Reading entries for lagging followers ----
  *
@@ -345,7 +342,6 @@ bool raftlog_read_begin(const struct raftlog *log, struct raftlog_location place
  * Returns NK_NOT_FOUND if the segment was dropped, NK_CORRUPT if it is corrupt or was recycled,
  * NK_BUSY if file descriptors are exhausted, or NK_IO. Some records may have been visited before
  * the failure. */
-NK_MUST_CHECK
 enum nk_err raftlog_read(const struct raftlog *log, struct raftlog_cursor *reading,
                          size_t bytes_max,
                          void (*visit)(void *visitor, const struct raftlog_record *record),
@@ -379,8 +375,8 @@ struct raftlog_inspect {
 /* Prints the contents of the segment file `name` in the format that README.md describes, continuing
  * past corrupt data. The file is only read, so it may belong to a running process. Blocks on I/O.
  * Returns NK_NOT_FOUND, NK_FORMAT_TOO_NEW or NK_IO on failure. */
-NK_MUST_CHECK enum nk_err raftlog_inspect(const struct raftlog_inspect *inspect, const char *name,
-                                          uint64_t *out_corruption_count);
+enum nk_err raftlog_inspect(const struct raftlog_inspect *inspect, const char *name,
+                            uint64_t *out_corruption_count);
 
 /* ---- Record encoding, which is also used to send entries to other stores ---- */
 
@@ -392,5 +388,4 @@ void raftlog_record_encode(const struct raftlog_record *record, struct nk_buf *o
 /* Decodes the first record in *bytes and advances past it. The payload points into the input. Only
  * the header of an optional record is interpreted. Returns NK_CORRUPT if the record is malformed,
  * or NK_FORMAT_TOO_NEW if its kind is unknown and not optional. */
-NK_MUST_CHECK enum nk_err raftlog_record_decode(struct nk_bytes *bytes,
-                                                struct raftlog_record *out_record);
+enum nk_err raftlog_record_decode(struct nk_bytes *bytes, struct raftlog_record *out_record);

@@ -8,7 +8,6 @@
 
 /* Passes every record to `visit` and builds the segment index. On success, the newest segment is
  * open for writing, and *out_end is the position of the next record. */
-NK_MUST_CHECK
 enum nk_err raftlog_recover(struct raftlog_files *files,
                             struct raftlog_segment_index *segment_index,
                             void (*visit)(void *visitor, const struct raftlog_record *record),

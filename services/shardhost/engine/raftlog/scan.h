@@ -22,8 +22,8 @@ struct raftlog_batch {
     struct nk_bytes bytes;
 };
 
-NK_MUST_CHECK enum nk_err raftlog_scan_open(struct raftlog_scan *scan, const struct nk_fs *fs,
-                                            const char *path, enum nk_fs_open mode);
+enum nk_err raftlog_scan_open(struct raftlog_scan *scan, const struct nk_fs *fs, const char *path,
+                              enum nk_fs_open mode);
 
 /* Closes the file, but keeps the buffer for the next segment. */
 void raftlog_scan_close(struct raftlog_scan *scan);
@@ -31,11 +31,10 @@ void raftlog_scan_deinit(struct raftlog_scan *scan);
 
 /* Returns the bytes at [offset, offset + size) in *out_bytes. They are valid until the next
  * call. */
-NK_MUST_CHECK enum nk_err raftlog_scan_load(struct raftlog_scan *scan, uint64_t offset, size_t size,
-                                            struct nk_bytes *out_bytes);
+enum nk_err raftlog_scan_load(struct raftlog_scan *scan, uint64_t offset, size_t size,
+                              struct nk_bytes *out_bytes);
 
 /* Reads the batch at `offset`, and sets *out_valid to whether it is an intact batch of segment
  * `sequence` that ends at or before `limit`. */
-NK_MUST_CHECK enum nk_err raftlog_scan_batch(struct raftlog_scan *scan, uint64_t sequence,
-                                             uint64_t offset, uint64_t limit,
-                                             struct raftlog_batch *out_batch, bool *out_valid);
+enum nk_err raftlog_scan_batch(struct raftlog_scan *scan, uint64_t sequence, uint64_t offset,
+                               uint64_t limit, struct raftlog_batch *out_batch, bool *out_valid);

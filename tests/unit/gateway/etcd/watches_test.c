@@ -140,7 +140,7 @@ static void receive_response(struct gateway_watch *stream, struct nk_bytes packe
         client->highest_revision = response->header->revision;
     }
     client->response_count++;
-    (void)!etcd_watches_consumed(rig.watches, stream, packed.size);
+    (void)etcd_watches_consumed(rig.watches, stream, packed.size);
 }
 
 static void record_error(struct gateway_watch *stream, enum nk_err err)
@@ -154,7 +154,7 @@ static void set_stalled(struct client *client, bool is_stalled)
     if (is_stalled && !client->is_stalled) {
         client->stream.backlog_bytes += NK_RESPONSE_BYTES_MAX;
     } else if (!is_stalled && client->is_stalled) {
-        (void)!etcd_watches_consumed(rig.watches, &client->stream, NK_RESPONSE_BYTES_MAX);
+        (void)etcd_watches_consumed(rig.watches, &client->stream, NK_RESPONSE_BYTES_MAX);
     }
     client->is_stalled = is_stalled;
     etcd_rig_settle(&rig);

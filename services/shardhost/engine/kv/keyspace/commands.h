@@ -9,35 +9,32 @@
 
 /* Evaluates the conditions of a valid transaction, and plans the operations that they select. A
  * range only receives its position, at which range.h reads it later. */
-NK_MUST_CHECK enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn);
+enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn);
 
 /* ---- Deletions of any size (deletion.c) ---- */
 
 /* Starts to revoke an existing lease, or to delete a range if `lease` is 0. The deletion has a
  * revision of its own, and ends in this command if it needs only one step. */
-NK_MUST_CHECK enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease,
-                                                 struct nk_bytes key, struct nk_bytes range_end);
+enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease, struct nk_bytes key,
+                                   struct nk_bytes range_end);
 
 /* Continues the deletion in progress, if there is one. */
-NK_MUST_CHECK enum nk_err
-keyspace_plan_deletion_step(struct keyspace_plan *plan,
-                            const Norikv__Internal__V1__KeyspaceDeletionStep *step);
+enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan,
+                                        const Norikv__Internal__V1__KeyspaceDeletionStep *step);
 
 /* ---- Leases (lease.c) ---- */
 
 /* Looks up a lease, and rejects the request if the lease is missing or has been revoked. */
-NK_MUST_CHECK enum nk_err keyspace_require_lease(struct keyspace_plan *plan, int64_t id,
-                                                 struct keyspace_lease *out_lease);
+enum nk_err keyspace_require_lease(struct keyspace_plan *plan, int64_t id,
+                                   struct keyspace_lease *out_lease);
 
-NK_MUST_CHECK enum nk_err keyspace_plan_grant(struct keyspace_plan *plan, int64_t id,
-                                              int64_t ttl_s);
-NK_MUST_CHECK enum nk_err keyspace_plan_renewal(struct keyspace_plan *plan, int64_t id);
-NK_MUST_CHECK enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id);
+enum nk_err keyspace_plan_grant(struct keyspace_plan *plan, int64_t id, int64_t ttl_s);
+enum nk_err keyspace_plan_renewal(struct keyspace_plan *plan, int64_t id);
+enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id);
 
 /* Revokes those of the leases whose deadline has passed, each in its own revision. It may stop
  * early if they have many keys. */
-NK_MUST_CHECK enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids,
-                                                   size_t count);
+enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids, size_t count);
 
 /* Reports an applied command, and the leases in its batch, to the observer. */
 void keyspace_report_leases(const struct kv *kv, struct lsm_sequence version,
@@ -52,13 +49,13 @@ void keyspace_report_leases(const struct kv *kv, struct lsm_sequence version,
 /* Sets the revision, and marks all earlier revisions as compacted and collected. */
 void keyspace_restart_history(struct keyspace_meta *meta, int64_t revision);
 
-NK_MUST_CHECK enum nk_err keyspace_plan_compaction(struct keyspace_plan *plan, int64_t revision);
+enum nk_err keyspace_plan_compaction(struct keyspace_plan *plan, int64_t revision);
 
 /* Returns the log time at which the scheduled collection is due. */
 uint64_t keyspace_collection_due_ms(const struct keyspace_meta *meta, bool is_early);
 
 /* Removes the next part of the compacted history, if a collection is due. */
-NK_MUST_CHECK enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_early);
+enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_early);
 
 /* ---- Restores and imports (import.c) ---- */
 
@@ -67,13 +64,11 @@ NK_MUST_CHECK enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, b
 #define KEYSPACE_COPY_TIMEOUT_MS ((uint64_t)3600000)
 
 /* Plans a command that has a `copy_id`. */
-NK_MUST_CHECK enum nk_err keyspace_plan_copy(struct keyspace_plan *plan,
-                                             const write_message *request);
+enum nk_err keyspace_plan_copy(struct keyspace_plan *plan, const write_message *request);
 
 /* Adds the missing keys and leases of a valid chunk to a closed shard, unless the keyspace predates
  * the restore. */
-NK_MUST_CHECK enum nk_err keyspace_plan_restore(struct keyspace_plan *plan,
-                                                const chunk_message *chunk);
+enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_message *chunk);
 
 /* ---- Discarded keyspaces (discard.c) ---- */
 
@@ -81,7 +76,7 @@ NK_MUST_CHECK enum nk_err keyspace_plan_restore(struct keyspace_plan *plan,
 void keyspace_plan_discard(struct keyspace_plan *plan, uint64_t id);
 
 /* Deletes the keyspace. */
-NK_MUST_CHECK enum nk_err keyspace_plan_drop(struct keyspace_plan *plan);
+enum nk_err keyspace_plan_drop(struct keyspace_plan *plan);
 
 /* Removes the next records of `id`, if it has been discarded. */
-NK_MUST_CHECK enum nk_err keyspace_plan_purge(struct keyspace_plan *plan, uint64_t id);
+enum nk_err keyspace_plan_purge(struct keyspace_plan *plan, uint64_t id);

@@ -7,14 +7,14 @@
 
 /* Applies a valid request, whose encoding is `packed`, and fails like kv_apply. If the request
  * cannot be planned on the event loop, it is appended to kv->missing. */
-NK_MUST_CHECK enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
-                                           const write_message *request, struct nk_bytes packed,
-                                           struct kv_result *result);
+enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
+                             const write_message *request, struct nk_bytes packed,
+                             struct kv_result *result);
 
 /* Plans a request that keyspace_execute has deferred. The result must be passed to
  * kv_provide_records. Blocks on disk I/O, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err keyspace_plan_deferred(const struct kv_reader *reader,
-                                                 struct nk_bytes deferred, struct nk_buf *out_plan);
+enum nk_err keyspace_plan_deferred(const struct kv_reader *reader, struct nk_bytes deferred,
+                                   struct nk_buf *out_plan);
 
 /* Returns the outcome's contribution to the digest. */
 uint64_t keyspace_outcome_hash(const struct keyspace_outcome *outcome);
@@ -38,4 +38,4 @@ void keyspace_raise_omitted_floor(struct kv *kv, struct lsm_sequence version, ui
 
 /* Returns NK_OK if any keyspace exists, NK_NOT_FOUND if none does, or a read error. Blocks on disk
  * I/O, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err keyspace_find_any(const struct kv_reader *reader);
+enum nk_err keyspace_find_any(const struct kv_reader *reader);

@@ -16,5 +16,4 @@ struct keyspace_export *keyspace_export_open(struct lsm_snapshot *snapshot,
 void keyspace_export_close(struct keyspace_export **export);
 
 /* Returns the next chunk like kv_export_next. */
-NK_MUST_CHECK enum nk_err keyspace_export_next(struct keyspace_export *export,
-                                               struct kv_exported *out_record);
+enum nk_err keyspace_export_next(struct keyspace_export *export, struct kv_exported *out_record);

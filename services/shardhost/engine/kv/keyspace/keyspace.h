@@ -104,7 +104,7 @@ uint64_t kv_measured_bytes(const struct kv *kv);
 
 /* Adds the outcome of a deletion's last command to the response of its first one. Returns false if
  * a restore or a recovery has intervened, so that the response cannot be completed. */
-NK_MUST_CHECK bool kv_complete_deletion_response(const struct keyspace_outcome *outcome,
+[[nodiscard]] bool kv_complete_deletion_response(const struct keyspace_outcome *outcome,
                                                  Norikv__Internal__V1__KeyspaceResponse *response);
 
 /* ---- Leases (lease.c) ---- */
@@ -147,8 +147,8 @@ typedef void kv_lease_function(void *ctx, const struct kv_lease_report *report);
 
 /* Reports each keyspace of a snapshot, followed by its leases in ascending order as unsigned
  * numbers. Blocks on disk I/O, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err kv_reader_report_leases(const struct kv_reader *reader,
-                                                  kv_lease_function *function, void *ctx);
+enum nk_err kv_reader_report_leases(const struct kv_reader *reader, kv_lease_function *function,
+                                    void *ctx);
 
 /* Returns whether a packed KeyspaceWrite is a transaction whose keyspace is above its quota.
  * Returns false if that cannot be determined without reading from disk. */
@@ -161,7 +161,7 @@ bool kv_txn_exceeds_quota(struct kv *kv, struct nk_bytes request);
 struct kv_query;
 
 /* Decodes a packed KeyspaceRead. Returns NK_INVALID if it is malformed or exceeds a limit. */
-NK_MUST_CHECK enum nk_err kv_query_open(struct nk_bytes request, struct kv_query **out_query);
+enum nk_err kv_query_open(struct nk_bytes request, struct kv_query **out_query);
 
 /* Frees the query and sets *query to NULL. Does nothing if *query is NULL. */
 void kv_query_close(struct kv_query **query);
@@ -187,8 +187,8 @@ void kv_query_remember_count(const struct kv_query *query, struct kv *kv, size_t
  * the keyspace has been replaced or the history that the query needs has been collected, the
  * response has the error COMPACTED. If it has the error DELETING, the request must be repeated with
  * a newer snapshot. */
-NK_MUST_CHECK enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
-                                       enum lsm_reach reach);
+enum nk_err kv_query_run(struct kv_query *query, const struct kv_reader *reader,
+                         enum lsm_reach reach);
 
 /* Makes an unfinished query omit the pages of the ranges that it has not started. */
 void kv_query_end_early(struct kv_query *query);
@@ -233,13 +233,12 @@ struct kv_keyspace_review {
 };
 
 /* Reviews all keyspaces of a snapshot. Blocks on disk I/O, and may be called on any thread. */
-NK_MUST_CHECK enum nk_err kv_reader_review_keyspaces(const struct kv_reader *reader,
-                                                     struct kv_keyspace_review *review);
+enum nk_err kv_reader_review_keyspaces(const struct kv_reader *reader,
+                                       struct kv_keyspace_review *review);
 
 /* ---- Verification (check.c) ---- */
 
 /* Checks the invariants of README.md for all keyspaces of a snapshot. Returns NK_CORRUPT and
  * describes the first violation in `problem`, or returns another read error. Blocks on disk I/O,
  * and may be called on any thread. */
-NK_MUST_CHECK enum nk_err kv_check_keyspaces(struct lsm_snapshot *snapshot,
-                                             struct nk_text *problem);
+enum nk_err kv_check_keyspaces(struct lsm_snapshot *snapshot, struct nk_text *problem);

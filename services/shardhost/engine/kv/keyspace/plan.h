@@ -109,8 +109,7 @@ void keyspace_plan_init(struct keyspace_plan *plan, const struct kv_reader *read
                         enum lsm_reach reach, struct nk_bytes name, struct kv_time time);
 void keyspace_plan_deinit(struct keyspace_plan *plan);
 
-NK_MUST_CHECK static inline enum nk_err keyspace_reject(struct keyspace_plan *plan,
-                                                        keyspace_error error)
+static inline enum nk_err keyspace_reject(struct keyspace_plan *plan, keyspace_error error)
 {
     plan->outcome.error = error;
     return NK_CONFLICT;

@@ -476,7 +476,7 @@ static void read_pages_of_write(struct kv_query *query, struct kv *kv,
     kv_reader_acquire(kv, &reader);
     struct keyspace_view *view = &query->plan.view;
     *view = (struct keyspace_view){.reader = &reader, .reach = LSM_MEMORY, .meta = *meta};
-    (void)!read_pages(query);
+    (void)read_pages(query);
     keyspace_range_close(&query->range);
     kv_reader_release(&reader);
 }

@@ -77,7 +77,7 @@ void keyspace_range_close(struct keyspace_range *range);
 
 /* Returns NK_OK once range->page is finished, or NK_WOULD_BLOCK at the end of a slice. The range is
  * closed after an error of the view, which may also be NK_WOULD_BLOCK. */
-NK_MUST_CHECK enum nk_err keyspace_range_run(struct keyspace_range *range);
+enum nk_err keyspace_range_run(struct keyspace_range *range);
 
 /* Releases the view's snapshot after NK_WOULD_BLOCK. */
 void keyspace_range_suspend(struct keyspace_range *range);

@@ -5,7 +5,7 @@
 #include "services/shardhost/engine/kv/state.h"
 
 /* The byte that follows the ID of the keyspace in a tree key. */
-enum keyspace_table {
+enum keyspace_table : uint8_t {
     KEYSPACE_ATTACHMENTS = 'a',
     KEYSPACE_DELETION = 'd',
     KEYSPACE_HEADS = 'h',
@@ -161,8 +161,8 @@ void keyspace_lease_encode(const struct keyspace_lease *lease, struct nk_buf *ou
 
 /* These functions decode a record, or return NK_CORRUPT or NK_FORMAT_TOO_NEW. An event points into
  * `value`. The argument `suffix` is the tree key without its first KEYSPACE_PREFIX_BYTES. */
-NK_MUST_CHECK enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *out);
-NK_MUST_CHECK enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *out);
-NK_MUST_CHECK enum nk_err keyspace_event_decode(struct nk_bytes value, struct keyspace_event *out);
-NK_MUST_CHECK enum nk_err keyspace_lease_decode(struct nk_bytes suffix, struct nk_bytes value,
-                                                struct keyspace_lease *out);
+enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *out);
+enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *out);
+enum nk_err keyspace_event_decode(struct nk_bytes value, struct keyspace_event *out);
+enum nk_err keyspace_lease_decode(struct nk_bytes suffix, struct nk_bytes value,
+                                  struct keyspace_lease *out);

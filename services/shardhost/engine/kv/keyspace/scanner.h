@@ -50,6 +50,5 @@ void keyspace_scanner_start(struct keyspace_scanner *scanner, struct nk_bytes ke
  * next call. Rejects the request if its ranges contain too many deleted keys. A deleted key counts
  * for every range that passes it, although it is visited only once. After any other error, the
  * scanner must not be used again. */
-NK_MUST_CHECK enum nk_err keyspace_scanner_next(struct keyspace_scanner *scanner,
-                                                struct nk_bytes *out_key,
-                                                struct keyspace_head *out_head);
+enum nk_err keyspace_scanner_next(struct keyspace_scanner *scanner, struct nk_bytes *out_key,
+                                  struct keyspace_head *out_head);

@@ -32,7 +32,7 @@ void keyspace_selection_clear(struct keyspace_selection *selection);
 
 /* Considers a live key. The keys must be offered in ascending order, and `range` must not sort by
  * value. Returns false if the selection has outgrown the memory of a query. */
-NK_MUST_CHECK bool keyspace_selection_offer(struct keyspace_selection *selection,
+[[nodiscard]] bool keyspace_selection_offer(struct keyspace_selection *selection,
                                             const struct keyspace_view *view,
                                             const Etcdserverpb__RangeRequest *range,
                                             struct nk_bytes key, const struct keyspace_head *head);

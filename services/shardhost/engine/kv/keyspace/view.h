@@ -31,7 +31,7 @@ struct keyspace_view {
 };
 
 /* Directs the view to the keyspace `name`, which need not exist, and applies the revision floor. */
-NK_MUST_CHECK enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name);
+enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name);
 void keyspace_view_deinit(struct keyspace_view *view);
 
 /* Returns whether a read that can be continued later has done the work of one slice. */
@@ -39,8 +39,8 @@ bool keyspace_slice_has_ended(const struct keyspace_view *view);
 
 /* Reads the record of the keyspace or the copy `name`, depending on `space`. Returns NK_NOT_FOUND
  * if there is no such record. */
-NK_MUST_CHECK enum nk_err keyspace_get_meta(struct keyspace_view *view, enum kv_space space,
-                                            struct nk_bytes name, struct keyspace_meta *out_meta);
+enum nk_err keyspace_get_meta(struct keyspace_view *view, enum kv_space space, struct nk_bytes name,
+                              struct keyspace_meta *out_meta);
 
 /* Returns the oldest revision whose state and events are still stored. The previous values of that
  * revision's events may have been removed. */
@@ -51,20 +51,19 @@ int64_t keyspace_oldest_revision(const struct keyspace_view *view);
 int64_t keyspace_mod_revision(const struct keyspace_view *view, const struct keyspace_head *head);
 
 /* Looks up a live record, and leaves its value in view->value. */
-NK_MUST_CHECK enum nk_err keyspace_get(struct keyspace_view *view, const struct kv_key *key);
+enum nk_err keyspace_get(struct keyspace_view *view, const struct kv_key *key);
 
 /* Returns a zeroed head if the key has no record. */
-NK_MUST_CHECK enum nk_err keyspace_get_head(struct keyspace_view *view, struct nk_bytes key,
-                                            struct keyspace_head *out_head);
+enum nk_err keyspace_get_head(struct keyspace_view *view, struct nk_bytes key,
+                              struct keyspace_head *out_head);
 
 /* Returns NK_CORRUPT if the event is missing. The event is valid until the next lookup. */
-NK_MUST_CHECK enum nk_err keyspace_get_event(struct keyspace_view *view,
-                                             struct keyspace_position position,
-                                             struct keyspace_event *out_event);
+enum nk_err keyspace_get_event(struct keyspace_view *view, struct keyspace_position position,
+                               struct keyspace_event *out_event);
 
 /* Returns NK_NOT_FOUND if the lease has no record. */
-NK_MUST_CHECK enum nk_err keyspace_get_lease(struct keyspace_view *view, int64_t id,
-                                             struct keyspace_lease *out_lease);
+enum nk_err keyspace_get_lease(struct keyspace_view *view, int64_t id,
+                               struct keyspace_lease *out_lease);
 
 /* ---- Cursors ---- */
 
@@ -104,33 +103,25 @@ void keyspace_cursor_close(struct keyspace_cursor *cursor);
 
 /* These functions return the next live record, or NK_NOT_FOUND at the end. The bytes are valid
  * until the cursor moves. keyspace_next_head also returns the heads of deleted keys. */
-NK_MUST_CHECK enum nk_err keyspace_next_record(struct keyspace_cursor *cursor,
-                                               struct nk_bytes *out_suffix,
-                                               struct nk_bytes *out_value);
-NK_MUST_CHECK enum nk_err keyspace_next_key(struct keyspace_cursor *cursor,
-                                            struct nk_bytes *out_key);
-NK_MUST_CHECK enum nk_err keyspace_next_head(struct keyspace_cursor *cursor,
-                                             struct nk_bytes *out_key,
-                                             struct keyspace_head *out_head);
-NK_MUST_CHECK enum nk_err keyspace_next_event(struct keyspace_cursor *cursor,
-                                              struct keyspace_event *out_event);
-NK_MUST_CHECK enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor,
-                                              struct keyspace_lease *out_lease);
+enum nk_err keyspace_next_record(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
+                                 struct nk_bytes *out_value);
+enum nk_err keyspace_next_key(struct keyspace_cursor *cursor, struct nk_bytes *out_key);
+enum nk_err keyspace_next_head(struct keyspace_cursor *cursor, struct nk_bytes *out_key,
+                               struct keyspace_head *out_head);
+enum nk_err keyspace_next_event(struct keyspace_cursor *cursor, struct keyspace_event *out_event);
+enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor, struct keyspace_lease *out_lease);
 
 /* Returns the next head like keyspace_next_head, but returns a zeroed head for a tombstone instead
  * of skipping it. The caller can therefore stop within a long run of tombstones. */
-NK_MUST_CHECK enum nk_err keyspace_step_head(struct keyspace_cursor *cursor,
-                                             struct nk_bytes *out_key,
-                                             struct keyspace_head *out_head);
+enum nk_err keyspace_step_head(struct keyspace_cursor *cursor, struct nk_bytes *out_key,
+                               struct keyspace_head *out_head);
 
 /* Directs the cursor's view to the next keyspace that exists. The cursor must be over
  * KV_SPACE_KEYSPACE_NAME. */
-NK_MUST_CHECK enum nk_err keyspace_select_next(struct keyspace_cursor *cursor,
-                                               struct nk_bytes *out_name);
+enum nk_err keyspace_select_next(struct keyspace_cursor *cursor, struct nk_bytes *out_name);
 
 /* Closes the cursor after a loop that has ended with `err`, and returns the loop's result. */
-NK_MUST_CHECK static inline enum nk_err keyspace_cursor_finish(struct keyspace_cursor *cursor,
-                                                               enum nk_err err)
+static inline enum nk_err keyspace_cursor_finish(struct keyspace_cursor *cursor, enum nk_err err)
 {
     keyspace_cursor_close(cursor);
     return err == NK_NOT_FOUND ? NK_OK : err;

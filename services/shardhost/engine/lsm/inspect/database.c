@@ -370,7 +370,7 @@ static uint64_t write_orphan(struct database *database, const struct name *name)
     struct nk_file *file = NULL;
     uint64_t size = 0;
     if (nk_fs_open(fs, name->text, NK_FS_READ, &file) == NK_OK) {
-        (void)!nk_fs_size(fs, file, &size);
+        (void)nk_fs_size(fs, file, &size);
         nk_fs_close(fs, &file);
     }
     report_begin(&database->report, "orphan");

@@ -46,13 +46,12 @@ struct lsm_inspect {
  * shard, the remaining files are still reported and counted in that case. */
 
 /* Inspects the table file `name`. */
-NK_MUST_CHECK enum nk_err lsm_inspect_table(const struct lsm_inspect *inspect, const char *name,
-                                            uint64_t *out_corruption_count);
+enum nk_err lsm_inspect_table(const struct lsm_inspect *inspect, const char *name,
+                              uint64_t *out_corruption_count);
 
 /* Inspects the manifest file `name`. */
-NK_MUST_CHECK enum nk_err lsm_inspect_manifest(const struct lsm_inspect *inspect, const char *name,
-                                               uint64_t *out_corruption_count);
+enum nk_err lsm_inspect_manifest(const struct lsm_inspect *inspect, const char *name,
+                                 uint64_t *out_corruption_count);
 
 /* Inspects the database in the root directory of `fs`. */
-NK_MUST_CHECK enum nk_err lsm_inspect_shard(const struct lsm_inspect *inspect,
-                                            uint64_t *out_corruption_count);
+enum nk_err lsm_inspect_shard(const struct lsm_inspect *inspect, uint64_t *out_corruption_count);

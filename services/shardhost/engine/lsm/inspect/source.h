@@ -9,10 +9,9 @@
 
 /* Reads an entire file into *out. May return NK_NOT_FOUND, NK_TOO_LARGE, NK_IO, or NK_NO_SPACE if
  * there is not enough memory. */
-NK_MUST_CHECK enum nk_err source_read(const struct nk_fs *fs, const char *name, uint64_t bytes_max,
-                                      struct nk_buf *out);
+enum nk_err source_read(const struct nk_fs *fs, const char *name, uint64_t bytes_max,
+                        struct nk_buf *out);
 
 /* Reads a manifest repeatedly until two consecutive reads agree, because a single read can mix data
  * from before and after a concurrent change. */
-NK_MUST_CHECK enum nk_err source_read_manifest(const struct nk_fs *fs, const char *name,
-                                               struct nk_buf *out);
+enum nk_err source_read_manifest(const struct nk_fs *fs, const char *name, struct nk_buf *out);

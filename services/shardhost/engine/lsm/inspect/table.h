@@ -6,4 +6,4 @@
 #include "services/shardhost/engine/lsm/table.h"
 
 /* Reports the contents of a table file. May return NK_FORMAT_TOO_NEW. */
-NK_MUST_CHECK enum nk_err inspect_table_bytes(struct report *report, struct nk_bytes file);
+enum nk_err inspect_table_bytes(struct report *report, struct nk_bytes file);

@@ -17,7 +17,7 @@ typedef uint64_t raft_id;
 #define RAFT_VOTERS_MAX  ((size_t)7)
 #define RAFT_MEMBERS_MAX ((size_t)16)
 
-enum raft_membership {
+enum raft_membership : uint8_t {
     RAFT_NO_MEMBER,
     /* A learner receives the log but does not vote. */
     RAFT_LEARNER,
@@ -55,7 +55,7 @@ void raft_configuration_encode(const struct raft_configuration *configuration, s
 
 /* Decodes an untrusted payload. Returns false if it is malformed or the configuration is
  * invalid. */
-NK_MUST_CHECK bool raft_configuration_decode(struct nk_bytes payload,
+[[nodiscard]] bool raft_configuration_decode(struct nk_bytes payload,
                                              struct raft_configuration *out_configuration);
 
 /* Returns whether each half of the configuration has between 1 and RAFT_VOTERS_MAX voters, and all
@@ -85,7 +85,7 @@ uint64_t raft_quorum_value(const struct raft_configuration *configuration, const
 /* Computes the next configuration in the transition from `current` to the `after` half of `wanted`.
  * The result is a joint configuration if the set of voters changes. Returns false if the result
  * would be invalid or have too many members. */
-NK_MUST_CHECK bool raft_configuration_change(const struct raft_configuration *current,
+[[nodiscard]] bool raft_configuration_change(const struct raft_configuration *current,
                                              const struct raft_configuration *wanted,
                                              struct raft_configuration *out_next);
 

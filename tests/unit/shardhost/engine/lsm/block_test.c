@@ -175,7 +175,7 @@ Test(lsm_block, corrupt_block_causes_no_out_of_bounds_read)
             corrupt += err == NK_CORRUPT;
             if (lsm_block_open(&cursor, nk_bytes_of(copy, bytes.size)) == NK_OK) {
                 char key[32];
-                (void)!lsm_block_seek(&cursor, key_of(17, key));
+                (void)lsm_block_seek(&cursor, key_of(17, key));
                 err = lsm_block_last(&cursor);
                 for (unsigned steps = 0; err == NK_OK; steps++) {
                     cr_assert_lt(steps, 1000);

@@ -177,7 +177,7 @@ Test(lsm_copy, resumes_after_crash, .init = setup, .fini = teardown)
         }
         rig_must_open(&rig);
         struct lsm_copy *previous = NULL;
-        (void)!lsm_copy_open(rig.engine, "copies/2", &previous);
+        (void)lsm_copy_open(rig.engine, "copies/2", &previous);
         (void)snprintf(directory, sizeof directory, "copies/after-%zu", count);
         lsm_copy_new(rig.engine, directory, &previous, &copy);
         chunks = 0;

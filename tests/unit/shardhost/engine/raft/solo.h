@@ -49,7 +49,7 @@ void solo_open_log(struct solo *solo, size_t voter_count, raft_term term, const 
                    size_t count);
 void solo_close(struct solo *solo);
 
-NK_MUST_CHECK enum nk_err solo_step(struct solo *solo, const struct raft_event *event);
+enum nk_err solo_step(struct solo *solo, const struct raft_event *event);
 
 /* Delivers an event that has no arguments. */
 void solo_event(struct solo *solo, enum raft_event_type type);

@@ -201,7 +201,7 @@ Test(raft_step, applying_uncommitted_entry_aborts, .signal = SIGABRT)
     solo_open(&solo, 1);
     solo_lead(&solo);
     struct raft_event applied = {.type = RAFT_EVENT_APPLIED, .u.applied = 2};
-    (void)!solo_step(&solo, &applied);
+    (void)solo_step(&solo, &applied);
 }
 
 Test(raft_step, restoring_log_with_gap_aborts, .signal = SIGABRT)
