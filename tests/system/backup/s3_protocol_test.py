@@ -105,11 +105,11 @@ class Credentials(backups.Test):
         cluster.back_up()
         self.assertEqual(self.endpoint.tokens, ["first+token"])
 
-        self.token_file.write_text("second")
+        self.token_file.write_text("Basic second")
         self.endpoint.failures = [(503, "")]
         self.s3.session_token = "revoked"
         cluster.json("backup", "verify")
-        self.assertEqual(self.endpoint.tokens, ["first+token", "second", "second"])
+        self.assertEqual(self.endpoint.tokens, ["first+token", "Basic second", "Basic second"])
 
         for failure, message in (((403, "<Error><Code>Denied</Code></Error>"), "403 Denied"),
                                  ((200, "{}"), "returned no valid credentials")):
@@ -123,7 +123,7 @@ class Credentials(backups.Test):
                            f"backup.s3.role_arn={role}", f"backup.s3.sts_endpoint={self.url}")
         self.assertEqual(self.endpoint.form, {
             "Action": "AssumeRoleWithWebIdentity", "Version": "2011-06-15", "RoleArn": role,
-            "RoleSessionName": "norikv-n0", "WebIdentityToken": "second"})
+            "RoleSessionName": "norikv-n0", "WebIdentityToken": "Basic second"})
 
     def test_container_credentials(self):
         self.check_renewal(f"backup.s3.container_credentials_url={self.url}",

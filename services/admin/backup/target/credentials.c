@@ -1,5 +1,7 @@
 #include "credentials.h"
 
+#include <arpa/inet.h>
+
 #include <jansson.h>
 
 #include "common/base/alloc.h"
@@ -54,6 +56,16 @@ static enum nk_err read_credentials_file(const struct credentials_source *source
     return err == NK_OK ? NK_OK : NK_DENIED;
 }
 
+/* An authorization token may contain spaces, as in "Bearer abc". */
+static bool is_header_value(struct nk_bytes text)
+{
+    bool printable = text.size > 0;
+    for (size_t i = 0; i < text.size; i++) {
+        printable &= text.data[i] >= ' ' && text.data[i] <= '~';
+    }
+    return printable;
+}
+
 /* Reads a token into `out` as a string. Kubernetes replaces the file before the token expires, so
  * the file is read for every renewal. */
 static enum nk_err read_token(const struct credentials_source *source, const char *path,
@@ -62,7 +74,7 @@ static enum nk_err read_token(const struct credentials_source *source, const cha
     struct nk_buf file = {0};
     enum nk_err err = source->system->read_file(path, CREDENTIALS_BYTES_MAX, &file, reason);
     struct nk_bytes token = nk_user_text_trim(nk_buf_bytes(&file));
-    if (err == NK_OK && (token.size == 0 || !credentials_is_token(token))) {
+    if (err == NK_OK && !is_header_value(token)) {
         nk_text_printf(reason, "%s must contain one token", path);
         err = NK_INVALID;
     }
@@ -182,6 +194,30 @@ static enum nk_err assume_role(struct credentials_source *source, struct nk_text
     nk_buf_deinit(&form);
     nk_buf_deinit(&token);
     return err;
+}
+
+bool credentials_url_is_safe(const char *url)
+{
+    /* The last three hosts are the link-local addresses of the agents of ECS and EKS. */
+    static const char *const local_hosts[] = {"localhost", "[::1]", "169.254.170.2",
+                                              "169.254.170.23", "[fd00:ec2::23]"};
+    CURLU *parts = curl_url();
+    NK_ASSERT(parts != NULL);
+    char *host = NULL;
+    bool is_safe = false;
+    if (curl_url_set(parts, CURLUPART_URL, url, 0) == CURLUE_OK &&
+        curl_url_get(parts, CURLUPART_HOST, &host, 0) == CURLUE_OK) {
+        struct in_addr address;
+        is_safe = strncmp(url, "https://", 8) == 0 ||
+                  (inet_pton(AF_INET, host, &address) == 1 &&
+                   ntohl(address.s_addr) >> IN_CLASSA_NSHIFT == IN_LOOPBACKNET);
+        for (size_t i = 0; i < NK_COUNT_OF(local_hosts); i++) {
+            is_safe |= strcmp(host, local_hosts[i]) == 0;
+        }
+    }
+    curl_free(host);
+    curl_url_cleanup(parts);
+    return is_safe;
 }
 
 /* The endpoint is local to the machine and usually has no TLS, so a proxy must not see the

@@ -11,6 +11,10 @@
 
 struct credentials_source;
 
+/* Returns whether a container credentials endpoint uses TLS or is on this machine. Like AWS's SDKs,
+ * NoriKV uses no other endpoint, because the response contains a secret key. */
+bool credentials_url_is_safe(const char *url);
+
 /* Borrows all arguments. */
 struct credentials_source *credentials_source_new(const struct nk_config *config,
                                                   const struct admin_target_system *system,

@@ -1,5 +1,6 @@
 #include "services/admin/backup/target/credentials_file.h"
 
+#include <ctype.h>
 #include <strings.h>
 
 #include "common/base/alloc.h"
@@ -37,7 +38,7 @@ static char *copy_text(struct nk_bytes text)
     return text.size > 0 ? memcpy(copy, text.data, text.size) : copy;
 }
 
-bool credentials_is_token(struct nk_bytes text)
+static bool is_visible_ascii(struct nk_bytes text)
 {
     bool visible = true;
     for (size_t i = 0; i < text.size; i++) {
@@ -51,8 +52,8 @@ bool credentials_is_token(struct nk_bytes text)
 bool credentials_init(struct nk_bytes access_key, struct nk_bytes secret,
                       struct nk_bytes session_token, struct credentials *out_credentials)
 {
-    if (access_key.size == 0 || secret.size == 0 || !credentials_is_token(access_key) ||
-        has_any_of(access_key, "/,=;#\"'[]{}") || !credentials_is_token(session_token)) {
+    if (access_key.size == 0 || secret.size == 0 || !is_visible_ascii(access_key) ||
+        has_any_of(access_key, "/,=;#\"'[]{}") || !is_visible_ascii(session_token)) {
         return false;
     }
     *out_credentials =
@@ -158,6 +159,21 @@ static bool is_aws_access_key(struct nk_bytes text)
                                nk_bytes_starts_with(text, nk_bytes_of_string("ASIA")));
 }
 
+/* Returns whether the secret key is evidently on another line than the second. Like AWS, most
+ * servers generate access key IDs of 20 capital letters and digits, and secret keys of 40
+ * characters. The password file of s3fs has a line of the form "ID:SECRET" for each bucket. */
+static bool has_misplaced_secret(const struct nk_bytes fields[FIELD_COUNT])
+{
+    struct nk_bytes second = fields[FIELD_SECRET];
+    bool resembles_id = second.size == 20;
+    for (size_t i = 0; i < second.size; i++) {
+        resembles_id &= isupper(second.data[i]) || isdigit(second.data[i]);
+    }
+    return (resembles_id &&
+            (fields[FIELD_ACCESS_KEY].size == 40 || fields[FIELD_SESSION_TOKEN].size == 40)) ||
+           (has_any_of(fields[FIELD_ACCESS_KEY], ":") && has_any_of(second, ":"));
+}
+
 /* Returns false if there are too many lines, or if they are evidently in the wrong order. */
 static bool parse_lines(struct nk_bytes file, struct nk_bytes fields[FIELD_COUNT])
 {
@@ -171,7 +187,7 @@ static bool parse_lines(struct nk_bytes file, struct nk_bytes fields[FIELD_COUNT
         }
         fields[count++] = line;
     }
-    return true;
+    return !has_misplaced_secret(fields);
 }
 
 enum nk_err credentials_file_parse(struct nk_bytes file, struct credentials *out_credentials,

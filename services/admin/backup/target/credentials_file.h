@@ -25,9 +25,6 @@ bool credentials_init(struct nk_bytes access_key, struct nk_bytes secret,
                       struct nk_bytes session_token, struct credentials *out_credentials);
 void credentials_deinit(struct credentials *credentials);
 
-/* Returns whether all characters are visible ASCII characters. */
-bool credentials_is_token(struct nk_bytes text);
-
 /* Parses either AWS's shared credentials file, or the values on separate lines. Returns NK_INVALID
  * for any other file. `reason` never quotes the file. */
 enum nk_err credentials_file_parse(struct nk_bytes file, struct credentials *out_credentials,

@@ -166,24 +166,19 @@ enum nk_err http_send(struct http_client *client, struct http_request *request,
 
 /* S3 reports an upload that stalled or was corrupted in transit with status 400, and a concurrent
  * operation with status 409. The Security Token Service reports throttling, an expired token and an
- * unreachable identity provider with status 400. */
+ * unreachable identity provider with status 400. AWS has several codes for throttling. */
 bool http_is_transient(long status, const char *error_code)
 {
     static const char *const transient_codes[] = {
-        "BadDigest",
-        "ExpiredTokenException",
-        "IDPCommunicationError",
-        "IncompleteBody",
-        "OperationAborted",
-        "RequestTimeout",
-        "SlowDown",
-        "Throttling",
-        "XAmzContentSHA256Mismatch",
+        "BadDigest",      "ExpiredTokenException",     "IDPCommunicationError",
+        "IncompleteBody", "OperationAborted",          "RequestTimeout",
+        "SlowDown",       "XAmzContentSHA256Mismatch",
     };
     for (size_t i = 0; i < NK_COUNT_OF(transient_codes); i++) {
         if (strcmp(error_code, transient_codes[i]) == 0) {
             return true;
         }
     }
-    return status == 408 || status == 429 || (status >= 500 && status != 501);
+    return strstr(error_code, "Throttl") != NULL || status == 408 || status == 429 ||
+           (status >= 500 && status != 501);
 }

@@ -449,6 +449,12 @@ enum nk_err s3_open(const struct nk_config *config, const struct admin_target_sy
                    config->backup.s3.container_credentials_url, reason)) {
         return NK_INVALID;
     }
+    if (config->backup.s3.container_credentials_url[0] != '\0' &&
+        !credentials_url_is_safe(config->backup.s3.container_credentials_url)) {
+        nk_text_add(reason, "backup.s3.container_credentials_url: must be an https:// URL, unless "
+                            "it has a loopback address or the address of the agent of ECS or EKS");
+        return NK_INVALID;
+    }
     struct s3 *s3 = nk_alloc_zero(1, sizeof *s3);
     s3->config = config;
     s3->system = system;

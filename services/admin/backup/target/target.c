@@ -33,10 +33,9 @@ enum nk_err admin_target_open(const struct nk_config *config,
     (void)snprintf(target->path, sizeof target->path, "%.*s/", (int)size, name);
     if (name[0] != '/' || strstr(target->path, "//") != NULL ||
         strstr(target->path, "/../") != NULL) {
-        nk_text_printf(reason,
-                       "backup.target: \"%s\" must be s3://BUCKET/PREFIX, or an absolute path "
-                       "without // and ..",
-                       name);
+        /* The value is not quoted, because it may be a URL with a secret key. */
+        nk_text_add(reason, "backup.target: must be s3://BUCKET/PREFIX, or an absolute path "
+                            "without // and ..");
         return NK_INVALID;
     }
     target->path[size] = '\0';
