@@ -105,8 +105,9 @@ struct backup {
     uint8_t manifest_sha256[ARCHIVE_HASH_BYTES];
     struct gc gc;
 
-    /* The time at which the target deletes the marker file, or 0. */
-    uint64_t marker_expires_ms;
+    /* The rules that were found before the copy. The copy can hide a rule from the later survey,
+     * because it rewrites the archived objects. */
+    struct archive_lifecycle lifecycle;
     struct transfer_windows *windows;
     uint32_t elapsed_seconds;
 };
@@ -231,8 +232,10 @@ static bool require_same_directory(struct task *task)
 static void marker_run(struct task *task)
 {
     struct backup *backup = task->job->state;
-    task->err = archive_marker_put(archive_of(task), task->job->operation->id,
-                                   &backup->marker_expires_ms, &task->reason);
+    uint64_t expires_ms;
+    task->err =
+        archive_marker_put(archive_of(task), task->job->operation->id, &expires_ms, &task->reason);
+    backup->lifecycle.expires = expires_ms != 0;
 }
 
 static void write_marker(struct task *task)
@@ -316,7 +319,7 @@ static void load_catalog_run(struct task *task)
     enum nk_err err = ownership_read_catalog(task->job->admin->ownership, catalog, &task->reason);
     if (err == NK_OK) {
         err = archive_read_reusable_objects(archive, catalog, task->job->operation->id,
-                                            &backup->reusable, &task->reason);
+                                            &backup->lifecycle, &backup->reusable, &task->reason);
     }
     char key_id[ARCHIVE_KEY_ID_SIZE];
     (void)archive_format_key_id(key_id_of(task), key_id);
@@ -1097,10 +1100,11 @@ static void add_warning(struct job *job, const char *prefix, const char *message
 static void report_lifecycle_rule(struct job *job)
 {
     const struct backup *backup = job->state;
-    const struct archive_survey *survey = &backup->gc.survey_result;
-    bool expires = survey->expires_ms != 0 || backup->marker_expires_ms != 0;
-    ownership_set_lifecycle_rule(job->admin, expires || survey->archives);
-    if (expires || survey->archives) {
+    const struct archive_lifecycle *surveyed = &backup->gc.survey_result.lifecycle;
+    bool expires = surveyed->expires || backup->lifecycle.expires;
+    bool archives = surveyed->archives || backup->lifecycle.archives;
+    ownership_set_lifecycle_rule(job->admin, expires || archives);
+    if (expires || archives) {
         add_warning(job,
                     expires ? "a lifecycle rule of the target expires the files of backups, so "
                               "every backup copies all data, and is lost when its files expire"

@@ -224,10 +224,26 @@ static void collect_objects_run(struct task *task)
     enum nk_err err = id[0] != '\0'
                           ? archive_find(backup_target(admin), id, &verify->archive, &task->reason)
                           : NK_OK;
+    if (err == NK_NOT_FOUND) {
+        /* The inspection raises a problem if the cluster has recorded the backup. */
+        char memory[ADMIN_TEXT_SIZE];
+        struct nk_text ignored;
+        nk_text_init(&ignored, memory, sizeof memory);
+        (void)ownership_inspect(admin->ownership, &ignored);
+    }
     if (err == NK_OK) {
         err = archive_catalog_read(&verify->archive, &verify->catalog, &task->reason);
     }
     task->err = err == NK_OK ? read_manifests(task, false) : err;
+}
+
+static void handle_objects_collected(struct task *task)
+{
+    if (task->err == NK_NOT_FOUND) {
+        ownership_record(task, task_finish);
+    } else {
+        task_finish(task);
+    }
 }
 
 static void collect_objects(struct task *task)
@@ -235,7 +251,7 @@ static void collect_objects(struct task *task)
     struct verifier *verifier = &((struct verify *)task->job->state)->verifier;
     verifier->rate_limited = true;
     verifier->accepts_archived = true;
-    task_run_on_worker(task, collect_objects_run, task_finish);
+    task_run_on_worker(task, collect_objects_run, handle_objects_collected);
 }
 
 /* A mark that the target protects from deletion remains until a later verification. */

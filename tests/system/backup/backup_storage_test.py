@@ -3,10 +3,11 @@
 import random
 import re
 import shutil
+import threading
 
 from support import backups, harness
 from support.backups import Values
-from support.faulty_s3 import FaultyS3
+from support.faulty_s3 import EMPTY, OBJECT_BYTES_MAX, FaultyS3
 
 STEPS = 300 if harness.LONG else 15
 
@@ -42,7 +43,8 @@ class MissingBackups(backups.Test):
         self.assertIn(f"missing from the target: {first}", second["warning"])
         self.assertEqual([path for path in objects if not path.exists()], [])
         self.assertEqual(states(cluster), {first: "unreachable", second["backup_id"]: "good"})
-        self.assertIn("backups are missing from the target", cluster.ctl("status").stdout)
+        self.assertRegex(cluster.ctl("status").stdout,
+                         "(?s)backups are missing from the target.*delete BACKUP --cluster")
         harness.wait_for(lambda: cluster.nodes[0].metric("backup_missing", "admin") == 1, "a gauge")
         self.expect_error(cluster.ctl("backup", "delete", second["backup_id"]), 1, "are missing")
         self.expect_error(cluster.ctl("backup", "verify"), 1, f"the target: {first}")
@@ -51,6 +53,14 @@ class MissingBackups(backups.Test):
         self.assertIn("2, all intact", cluster.json("backup", "verify")["message"])
         self.assertNotIn("missing", cluster.ctl("status").stdout)
         cluster.json("backup", "delete", first)
+
+    def test_the_verification_of_a_missing_backup_raises_the_problem(self):
+        cluster = self.start_cluster()
+        lost = cluster.back_up()
+        self.files("*/backups/*")[0].unlink()
+        self.expect_error(cluster.ctl("backup", "verify", lost), 1, "no such backup")
+        self.assertEqual(states(cluster), {lost: "unreachable"})
+        self.assertIn("backups are missing from the target", cluster.ctl("status").stdout)
 
     def test_an_emptied_target_is_used_only_after_its_backups_are_given_up(self):
         cluster = self.start_cluster()
@@ -74,7 +84,7 @@ class S3Test(backups.Test):
         self.cluster.fill(self.values)
 
     def objects(self):
-        return [key for key in self.s3.objects if "/objects/" in key]
+        return [key for key in list(self.s3.objects) if "/objects/" in key]
 
 
 class Outages(S3Test):
@@ -101,7 +111,7 @@ class LifecycleRules(S3Test):
     def test_objects_that_expire_are_not_reused(self):
         self.cluster.back_up()
         self.assertEqual(self.cluster.json("backup", "create")["bytes"], 0)
-        self.s3.expiration_days, self.s3.expiration_bytes_min = 30, 5000
+        self.s3.expiration_days, self.s3.expiring_sizes = 30, range(5000, OBJECT_BYTES_MAX)
         self.s3.pass_days(29)
         newest = self.cluster.json("backup", "create")
         self.assertIn("a lifecycle rule of the target expires", newest["warning"])
@@ -111,6 +121,32 @@ class LifecycleRules(S3Test):
         self.s3.expiration_days = None
         self.assertEqual(self.cluster.json("backup", "create")["warning"], "")
         self.assertNotIn("lifecycle rule", self.cluster.ctl("status").stdout)
+
+    def check_that_the_next_backup_outlives_the_objects(self):
+        self.s3.expiration_days = 30
+        self.s3.pass_days(29)
+        newest = self.cluster.json("backup", "create")
+        self.s3.pass_days(29)
+        self.cluster.json("backup", "verify", newest["backup_id"])
+        self.assertIn("a lifecycle rule of the target expires", newest["warning"])
+
+    def test_a_rule_that_spares_the_smallest_and_the_largest_object_is_found(self):
+        self.cluster.back_up()
+        self.cluster.fill(Values(1, 200_000, b"large"))
+        self.cluster.back_up()
+        self.s3.expiring_sizes = range(5000, 64_000)
+        self.check_that_the_next_backup_outlives_the_objects()
+
+    def test_an_expiration_that_only_uploads_announce_prevents_reuse(self):
+        self.cluster.back_up()
+        self.s3.methods_with_expiration = ("PUT",)
+        self.check_that_the_next_backup_outlives_the_objects()
+
+    def test_a_rule_is_reported_even_if_the_backup_rewrites_all_archived_objects(self):
+        self.cluster.back_up()
+        self.s3.storage_classes = dict.fromkeys(self.objects(), "GLACIER")
+        self.assertIn("has archived files", self.cluster.json("backup", "create")["warning"])
+        self.assertEqual(self.s3.storage_classes, {})
 
     def test_archived_objects_are_rewritten_or_reported(self):
         for storage_class in ("DEEP_ARCHIVE", "INTELLIGENT_TIERING"):
@@ -160,9 +196,9 @@ class ObjectLock(S3Test):
 
 
 class RandomHistory(S3Test):
-    """Mixes operations with the events of a bucket. After each successful backup or verification,
-    every backup that is listed as good must restore exactly. The cluster must never delete an
-    object of a backup whose manifest exists anywhere."""
+    """Mixes operations with the events of a bucket. After each backup or verification, every backup
+    that is listed as good must restore exactly. The cluster must never delete an object of a backup
+    whose manifest exists anywhere, and never mark an object that the bucket has as missing."""
 
     def setUp(self):
         super().setUp()
@@ -172,15 +208,23 @@ class RandomHistory(S3Test):
         # The files that a move of the target has not delivered yet.
         self.in_transit = {}
         self.violations = []
-        self.outage_requests = 0
+        self.lock = threading.Lock()
+        # For each of the next reads, the fault of a listing, or None if there is no outage.
+        self.outage = []
+        # Set if an outage has made the bucket look empty, which cannot be retried.
+        self.looked_empty = False
         self.restore_count = 0
         self.s3.choose_fault = self.observe
 
     def observe(self, method, path):
-        if self.outage_requests > 0 and method in ("GET", "LIST"):
-            self.outage_requests -= 1
-            return 404 if method == "GET" else 500
+        with self.lock:
+            fault = self.outage.pop(0) if self.outage and method in ("GET", "LIST") else None
+        if fault:
+            self.looked_empty |= fault == EMPTY
+            return 404 if method == "GET" else fault
         name = path.rpartition("/")[2]
+        if method == "PUT" and "/corrupt/" in path:
+            self.violations += [key for key in self.objects() if key.endswith(name)]
         if method == "DELETE" and "/objects/" in path and re.fullmatch(r"\w{64}-\d+", name):
             digest = bytes.fromhex(name[:64])
             self.violations += [
@@ -189,8 +233,17 @@ class RandomHistory(S3Test):
                     re.escape(digest) + b"." + re.escape(varint(int(name[65:]))), data, re.DOTALL)]
         return None
 
-    def check_good_backups(self):
-        self.outage_requests = 0
+    def end_outage(self):
+        """Returns whether the bucket has looked empty."""
+        with self.lock:
+            self.outage = []
+        looked_empty, self.looked_empty = self.looked_empty, False
+        return looked_empty
+
+    def check_good_backups(self, operation):
+        # An operation that could not see the backups cannot update their states, and must say so.
+        if self.end_outage() and (operation["state"] != "done" or operation["warning"]):
+            self.cluster.json("backup", "verify", code=None)
         current = {key: self.values[key] for key in self.values}
         for backup, state in states(self.cluster).items():
             expected = self.contents.setdefault(backup, current)
@@ -205,15 +258,14 @@ class RandomHistory(S3Test):
         self.cluster.fill(self.values.change(self.rng.choice(list(self.values))))
         operation = (run_schedule(self.cluster, 2) if self.rng.random() < 0.7
                      else self.cluster.json("backup", "create", code=None))
+        if operation["state"] != "done" and not self.looked_empty:
+            self.assertIn("has lost all backups", operation["message"])
+        self.check_good_backups(operation)
         if operation["state"] == "done":
             self.assertEqual(states(self.cluster)[operation["backup_id"]], "good")
-            self.check_good_backups()
-        else:
-            self.assertIn("has lost all backups", operation["message"])
 
     def verify(self):
-        self.cluster.json("backup", "verify", code=None)
-        self.check_good_backups()
+        self.check_good_backups(self.cluster.json("backup", "verify", code=None))
 
     def start_move(self):
         for key in list(self.s3.objects):
@@ -224,12 +276,16 @@ class RandomHistory(S3Test):
         self.s3.objects = self.in_transit | self.s3.objects
         self.in_transit = {}
 
-    def start_outage(self):
-        self.outage_requests = self.rng.randint(1, 5)
+    def run_with_outage(self):
+        """Interrupts a backup or a verification at any of its reads."""
+        self.outage = ([None] * self.rng.randrange(150) +
+                       self.rng.choice(([500], [EMPTY], [EMPTY] * 10)) * self.rng.randint(1, 5))
+        self.rng.choice((self.back_up, self.verify))()
 
     def expire(self):
         self.s3.expiration_days = self.rng.choice((None, 30))
-        self.s3.expiration_bytes_min = self.rng.choice((0, 5000))
+        self.s3.expiring_sizes = range(self.rng.choice((0, 100, 5000)),
+                                       self.rng.choice((8000, OBJECT_BYTES_MAX)))
         self.s3.pass_days(20)
 
     def archive(self):
@@ -246,8 +302,8 @@ class RandomHistory(S3Test):
     def test_good_backups_restore_and_recorded_backups_keep_their_objects(self):
         harness.print_replay_command()
         self.reader = self.start_cluster(1, 2)
-        weights = {self.back_up: 6, self.verify: 2, self.start_move: 1, self.finish_move: 2,
-                   self.start_outage: 2, self.expire: 1, self.archive: 1,
+        weights = {self.back_up: 4, self.verify: 1, self.start_move: 1, self.finish_move: 2,
+                   self.run_with_outage: 3, self.expire: 1, self.archive: 1,
                    self.give_up_lost_backups: 1}
         for step in (self.back_up, *self.rng.choices(list(weights), weights.values(), k=STEPS)):
             step()

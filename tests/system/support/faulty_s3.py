@@ -22,6 +22,9 @@ from support import harness
 # Faults other than an HTTP status.
 RESET, TRUNCATE, HANG, TRICKLE = "reset", "truncate", "hang", "trickle"
 
+# The response to a listing has no entries.
+EMPTY = "empty"
+
 # TRICKLE sends an object over this period, which exceeds the timeout of a client's request.
 TRICKLE_SECONDS = 12
 
@@ -30,6 +33,7 @@ PAGE_SIZE = 5
 ERROR_CODES = {400: "RequestTimeout", 403: "InvalidAccessKeyId", 404: "NoSuchKey", 503: "SlowDown"}
 ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
 DAY_SECONDS = 86400
+OBJECT_BYTES_MAX = 5 << 30
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
@@ -66,6 +70,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.connection.close()
         elif fault == TRUNCATE:
             self.respond(200, b"<", missing_bytes=100)
+        elif fault == EMPTY:
+            self.respond(200, b"<ListBucketResult></ListBucketResult>")
         else:
             self.respond(fault)
         self.close_connection = True
@@ -124,7 +130,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def expiration_headers(self, key):
         seconds = self.server.expiration_of(key)
-        if seconds is None:
+        if seconds is None or self.command not in self.server.methods_with_expiration:
             return ()
         date = email.utils.formatdate(seconds, usegmt=True)
         return (("x-amz-expiration", f'expiry-date="{date}", rule-id="test"'),)
@@ -204,9 +210,10 @@ class FaultyS3(http.server.ThreadingHTTPServer):
         self.storage_classes = {}
         # The objects of the class INTELLIGENT_TIERING that are in an archive tier.
         self.archived_tier = set()
-        # Objects of at least `expiration_bytes_min` bytes expire after this many days.
+        # Objects whose sizes are in `expiring_sizes` expire after this many days.
         self.expiration_days = None
-        self.expiration_bytes_min = 0
+        self.expiring_sizes = range(OBJECT_BYTES_MAX)
+        self.methods_with_expiration = ("GET", "PUT")
         # If set, uploads require a checksum, and object_lock(key) returns whether to reject the
         # deletion of an object.
         self.object_lock = None
@@ -231,7 +238,7 @@ class FaultyS3(http.server.ThreadingHTTPServer):
 
     def expiration_of(self, key):
         """Returns the Unix time at which an object expires, or None."""
-        if self.expiration_days is None or len(self.objects[key]) < self.expiration_bytes_min:
+        if self.expiration_days is None or len(self.objects[key]) not in self.expiring_sizes:
             return None
         return self.modified[key] + self.expiration_days * DAY_SECONDS
 

@@ -291,6 +291,15 @@ enum nk_err archive_sweep(const struct archive *archive, const struct archive_ca
  * Because a listing may be out of date, an object counts as missing or archived only if a lookup by
  * name confirms it. */
 
+/* The effects of the target's lifecycle rules. */
+struct archive_lifecycle {
+    /* Set if the target has announced that it will delete an object. */
+    bool expires;
+
+    /* Set if the target has moved a referenced object to an archive storage class. */
+    bool archives;
+};
+
 /* An object that a new backup may reuse, because it is in the catalog or an earlier attempt of the
  * same operation wrote it. archive_read_reusable_objects maps hashes to these structs, which it
  * allocates from the arena of the catalog. */
@@ -301,8 +310,12 @@ struct archive_reusable_object {
      * be rewritten under the same name. */
     bool usable;
 };
+
+/* Finds the objects that the backup `operation` may reuse. *lifecycle holds the rules that are
+ * already known, and receives the rules that affect the objects of the catalog. */
 enum nk_err archive_read_reusable_objects(const struct archive *archive,
                                           struct archive_catalog *catalog, uint64_t operation,
+                                          struct archive_lifecycle *lifecycle,
                                           struct nk_map *out_reusable, struct nk_text *reason);
 
 /* Checks that every object of the manifest exists, without verifying its contents. Returns
@@ -320,12 +333,7 @@ enum nk_err archive_confirm_missing(const struct archive *archive, const char *n
 struct archive_survey {
     /* Set if marks were added, so that the states in the catalog are out of date. */
     bool marked;
-
-    /* Set if the target has moved a referenced object to an archive storage class. */
-    bool archives;
-
-    /* A time at which the target deletes a referenced object, or 0. */
-    uint64_t expires_ms;
+    struct archive_lifecycle lifecycle;
 };
 
 /* Marks the objects of the catalog that are missing or archived. */

@@ -8,6 +8,10 @@
 
 #include "names.h"
 
+/* The number of size classes. Each class covers one power of two. */
+#define SIZE_CLASS_COUNT ((size_t)21)
+static_assert(ARCHIVE_OBJECT_BYTES == (size_t)1 << (SIZE_CLASS_COUNT - 1));
+
 struct sample {
     char name[ARCHIVE_NAME_SIZE];
     uint64_t size;
@@ -21,12 +25,14 @@ struct inventory {
     struct nk_map online;
     struct nk_map doubtful;
 
-    /* The smallest and the largest of the online objects that `catalog` references. A lifecycle
-     * rule selects objects by prefix, tags and size, and only the size differs between objects. The
-     * names are empty if there is no such object or `catalog` is NULL. */
+    /* Samples of the objects that `catalog` references. A sample has an empty name if there is no
+     * such object or `catalog` is NULL. A lifecycle rule selects objects by prefix, tags and a range
+     * of sizes, and only the size differs between objects, so the samples are the smallest and the
+     * largest online object of each size class. */
     const struct archive_catalog *catalog;
-    struct sample smallest;
-    struct sample largest;
+    struct sample smallest[SIZE_CLASS_COUNT];
+    struct sample largest[SIZE_CLASS_COUNT];
+    struct sample doubtful_sample;
 };
 
 static bool contains(const struct nk_map *set, const char *name)
@@ -45,17 +51,27 @@ static void add_listed_object(void *visitor, const struct nk_target_entry *entry
     struct inventory *inventory = visitor;
     (void)nk_map_put(entry->may_be_archived ? &inventory->doubtful : &inventory->online,
                      nk_bytes_of_string(entry->name), inventory);
-
-    /* Only a target that reports sizes has lifecycle rules. */
-    if (entry->size == 0 || entry->may_be_archived || inventory->catalog == NULL ||
-        !contains(&inventory->catalog->objects, entry->name)) {
+    if (inventory->catalog == NULL || !contains(&inventory->catalog->objects, entry->name)) {
         return;
     }
-    if (inventory->smallest.size == 0 || entry->size < inventory->smallest.size) {
-        set_sample(&inventory->smallest, entry);
+    if (entry->may_be_archived) {
+        set_sample(&inventory->doubtful_sample, entry);
+        return;
     }
-    if (entry->size > inventory->largest.size) {
-        set_sample(&inventory->largest, entry);
+
+    /* Only a target that reports sizes has lifecycle rules. */
+    if (entry->size == 0) {
+        return;
+    }
+    size_t size_class =
+        nk_min_size((size_t)(63 - __builtin_clzll(entry->size)), SIZE_CLASS_COUNT - 1);
+    struct sample *smallest = &inventory->smallest[size_class];
+    struct sample *largest = &inventory->largest[size_class];
+    if (smallest->size == 0 || entry->size < smallest->size) {
+        set_sample(smallest, entry);
+    }
+    if (entry->size > largest->size) {
+        set_sample(largest, entry);
     }
 }
 
@@ -94,17 +110,28 @@ static enum nk_err inventory_find(struct inventory *inventory, const char *name,
     return err;
 }
 
-/* Sets *out_expires_ms to the expiration time of one of the samples, or to 0 if they have none. */
-static enum nk_err find_expiration(const struct inventory *inventory, uint64_t *out_expires_ms,
-                                   struct nk_text *reason)
+static enum nk_err look_up_sample(const struct inventory *inventory, const struct sample *sample,
+                                  struct archive_lifecycle *lifecycle, struct nk_text *reason)
 {
-    const struct sample *samples[] = {&inventory->largest, &inventory->smallest};
-    enum nk_err err = NK_OK;
-    *out_expires_ms = 0;
-    for (size_t i = 0; i < NK_COUNT_OF(samples) && err == NK_OK && *out_expires_ms == 0; i++) {
-        if (samples[i]->size > 0) {
-            err = archive_object_find(inventory->archive, samples[i]->name, out_expires_ms, reason);
-            err = err == NK_NOT_FOUND || err == NK_AWAITING_RESTORE ? NK_OK : err;
+    if (sample->name[0] == '\0') {
+        return NK_OK;
+    }
+    uint64_t expires_ms;
+    enum nk_err err = archive_object_find(inventory->archive, sample->name, &expires_ms, reason);
+    lifecycle->expires |= expires_ms != 0;
+    lifecycle->archives |= err == NK_AWAITING_RESTORE;
+    return err == NK_NOT_FOUND || err == NK_AWAITING_RESTORE ? NK_OK : err;
+}
+
+/* Adds the rules that affect the samples to *lifecycle. */
+static enum nk_err find_rules(const struct inventory *inventory,
+                              struct archive_lifecycle *lifecycle, struct nk_text *reason)
+{
+    enum nk_err err = look_up_sample(inventory, &inventory->doubtful_sample, lifecycle, reason);
+    for (size_t i = 0; i < SIZE_CLASS_COUNT && err == NK_OK && !lifecycle->expires; i++) {
+        err = look_up_sample(inventory, &inventory->smallest[i], lifecycle, reason);
+        if (err == NK_OK && inventory->largest[i].size > inventory->smallest[i].size) {
+            err = look_up_sample(inventory, &inventory->largest[i], lifecycle, reason);
         }
     }
     return err;
@@ -126,6 +153,7 @@ static void add_reusable_object(struct archive_catalog *catalog,
  * writes, so none is reused. */
 enum nk_err archive_read_reusable_objects(const struct archive *archive,
                                           struct archive_catalog *catalog, uint64_t operation,
+                                          struct archive_lifecycle *lifecycle,
                                           struct nk_map *out_reusable, struct nk_text *reason)
 {
     size_t position = 0;
@@ -134,9 +162,8 @@ enum nk_err archive_read_reusable_objects(const struct archive *archive,
         add_reusable_object(catalog, entry->value, false, out_reusable);
     }
     struct inventory inventory;
-    uint64_t expires_ms = 0;
     enum nk_err err = inventory_read(archive, catalog, &inventory, reason);
-    err = err == NK_OK ? find_expiration(&inventory, &expires_ms, reason) : err;
+    err = err == NK_OK ? find_rules(&inventory, lifecycle, reason) : err;
     position = 0;
     while ((entry = nk_map_next(&inventory.online, &position)) != NULL) {
         char name[ARCHIVE_NAME_SIZE];
@@ -144,7 +171,7 @@ enum nk_err archive_read_reusable_objects(const struct archive *archive,
         struct archive_object object;
         if (archive_object_parse(name, &object) &&
             (object.operation == operation ||
-             (expires_ms == 0 && contains(&catalog->objects, name))) &&
+             (!lifecycle->expires && contains(&catalog->objects, name))) &&
             !contains(&catalog->corrupt, name) && !contains(&catalog->archived, name)) {
             add_reusable_object(catalog, &object, true, out_reusable);
         }
@@ -212,7 +239,7 @@ static enum nk_err survey_object(struct inventory *inventory, const char *name,
         return NK_OK;
     }
     if (contains(&catalog->archived, name) && contains(&inventory->doubtful, name)) {
-        survey->archives = true;
+        survey->lifecycle.archives = true;
         return NK_OK;
     }
     enum nk_err err = inventory_find(inventory, name, reason);
@@ -221,7 +248,7 @@ static enum nk_err survey_object(struct inventory *inventory, const char *name,
         return err;
     }
     survey->marked = true;
-    survey->archives |= err == NK_AWAITING_RESTORE;
+    survey->lifecycle.archives |= err == NK_AWAITING_RESTORE;
     return archive_object_mark(inventory->archive, name,
                                err == NK_NOT_FOUND ? ARCHIVE_MARK_CORRUPT : ARCHIVE_MARK_ARCHIVED,
                                true, reason);
@@ -233,7 +260,7 @@ enum nk_err archive_survey(const struct archive *archive, const struct archive_c
     *out_survey = (struct archive_survey){0};
     struct inventory inventory;
     enum nk_err err = inventory_read(archive, catalog, &inventory, reason);
-    err = err == NK_OK ? find_expiration(&inventory, &out_survey->expires_ms, reason) : err;
+    err = err == NK_OK ? find_rules(&inventory, &out_survey->lifecycle, reason) : err;
     size_t position = 0;
     const struct nk_map_entry *entry;
     while (err == NK_OK && (entry = nk_map_next(&catalog->objects, &position)) != NULL) {

@@ -170,9 +170,10 @@ Test(admin_archive, a_delayed_sweep_keeps_objects_of_later_operations)
     cr_assert_eq(archive_catalog_read(&fixture.archive, &catalog, &fixture.reason), NK_OK);
 
     struct nk_map reusable = {0};
-    cr_assert_eq(
-        archive_read_reusable_objects(&fixture.archive, &catalog, 3, &reusable, &fixture.reason),
-        NK_OK);
+    cr_assert_eq(archive_read_reusable_objects(&fixture.archive, &catalog, 3,
+                                               &(struct archive_lifecycle){}, &reusable,
+                                               &fixture.reason),
+                 NK_OK);
     cr_expect_eq(reusable.count, 1, "the next backup must not reuse the orphaned object");
     struct archive_object later = put_object(&fixture, "same", 3);
 
