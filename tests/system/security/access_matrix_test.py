@@ -315,7 +315,7 @@ class Caller:
         caller.use_ports(self.test.node.http_address(), self.test.node.rpc_address)
         return caller
 
-    def start_grpc(self, name, fields):
+    def start_grpc(self, name, fields, timeout=harness.TIMEOUT_S):
         """Starts a call and returns the stream of its responses. On the wire, a unary call is a
         stream with one message."""
         method = METHODS[name]
@@ -327,7 +327,7 @@ class Caller:
         suffix = fields.pop("suffix", b"")
         if method.name == "Authenticate":
             fields["password"] = self.token
-        return call(request(**fields).SerializeToString() + suffix, timeout=harness.TIMEOUT_S,
+        return call(request(**fields).SerializeToString() + suffix, timeout=timeout,
                     metadata=self.headers.items())
 
     def grpc(self, name, fields):
@@ -475,7 +475,9 @@ class Matrix(UsersTest):
         """Opens every kind of stream that requires a permission and admits the role. Returns the
         gRPC streams by method name, and the HTTP response. A half-closed stream of calls does not
         stay open, so budget_test.py and etcd_test.py test its revocation."""
-        streams = {name: caller.start_grpc(name, fields) for name, admitted, fields in GRPC
+        # The streams have no deadline, because they stay open while the whole matrix is checked.
+        streams = {name: caller.start_grpc(name, fields, timeout=None)
+                   for name, admitted, fields in GRPC
                    if METHODS[name].name in STREAMING - {"Pipeline", "LeaseKeepAlive"}
                    and admitted != EVERYONE and role in admitted}
         for name, stream in streams.items():
