@@ -4,4 +4,4 @@ set(sources alloc.c arena.c attempts.c buf.c codec.c consistency.c crc32c.c endp
 if(NK_INJECT_BUGS)
   list(APPEND sources injected_bug.c)
 endif()
-nk_library(nk_base LAYER 0 PURE SOURCES ${sources})
+nk_library(nk_base LAYER 0 PURE SOURCES ${sources} SYSTEM isal sodium unistring)

@@ -7,10 +7,6 @@
 /* Returns the CRC of the concatenation of A and `bytes`, where `crc` is the CRC of A. */
 uint32_t nk_crc32c_extend(uint32_t crc, struct nk_bytes bytes);
 
-/* Returns the same result without using the CPU's CRC instruction. It is exported so that tests can
- * check this fallback on any CPU. */
-uint32_t nk_crc32c_extend_portable(uint32_t crc, struct nk_bytes bytes);
-
 static inline uint32_t nk_crc32c(struct nk_bytes bytes)
 {
     return nk_crc32c_extend(0, bytes);

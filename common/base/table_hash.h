@@ -12,9 +12,9 @@ struct nk_siphash_key {
     uint64_t words[2];
 };
 
-/* Returns SipHash-1-3 of `bytes`. See Aumasson and Bernstein, "SipHash: a fast short-input PRF",
+/* Returns SipHash-2-4 of `bytes`. See Aumasson and Bernstein, "SipHash: a fast short-input PRF",
  * 2012. */
-uint64_t nk_siphash13(const struct nk_siphash_key *key, struct nk_bytes bytes);
+uint64_t nk_siphash(const struct nk_siphash_key *key, struct nk_bytes bytes);
 
 /* Returns a key that is constant for the lifetime of the process. Each program provides its own
  * definition. The one in common/env_posix/hash_key_posix.c returns a random key, and the
@@ -23,5 +23,5 @@ const struct nk_siphash_key *nk_table_hash_key(void);
 
 static inline uint64_t nk_table_hash(struct nk_bytes bytes)
 {
-    return nk_siphash13(nk_table_hash_key(), bytes);
+    return nk_siphash(nk_table_hash_key(), bytes);
 }

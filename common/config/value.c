@@ -208,31 +208,14 @@ static bool node_id_valid(struct nk_bytes text)
     return true;
 }
 
-/* Decodes the code point at *position and advances past it. `text` must be valid UTF-8. */
-static uint32_t next_code_point(struct nk_bytes text, size_t *position)
-{
-    uint8_t lead = text.data[(*position)++];
-    if (lead < 0x80) {
-        return lead;
-    }
-    size_t more = lead >= 0xf0 ? 3 : lead >= 0xe0 ? 2 : 1;
-    uint32_t point = lead & (0x3fu >> more);
-    for (size_t i = 0; i < more; i++) {
-        point = point << 6 | (text.data[(*position)++] & 0x3fu);
-    }
-    return point;
-}
-
 /* Returns whether `text` can appear unchanged in a log line and in a quoted YAML string. It must be
  * UTF-8 without control characters, line separators or noncharacters. */
 static bool is_printable(struct nk_bytes text)
 {
-    if (!nk_utf8_valid(text)) {
-        return false;
-    }
-    for (size_t i = 0; i < text.size;) {
-        uint32_t point = next_code_point(text, &i);
-        if (point < 0x20 || (point >= 0x7f && point <= 0x9f) || point == 0x2028 ||
+    for (size_t at = 0, size = 0; at < text.size; at += size) {
+        uint32_t point;
+        size = nk_utf8_decode(nk_bytes_of(text.data + at, text.size - at), &point);
+        if (size == 0 || point < 0x20 || (point >= 0x7f && point <= 0x9f) || point == 0x2028 ||
             point == 0x2029 || point == 0xfeff || point == 0xfffe || point == 0xffff) {
             return false;
         }

@@ -203,14 +203,15 @@ static void add_quoted(struct nk_text *line, const char *string, size_t size_max
     while (at < end) {
         char escaped[8] = {'\\', 'u', '0', '0', digits[*at >> 4], digits[*at & 15], '\0'};
         struct nk_bytes sequence = nk_bytes_of(escaped, 6);
-        size_t size = nk_utf8_character_size(nk_bytes_of(at, (size_t)(end - at)));
+        uint32_t code_point;
+        size_t size = nk_utf8_decode(nk_bytes_of(at, (size_t)(end - at)), &code_point);
         if (size == 0) {
             sequence = nk_bytes_of("\\ufffd", 6);
             size = 1;
         } else if (*at == '"' || *at == '\\') {
             escaped[1] = (char)*at;
             sequence.size = 2;
-        } else if (*at >= 0x20 && *at != 0x7f) {
+        } else if (code_point >= 0x20 && code_point != 0x7f) {
             sequence = nk_bytes_of(at, size);
         }
         if (sequence.size > limit - line->size) {

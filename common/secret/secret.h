@@ -1,7 +1,7 @@
 #pragma once
 
-/* The cluster secret, the keys derived from it, and user tokens. This is the only library that
- * calls libsodium. Error messages never contain any part of a secret or a token. All functions are
+/* The cluster secret, the keys derived from it, and user tokens. The cryptography comes from
+ * libsodium. Error messages never contain any part of a secret or a token. All functions are
  * thread-safe except those that operate on a struct nk_seal. */
 
 #include "common/base/buf.h"

@@ -20,7 +20,9 @@ endfunction()
 nk_require_library(CZMQ libczmq 4.2)
 nk_require_library(Expat expat 2.5)
 nk_require_library("gRPC 1.51" grpc 29)
+nk_require_library(ISA-L libisal 2.30)
 nk_require_library(Jansson jansson 2.14)
+nk_require_library(libarchive libarchive 3.6)
 nk_require_library(libcurl libcurl 7.88)
 nk_require_library(libmicrohttpd libmicrohttpd 0.9.75)
 nk_require_library(libsodium libsodium 1.0.18)
@@ -32,6 +34,13 @@ nk_require_library(protobuf-c libprotobuf-c 1.4)
 nk_require_library(xxHash libxxhash 0.8.1)
 nk_require_library(ZeroMQ libzmq 4.3.4)
 nk_require_library(Zstandard libzstd 1.5.4)
+
+# libunistring has no pkg-config module.
+try_compile(has_unistring SOURCE_FROM_CONTENT unistring.c "#include <unistr.h>\nint main(void) {}"
+  LINK_LIBRARIES unistring NO_CACHE)
+if(NOT has_unistring)
+  list(APPEND missing_dependencies "libunistring: header unistr.h and library unistring")
+endif()
 
 find_program(NK_PROTOC protoc)
 if(NOT NK_PROTOC)

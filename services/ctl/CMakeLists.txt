@@ -4,7 +4,7 @@ add_subdirectory(loadgen)
 nk_program(norikvctl
   SOURCES
     admin_call.c guard.c import_input.c import_losses.c kv.c lines.c load_driver.c main.c options.c
-    output.c placement_wait.c progress.c repair.c scanner.c tar.c view.c watcher.c
+    output.c placement_wait.c progress.c repair.c scanner.c view.c watcher.c
     command_text.c confirm.c
     client/batcher.c client/clock.c client/credentials.c client/http.c client/interrupt.c
     client/retry_window.c client/grpc/attempt.c client/grpc/call.c client/grpc/connection.c
@@ -21,5 +21,6 @@ nk_program(norikvctl
     commands/cluster_version.c commands/top.c commands/keyspace.c commands/import_keyspace.c
   DEPS checkpoint_reader ctl_etcd ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_registry
     nk_service loadgen nk_proto nk_config nk_env nk_base
-  SYSTEM grpc gpr curl)
+  # The plain name "archive" would refer to the library in services/admin/backup.
+  SYSTEM grpc gpr curl -larchive)
 install(TARGETS norikvctl)

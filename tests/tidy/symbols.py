@@ -1,5 +1,5 @@
 """Checks that each external dependency is used only in its designated locations, and that PURE
-libraries have no external dependencies.
+libraries call only deterministic functions.
 
 Both the included headers and the undefined symbols of the object files are checked, because macros
 and hand-written prototypes can bypass a check of the headers alone."""
@@ -33,7 +33,11 @@ EXTERNAL_APIS = (
     # Only other libraries use GnuTLS.
     ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*", ()),
     ExternalApi("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*",
-                ("common/secret",)),
+                ("common/secret", "common/base/table_hash.c")),
+    ExternalApi("ISA-L", r"isa-l.*", r"crc32_.*", ("common/base/crc32c.c",)),
+    ExternalApi("libunistring", r"unistr\.h", r"u8_.*", ("common/base/utf8.c",)),
+    ExternalApi("libarchive", r"archive(_entry)?\.h", r"archive_(write|entry)_.*",
+                ("services/ctl/commands/debug_bundle.c",)),
     # The unit test calls LMDB directly in order to create files as a different release would write
     # them.
     ExternalApi("LMDB", r"lmdb.h", r"mdb_.*", ("common/meta_lmdb", "tests/unit/meta_lmdb")),
@@ -60,10 +64,10 @@ PURE_SYMBOLS = {
     "nk_table_hash_key",
     # Formatting into memory is deterministic because no NoriKV program sets a locale.
     "vsnprintf",
-    # The compiler emits these for stack protection, position-independent code and CPU detection.
-    "__stack_chk_fail", "__stack_chk_guard", "_GLOBAL_OFFSET_TABLE_", "__cpu_model",
-    # On arm64, this function reports the features of the CPU. It makes no system call.
-    "getauxval",
+    # The results of these library functions depend only on their arguments.
+    "crc32_iscsi", "crypto_shorthash_siphash24", "u8_check", "u8_mbtoucr",
+    # The compiler emits these for stack protection and position-independent code.
+    "__stack_chk_fail", "__stack_chk_guard", "_GLOBAL_OFFSET_TABLE_",
 }
 # On arm64, the compiler implements atomic operations as calls to its runtime library.
 ATOMIC_SYMBOLS = re.compile(r"__aarch64_(cas|swp|ldadd|ldclr|ldeor|ldset)\d+_\w+")

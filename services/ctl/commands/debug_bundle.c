@@ -12,6 +12,10 @@
 #include <time.h>
 #include <unistd.h>
 
+#include <archive.h>
+#include <archive_entry.h>
+
+#include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
 #include "common/config/config.h"
@@ -20,10 +24,10 @@
 #include "services/ctl/admin_call.h"
 #include "services/ctl/client/http.h"
 #include "services/ctl/json/json.h"
-#include "services/ctl/tar.h"
 #include "services/ctl/view.h"
 
 #define ROOT_DIRECTORY   "norikv-debug"
+#define DIRECTORY_BYTES  128
 #define TEXT_BYTES_MAX   1024
 #define HTTP_OK          200
 #define HTTP_UNAVAILABLE 503
@@ -76,6 +80,9 @@ struct bundle {
      * own credentials must never be sent to them. */
     struct credential_files role_files;
     uint64_t created_s;
+
+    /* The writer appends to `archive`. It exists only during collect_cluster. */
+    struct archive *writer;
     struct nk_buf archive;
 
     /* The directories of the processes that have responded, as NUL-terminated strings. */
@@ -86,6 +93,41 @@ struct bundle {
     struct nk_buf errors;
     size_t error_count;
 };
+
+static la_ssize_t append_to_archive(struct archive *, void *archive, const void *data, size_t size)
+{
+    nk_buf_append(archive, nk_bytes_of(data, size));
+    return (la_ssize_t)size;
+}
+
+static void open_writer(struct bundle *bundle)
+{
+    bundle->writer = archive_write_new();
+    bool opened =
+        bundle->writer != nullptr && archive_write_set_format_ustar(bundle->writer) == ARCHIVE_OK &&
+        archive_write_open(bundle->writer, &bundle->archive, nullptr, append_to_archive, nullptr) ==
+            ARCHIVE_OK;
+    NK_ASSERT(opened);
+}
+
+/* Only a lack of memory can make libarchive fail here, because the paths are short and ASCII. */
+static void add_file(struct bundle *bundle, const char *directory, const char *name,
+                     struct nk_bytes contents)
+{
+    char path[NK_PATH_BYTES_MAX];
+    (void)snprintf(path, sizeof path, "%s/%s", directory, name);
+    struct archive_entry *entry = archive_entry_new();
+    NK_ASSERT(entry != nullptr);
+    archive_entry_set_pathname(entry, path);
+    archive_entry_set_mode(entry, AE_IFREG | 0600);
+    archive_entry_set_size(entry, (la_int64_t)contents.size);
+    archive_entry_set_mtime(entry, (time_t)bundle->created_s, 0);
+    bool written = archive_write_header(bundle->writer, entry) == ARCHIVE_OK &&
+                   archive_write_data(bundle->writer, contents.data, contents.size) ==
+                       (la_ssize_t)contents.size;
+    NK_ASSERT(written);
+    archive_entry_free(entry);
+}
 
 static void record_error(struct bundle *bundle, const char *subject, const char *message)
 {
@@ -104,10 +146,9 @@ static void record_http_error(struct bundle *bundle, const char *subject, const 
 
 /* Builds the name of a process's directory in the bundle. The node ID and role are received from
  * the network, so characters that are unusual in a file name are replaced. */
-static void format_directory(const char *node_id, const char *role,
-                             char out[TAR_DIRECTORY_BYTES_MAX + 1])
+static void format_directory(const char *node_id, const char *role, char out[DIRECTORY_BYTES])
 {
-    (void)snprintf(out, TAR_DIRECTORY_BYTES_MAX + 1, ROOT_DIRECTORY "/%.64s-%.16s", node_id, role);
+    (void)snprintf(out, DIRECTORY_BYTES, ROOT_DIRECTORY "/%.64s-%.16s", node_id, role);
     for (char *at = out + sizeof ROOT_DIRECTORY; *at != '\0'; at++) {
         *at = isalnum((unsigned char)*at) || strchr("._-", *at) != NULL ? *at : '_';
     }
@@ -115,7 +156,7 @@ static void format_directory(const char *node_id, const char *role,
 
 static bool is_collected(const struct bundle *bundle, const char *node_id, const char *role)
 {
-    char directory[TAR_DIRECTORY_BYTES_MAX + 1];
+    char directory[DIRECTORY_BYTES];
     format_directory(node_id, role, directory);
     for (size_t at = 0; at < bundle->collected.size;) {
         const char *other = (const char *)bundle->collected.data + at;
@@ -134,7 +175,7 @@ static void collect_process(struct bundle *bundle, const char *node_id, const ch
     if (is_collected(bundle, node_id, role)) {
         return;
     }
-    char directory[TAR_DIRECTORY_BYTES_MAX + 1];
+    char directory[DIRECTORY_BYTES];
     format_directory(node_id, role, directory);
     const struct credential_files *files =
         strcmp(role, "gateway") == 0 ? &bundle->client.files : &bundle->role_files;
@@ -152,8 +193,7 @@ static void collect_process(struct bundle *bundle, const char *node_id, const ch
         status =
             http_get(address, documents[i].path, files, bundle->client.timeout_ms, &body, &reason);
         if (status == HTTP_OK || (status == HTTP_UNAVAILABLE && documents[i].is_probe)) {
-            tar_add_file(&bundle->archive, directory, documents[i].file, bundle->created_s,
-                         nk_buf_bytes(&body));
+            add_file(bundle, directory, documents[i].file, nk_buf_bytes(&body));
         } else {
             if (status != 0) {
                 nk_text_printf(&reason, "HTTP status %u", status);
@@ -215,7 +255,7 @@ static void collect_cluster_document(struct bundle *bundle, const char *path, co
                           &reason);
     }
     if (status == HTTP_OK) {
-        tar_add_file(&bundle->archive, ROOT_DIRECTORY, file, bundle->created_s, nk_buf_bytes(body));
+        add_file(bundle, ROOT_DIRECTORY, file, nk_buf_bytes(body));
         return;
     }
     if (status != 0) {
@@ -232,10 +272,10 @@ static void collect_cluster_document(struct bundle *bundle, const char *path, co
 static void collect_cluster(struct bundle *bundle, const struct ctl_common *common,
                             const struct ctl_view *view)
 {
+    open_writer(bundle);
     struct nk_buf body = {0};
     ctl_status_json(common, view, &body);
-    tar_add_file(&bundle->archive, ROOT_DIRECTORY, "status.json", bundle->created_s,
-                 nk_buf_bytes(&body));
+    add_file(bundle, ROOT_DIRECTORY, "status.json", nk_buf_bytes(&body));
     for (size_t i = 0; i < bundle->client.nodes->count; i++) {
         collect_given_node(bundle, &bundle->client.nodes->items[i]);
     }
@@ -255,9 +295,9 @@ static void collect_cluster(struct bundle *bundle, const struct ctl_common *comm
             record_error(bundle, node_id, "the node is unreachable");
         }
     }
-    tar_add_file(&bundle->archive, ROOT_DIRECTORY, "errors.txt", bundle->created_s,
-                 nk_buf_bytes(&bundle->errors));
-    tar_finish(&bundle->archive);
+    add_file(bundle, ROOT_DIRECTORY, "errors.txt", nk_buf_bytes(&bundle->errors));
+    int status = archive_write_free(bundle->writer);
+    NK_ASSERT(status == ARCHIVE_OK);
 }
 
 /* Creates a file that must not exist yet. Returns false and appends to `reason` on failure. */

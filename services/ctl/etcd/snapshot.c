@@ -342,7 +342,7 @@ static bool mark_record(void *ctx, const struct record *record)
     struct nk_bytes key = nk_bytes_of_binary(record->kv->key);
     struct nk_siphash_key second_key = *nk_table_hash_key();
     second_key.words[0] ^= 1;
-    uint64_t second_hash = nk_siphash13(&second_key, key);
+    uint64_t second_hash = nk_siphash(&second_key, key);
     if ((second_hash >> 32) % loader->pass_count != loader->pass) {
         return true;
     }

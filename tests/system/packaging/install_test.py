@@ -86,7 +86,8 @@ class Installed(unittest.TestCase):
         depends = run("dpkg-deb", "--field", package, "Depends")
         for name in ("ca-certificates", "openssl", "libcurl", "libczmq", "libexpat", "libssl",
                      "libgrpc", "libjansson", "liblmdb", "liblz4", "libmicrohttpd", "libprotobuf-c",
-                     "libsodium", "libyaml", "libzmq", "libzstd"):
+                     "libsodium", "libyaml", "libzmq", "libzstd", "libarchive", "libisal",
+                     "libunistring"):
             self.assertIn(name, depends)
         self.assertNotIn("libgnutls", depends)
         if not harness.SANITIZED:

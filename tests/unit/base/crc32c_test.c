@@ -1,6 +1,8 @@
 /* Checks CRC-32C against the test vectors of RFC 3720 and a bitwise reference implementation. */
 
 #include <criterion/criterion.h>
+#include <sys/mman.h>
+#include <unistd.h>
 
 #include "common/base/alloc.h"
 #include "common/base/crc32c.h"
@@ -45,8 +47,7 @@ Test(base_crc32c, matches_rfc_3720_vectors)
     cr_expect_eq(nk_crc32c(nk_bytes_of(NULL, 0)), 0);
 }
 
-/* The lengths lie around the 8-byte word size and around multiples of the three-stream block
- * size. */
+/* The lengths lie around the sizes of the words and blocks that implementations process. */
 Test(base_crc32c, matches_reference_at_all_lengths_and_alignments)
 {
     static const size_t lengths[] = {0,    1,    7,    8,    9,    63,   1023, 1024,  1025,
@@ -63,11 +64,29 @@ Test(base_crc32c, matches_reference_at_all_lengths_and_alignments)
             struct nk_bytes bytes = nk_bytes_of(data + offset, lengths[i]);
             uint32_t expected = crc_by_definition(bytes);
             cr_expect_eq(nk_crc32c(bytes), expected, "%zu bytes at %zu", lengths[i], offset);
-            cr_expect_eq(nk_crc32c_extend_portable(0, bytes), expected, "%zu bytes at %zu",
-                         lengths[i], offset);
         }
     }
     nk_free(data);
+}
+
+/* ASan cannot check ISA-L's assembly code, so the inputs border on inaccessible pages. */
+Test(base_crc32c, reads_only_its_input)
+{
+    size_t page = (size_t)sysconf(_SC_PAGESIZE);
+    uint8_t *memory = mmap(nullptr, 3 * page, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    cr_assert_neq(memory, MAP_FAILED);
+    uint8_t *data = memory + page;
+    cr_assert_eq(mprotect(data, page, PROT_READ | PROT_WRITE), 0);
+    for (size_t i = 0; i < page; i++) {
+        data[i] = (uint8_t)(i * 31);
+    }
+    for (size_t size = 0; size <= 1100; size++) {
+        struct nk_bytes first = nk_bytes_of(data, size);
+        struct nk_bytes last = nk_bytes_of(data + page - size, size);
+        cr_assert_eq(nk_crc32c(first), crc_by_definition(first), "%zu bytes", size);
+        cr_assert_eq(nk_crc32c(last), crc_by_definition(last), "%zu bytes", size);
+    }
+    cr_assert_eq(munmap(memory, 3 * page), 0);
 }
 
 Test(base_crc32c, extend_equals_crc_of_concatenation)
@@ -81,6 +100,5 @@ Test(base_crc32c, extend_equals_crc_of_concatenation)
         uint32_t first = nk_crc32c(nk_bytes_of(data, cut));
         struct nk_bytes rest = nk_bytes_of(data + cut, sizeof data - cut);
         cr_expect_eq(nk_crc32c_extend(first, rest), whole, "split at %zu", cut);
-        cr_expect_eq(nk_crc32c_extend_portable(first, rest), whole, "split at %zu", cut);
     }
 }

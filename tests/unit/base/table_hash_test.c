@@ -16,16 +16,16 @@ Test(base_table_hash, matches_openssl)
         size_t size;
         uint64_t hash;
     } vectors[] = {
-        {0, UINT64_C(0xABAC0158050FC4DC)},  {1, UINT64_C(0xC9F49BF37D57CA93)},
-        {7, UINT64_C(0xD3927D989BB11140)},  {8, UINT64_C(0x369095118D299A8E)},
-        {15, UINT64_C(0xD320D86D2A519956)}, {63, UINT64_C(0x9D199062B7BBB3A8)},
+        {0, UINT64_C(0x726FDB47DD0E0E31)},  {1, UINT64_C(0x74F839C593DC67FD)},
+        {7, UINT64_C(0xAB0200F58B01D137)},  {8, UINT64_C(0x93F5F5799A932462)},
+        {15, UINT64_C(0xA129CA6149BE45E5)}, {63, UINT64_C(0x958A324CEB064572)},
     };
     uint8_t input[64];
     for (size_t i = 0; i < sizeof input; i++) {
         input[i] = (uint8_t)i;
     }
     for (size_t i = 0; i < NK_COUNT_OF(vectors); i++) {
-        cr_expect_eq(nk_siphash13(&key, nk_bytes_of(input, vectors[i].size)), vectors[i].hash,
+        cr_expect_eq(nk_siphash(&key, nk_bytes_of(input, vectors[i].size)), vectors[i].hash,
                      "%zu bytes", vectors[i].size);
     }
 }
@@ -57,7 +57,7 @@ static uint64_t unseeded_xxh64(struct nk_bytes key)
 
 static uint64_t unkeyed_siphash(struct nk_bytes key)
 {
-    return nk_siphash13(&(struct nk_siphash_key){0}, key);
+    return nk_siphash(&(struct nk_siphash_key){0}, key);
 }
 
 Test(base_table_hash, collisions_in_a_map_require_the_key)

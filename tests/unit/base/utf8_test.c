@@ -32,6 +32,9 @@ Test(utf8, accepts_exactly_the_unicode_scalar_values)
         struct nk_bytes text = nk_bytes_of(bytes, size);
         cr_assert_not(size > 1 && nk_utf8_valid(nk_bytes_of(bytes, size - 1)), "U+%X", c);
         cr_assert_eq(nk_utf8_valid(text), valid, "U+%X", c);
+        uint32_t decoded;
+        cr_assert_eq(nk_utf8_decode(text, &decoded), valid ? size : 0, "U+%X", c);
+        cr_assert(!valid || decoded == c, "U+%X", c);
     }
 }
 
@@ -64,6 +67,10 @@ Test(utf8, rejects_malformed_sequences)
         {"\xFF", 1, false},
         {"ok\xC3\xB6\xE2\x82\xAC\xF0\x9F\x98\x80", 11, true},
         {"ok\xC3\xB6\xE2\x82", 6, false},
+        /* Several runs of non-ASCII bytes. */
+        {"\xC3\xB6 \xC3\xB6", 5, true},
+        {"\xC3\xB6 \xB6", 4, false},
+        {"\xC3 \xB6", 3, false},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         cr_expect_eq(nk_utf8_valid(nk_bytes_of(cases[i].bytes, cases[i].size)), cases[i].valid,

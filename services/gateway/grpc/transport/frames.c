@@ -190,7 +190,7 @@ static bool read_letters(struct nk_bytes letters, uint64_t *out_number)
 static uint64_t tag_of(uint64_t connection, uint64_t stream)
 {
     const uint64_t ids[] = {connection, stream};
-    return nk_siphash13(nk_table_hash_key(), nk_bytes_of(ids, sizeof ids));
+    return nk_table_hash(nk_bytes_of(ids, sizeof ids));
 }
 
 /* Appends a frame that ends a header block with a literal field (RFC 7541, section 6.2.2). */
