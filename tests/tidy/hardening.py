@@ -45,7 +45,7 @@ def library_symbols(program):
     exported = set().union(*(_functions(library, "--dynamic") for library in libraries))
     imports = subprocess.check_output(["nm", "--dynamic", "--undefined-only", program], text=True)
     # The toolchain adds these functions to programs and libraries alike.
-    defined = _functions(program) - {"_init", "_fini", "__cpu_indicator_init"}
+    defined = _functions(program) - {"_init", "_fini"}
     return sorted((defined & exported)
                   | set(re.findall(r" (dlv?sym|dlm?open)\b", imports)))
 
