@@ -35,6 +35,12 @@ nk_require_library(xxHash libxxhash 0.8.1)
 nk_require_library(ZeroMQ libzmq 4.3.4)
 nk_require_library(Zstandard libzstd 1.5.4)
 
+# gRPC 1.67, whose module has version 44, removed the function that redirects its log.
+execute_process(COMMAND ${PKG_CONFIG_EXECUTABLE} --atleast-version=44 grpc RESULT_VARIABLE status ERROR_QUIET)
+if(status EQUAL 0)
+  list(APPEND missing_dependencies "gRPC: a version from 1.51 to 1.66; the installed version is too new")
+endif()
+
 # libunistring has no pkg-config module.
 try_compile(has_unistring SOURCE_FROM_CONTENT unistring.c "#include <unistr.h>\nint main(void) {}"
   LINK_LIBRARIES unistring NO_CACHE)
