@@ -80,7 +80,7 @@ struct batch {
     /* The number of incomplete operations, plus one while the operations are being submitted. */
     size_t pending_count;
     size_t count;
-    [[gnu::counted_by(count)]] struct batch_slot slots[];
+    struct batch_slot slots[] __attribute__((counted_by(count)));
 };
 
 struct gateway_batches {

@@ -50,7 +50,7 @@ struct scan_shards {
     /* Set between scan_shards_acquire and scan_shards_release. */
     bool acquired;
     size_t count;
-    [[gnu::counted_by(count)]] struct shard shards[];
+    struct shard shards[] __attribute__((counted_by(count)));
 };
 
 /* `message` must remain valid until the request has been rejected. */

@@ -82,7 +82,7 @@ struct lsm_cache {
 
     /* Always a power of two. */
     size_t shard_count;
-    [[gnu::counted_by(shard_count)]] struct cache_shard shards[];
+    struct cache_shard shards[] __attribute__((counted_by(shard_count)));
 };
 
 /* ---- Hash table ---- */

@@ -155,7 +155,7 @@ struct lsm_compaction {
     struct lsm_version *result;
     size_t subcompactions_finished;
     size_t subcompaction_count;
-    [[gnu::counted_by(subcompaction_count)]] struct lsm_subcompaction subcompactions[];
+    struct lsm_subcompaction subcompactions[] __attribute__((counted_by(subcompaction_count)));
 };
 
 /* ---- Event loop thread ---- */
