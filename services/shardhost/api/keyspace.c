@@ -144,7 +144,7 @@ static struct request build_step(struct replica *replica, const struct lease_key
         NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__INIT;
     step.continue_deletion = &admission;
     admission.space_bytes = disk_pressure_deletion_space_bytes(replica);
-    if (keyspace->state.is_measured) {
+    if (keyspace->state.deletion_phase == KEYSPACE_MEASURED) {
         /* Of two concurrent deletions, at least the later one takes the other into account. */
         admission.is_admitted = measured_bytes_of(replica->host) <= admission.space_bytes;
         admission.space_bytes = admission.is_admitted ? admission.space_bytes : 0;
@@ -170,7 +170,7 @@ bool keyspace_api_next_step(struct host *host, struct nk_buf *packed, struct req
         const struct lease_keyspace *keyspace;
         for (size_t at = 0;
              may_propose_steps(replica) && (keyspace = lease_table_next(replica, &at)) != NULL;) {
-            if (!keyspace->state.is_deleting) {
+            if (keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING) {
                 continue;
             }
             struct request step = build_step(replica, keyspace, packed);

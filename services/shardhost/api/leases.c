@@ -109,13 +109,13 @@ static void serve_renewal(struct request renewal, const struct lease_write *pars
     struct lease *lease =
         keyspace != NULL ? lease_table_find_lease(keyspace, parsed->renewed_id) : NULL;
     raft_index applied = replica_applied(replica).index;
-    if (lease != NULL && keyspace->state.is_deleting &&
-        (lease->deadline_us == 0 || lease->id == keyspace->state.revoked_lease)) {
+    if (lease != NULL && keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING &&
+        (lease->state == KV_LEASE_EXPIRED || lease->id == keyspace->state.revoked_lease)) {
         /* Renewals are charged to no tenant, so they must not be served again after each step. */
-        replica_await_deletion(&renewal, keyspace->state.keyspace_id);
+        (void)replica_await_deletion(&renewal, keyspace->state.keyspace_id);
         return;
     }
-    if (lease != NULL && (lease->deadline_us == 0 || applied < keyspace->barrier_index)) {
+    if (lease != NULL && (lease->state == KV_LEASE_EXPIRED || applied < keyspace->barrier_index)) {
         /* The lease is reported as missing only after its revocation has been applied, because the
          * next leader would otherwise restart its TTL if the entry were lost. */
         replica_await_applied(&renewal, nk_max_u64(keyspace->expiration_index, applied + 1));
@@ -177,7 +177,7 @@ static void list_leases(const struct lease_keyspace *keyspace, struct nk_buf *ou
         qsort(leases, count, sizeof *leases, compare_by_deadline);
     }
     for (size_t i = 0; i < count; i++) {
-        if (leases[i].ttl_s > 0) {
+        if (lease_exists(&leases[i])) {
             nk_buf_append(out_ids, nk_bytes_of(&leases[i].id, sizeof leases[i].id));
         }
     }

@@ -108,7 +108,8 @@ static bool awaits_deletion(const struct request *write)
     }
     const struct lease_keyspace *keyspace;
     enum nk_err err = lease_table_find(write->replica, scheduler_keyspace_of(write), &keyspace);
-    return err == NK_OK ? keyspace->state.is_deleting : err == NK_WOULD_BLOCK;
+    return err == NK_OK ? keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING
+                        : err == NK_WOULD_BLOCK;
 }
 
 bool write_can_proceed(const struct request *write)

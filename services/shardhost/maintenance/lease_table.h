@@ -10,17 +10,26 @@
 struct lease {
     int64_t id;
 
-    /* 0 while the lease is being revoked, and -1 afterward until the entry is removed. */
-    int64_t ttl_s;
+    /* The two fields share a word, because the tables are charged to the block cache. */
+    int64_t ttl_s : 56;
+    enum kv_lease_state state : 8;
 
-    /* A monotonic time, or 0 once the leader has decided to revoke the lease. */
+    /* A monotonic time if the lease is active, and otherwise 0. */
     uint64_t deadline_us;
 
     /* The applied index at the last grant or renewal. */
     raft_index index;
 };
 
-/* Only lease_table.c writes the fields. */
+static_assert(NK_KEYSPACE_LEASE_TTL_S_MAX <= INT64_MAX >> 8 && sizeof(struct lease) == 32);
+
+/* Returns whether clients can still see the lease. */
+static inline bool lease_exists(const struct lease *lease)
+{
+    return lease->state == KV_LEASE_ACTIVE || lease->state == KV_LEASE_EXPIRED;
+}
+
+/* Only the files that implement this header write the fields. */
 struct lease_keyspace {
     /* The state after the keyspace's last command. The fields of the lease are meaningless. */
     struct kv_lease_report state;
@@ -71,10 +80,10 @@ enum nk_err lease_table_find(const struct replica *replica, struct nk_bytes name
 /* Iterates like nk_map_next over the keyspaces of a leader, as far as they are known. */
 const struct lease_keyspace *lease_table_next(const struct replica *replica, size_t *position);
 
-/* Returns the lease, or NULL if it does not exist or its revocation has begun. */
+/* Returns the lease, or NULL unless it exists (lease_exists). */
 struct lease *lease_table_find_lease(const struct lease_keyspace *keyspace, int64_t id);
 
-/* Restarts the TTL of a lease whose deadline is not 0. */
+/* Restarts the TTL of an active lease. */
 void lease_table_renew(const struct replica *replica, struct lease *lease);
 
 /* Returns whether the keyspace must not receive more leases, because the host's tables exceed their

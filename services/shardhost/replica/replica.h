@@ -56,9 +56,9 @@ struct replica_requests {
     /* The polls that a leader holds until a keyspace changes. */
     struct nk_list awaiting_events;
 
-    /* The writes that have started a deletion, each with its incomplete response as its bytes. They
-     * remain when leadership is lost, because every replica learns the outcome. The list also has
-     * the renewals that depend on a deletion, which are redirected instead. */
+    /* The writes that have started a deletion. They remain when leadership is lost, because every
+     * replica learns the outcome. The list also has the renewals that depend on a deletion, which
+     * are redirected instead. */
     struct nk_list awaiting_deletion;
 };
 
@@ -175,7 +175,7 @@ struct replica_keyspaces {
     int64_t base_key_count;
 };
 
-/* The state of lease_table.c. */
+/* The state of lease_table.h. */
 struct replica_leases {
     /* The table of a leader whose shard has keyspaces, or NULL. */
     struct lease_table *table;
@@ -757,8 +757,8 @@ void replica_await_space(const struct request *write);
  * transfer, has finished. */
 void replica_await_leader(const struct request *request);
 
-/* Queues a copy of the request until the deletion in the keyspace `keyspace_id` has ended. */
-void replica_await_deletion(const struct request *request, uint64_t keyspace_id);
+/* Queues and returns a copy of a request that waits for the deletion in a keyspace to end. */
+struct pending *replica_await_deletion(const struct request *request, uint64_t keyspace_id);
 
 /* Queues and returns a copy of a request for which a worker is reading the tables. */
 struct pending *replica_await_tables(const struct request *request);

@@ -68,12 +68,13 @@ void replica_await_events(const struct request *poll, uint64_t keyspace_bit, uin
     work_queue_add(poll->replica, WORK_POLLS);
 }
 
-void replica_await_deletion(const struct request *request, uint64_t keyspace_id)
+struct pending *replica_await_deletion(const struct request *request, uint64_t keyspace_id)
 {
     struct pending_table *table = &request->replica->host->pending;
     struct pending *pending = pending_new(table, request);
     pending->keyspace_id = keyspace_id;
     pending_wait(table, &request->replica->requests.awaiting_deletion, pending);
+    return pending;
 }
 
 void replica_await_applied(const struct request *get, raft_index index)

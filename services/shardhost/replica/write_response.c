@@ -225,20 +225,6 @@ void write_response_send_query(const struct request *request, struct kv_query *q
     send_reply(request, NK_OK, NULL, &response->base);
 }
 
-/* Keeps the response to a write that has started a deletion until the deletion ends. */
-static void await_deletion(const struct request *write, const struct kv_result *result)
-{
-    struct replica *replica = write->replica;
-    struct kv_query *query = kv_query_of_write(replica->kv, result->keyspace);
-    struct nk_buf packed = {0};
-    nk_pack(&kv_query_response(query)->base, &packed);
-    kv_query_close(&query);
-    struct request waiting = *write;
-    waiting.bytes = nk_buf_bytes(&packed);
-    replica_await_deletion(&waiting, result->keyspace_id);
-    nk_buf_deinit(&packed);
-}
-
 void write_response_end_deletion(struct replica *replica, const struct kv_result *result)
 {
     NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.awaiting_deletion, link) {
@@ -251,8 +237,9 @@ void write_response_end_deletion(struct replica *replica, const struct kv_result
         }
         struct nk_arena arena;
         nk_arena_init(&arena, NK_KIB, 0);
-        Norikv__Internal__V1__KeyspaceResponse *response = (void *)nk_unpack(
-            &norikv__internal__v1__keyspace_response__descriptor, pending->request.bytes, &arena);
+        Norikv__Internal__V1__KeyspaceResponse *response =
+            (void *)nk_unpack(&norikv__internal__v1__keyspace_response__descriptor,
+                              nk_buf_bytes(&pending->response), &arena);
         if (kv_complete_deletion_response(result->keyspace, response)) {
             response->raft_term = replica->term;
             send_reply(&pending->request, NK_OK, NULL, &response->base);
@@ -275,11 +262,15 @@ void write_response_send(const struct request *write, const struct kv_result *re
         again.bytes = result->keyspace_request;
         again.awaited_resources &= ~(1u << SCHEDULER_LOG);
         scheduler_enqueue(&again, SCHEDULER_LOG);
-    } else if (result->keyspace_progress == KV_KEYSPACE_DELETION_STARTED) {
-        await_deletion(write, result);
     } else if (result->keyspace != NULL) {
         struct kv_query *query = kv_query_of_write(write->replica->kv, result->keyspace);
-        write_response_send_query(write, query);
+        if (result->keyspace_progress == KV_KEYSPACE_DELETION_STARTED) {
+            struct pending *waiting = replica_await_deletion(write, result->keyspace_id);
+            pending_keep_response(&write->replica->host->pending, waiting,
+                                  &kv_query_response(query)->base);
+        } else {
+            write_response_send_query(write, query);
+        }
         kv_query_close(&query);
     } else if (result->err == NK_INVALID) {
         send_reply(write, NK_INVALID, "idempotency_key was already used with a different request",

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "proto/frame.h"
 
 void pending_open(struct pending_table *table)
 {
@@ -40,25 +41,37 @@ struct pending *pending_new(struct pending_table *table, const struct request *r
     return pending;
 }
 
+void pending_keep_response(struct pending_table *table, struct pending *pending,
+                           const ProtobufCMessage *response)
+{
+    nk_pack(response, &pending->response);
+    table->bytes += pending->response.size;
+    if (pending->request.total != NULL) {
+        pending->request.total->bytes += pending->response.size;
+    }
+}
+
 void pending_free(struct pending_table *table, struct pending **pending)
 {
     struct pending *freed = *pending;
     if (freed == NULL) {
         return;
     }
+    size_t size = freed->request.bytes.size + freed->response.size;
     NK_ASSERT(table->count > 0);
-    NK_ASSERT(table->bytes >= freed->request.bytes.size);
+    NK_ASSERT(table->bytes >= size);
     table->count--;
-    table->bytes -= freed->request.bytes.size;
+    table->bytes -= size;
     if (freed->request.total != NULL) {
         freed->request.total->count--;
-        freed->request.total->bytes -= freed->request.bytes.size;
+        freed->request.total->bytes -= size;
     }
     pending_resume(freed);
     nk_heap_remove(&table->deferred, &freed->defer);
     if (freed->reference != NULL) {
         *freed->reference = NULL;
     }
+    nk_buf_deinit(&freed->response);
     nk_free(freed);
     *pending = NULL;
 }

@@ -102,8 +102,10 @@ struct pending {
     uint64_t resume_us;
     uint64_t keyspace_bit;
 
-    /* For a request that waits for a deletion, the ID of its keyspace. */
+    /* For a request that waits for a deletion, the ID of its keyspace. The write that has started
+     * the deletion also has its packed, incomplete response (pending_keep_response). */
     uint64_t keyspace_id;
+    struct nk_buf response;
 
     /* For a get, the read index that Raft is confirming. */
     struct raft_read read;
@@ -143,6 +145,10 @@ void pending_close(struct pending_table *table);
 /* Copies the request with its bytes. */
 struct pending *pending_new(struct pending_table *table, const struct request *request);
 void pending_free(struct pending_table *table, struct pending **pending);
+
+/* Stores a copy of `response` in the request, and accounts for it like the request's bytes. */
+void pending_keep_response(struct pending_table *table, struct pending *pending,
+                           const ProtobufCMessage *response);
 
 /* Inserts a request into a wait list before `next`, and makes it cancelable. Pass the list head to
  * append. pending_resume reverses both steps. */

@@ -473,6 +473,23 @@ Test(shardhost_leases, a_leader_that_resigns_at_once_passes_the_times_on)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_leases, leases_with_the_same_id_keep_the_times_of_their_keyspaces)
+{
+    struct test_cluster cluster;
+    test_cluster_open(&cluster);
+    (void)send_to(&cluster.hosts[0], "neighbor", test_write_grant(1, 10));
+    (void)send_write(&cluster.hosts[0], test_write_grant(1, 20));
+    test_cluster_run(&cluster, 8000);
+    transfer(&cluster, 0, 1);
+    test_cluster_run(&cluster, 3000);
+    uint64_t remaining_ms = read_leader(&cluster, test_read_lease(1))->lease->remaining_ms;
+    cr_expect(remaining_ms > 8000 && remaining_ms < 9500);
+    uint64_t id = send_to(&cluster.hosts[1], "neighbor", RENEW(1));
+    test_cluster_run(&cluster, 100);
+    cr_expect_eq(response_of(&cluster.hosts[1], id)->error, KEYSPACE_ERROR(LEASE_NOT_FOUND));
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_leases, a_transfer_that_turns_into_an_outage_restarts_the_ttls)
 {
     struct test_cluster cluster;
@@ -677,6 +694,19 @@ Test(shardhost_leases, an_import_replaces_only_the_leases_of_its_keyspace)
     (void)await_response(&node, send_write(&node, test_write_grant(3, 5)));
     (void)await_response(&node, send_write(&node, test_write_number(KEYSPACE_COMMAND(DROP), 1)));
     cr_expect_null(await_response(&node, send_write(&node, RENEW(3)))->lease);
+    test_host_close(&node);
+}
+
+Test(shardhost_leases, the_leader_completes_a_revocation_that_was_stored_unfinished)
+{
+    struct test_host node;
+    test_host_open(&node);
+    import_lease(&node, "default", 1, 0);
+    cr_expect_null(await_response(&node, send_write(&node, RENEW(1)))->lease);
+    run_for(&node, 500);
+    cr_expect_eq(count_local_leases(&node), 0);
+    (void)await_response(&node, send_write(&node, test_write_grant(1, 5)));
+    cr_expect_eq(await_response(&node, send_write(&node, RENEW(1)))->lease->granted_ttl_s, 5);
     test_host_close(&node);
 }
 

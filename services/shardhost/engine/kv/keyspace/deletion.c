@@ -63,6 +63,25 @@ static enum nk_err read_bounds(struct keyspace_view *view, const struct kv_key *
 
 /* ---- Steps ---- */
 
+/* Makes a transition of the diagram in keyspace.h. */
+static void enter_phase(struct keyspace_plan *plan, enum keyspace_deletion_phase phase)
+{
+    static constexpr unsigned sources[] = {
+        [KEYSPACE_MEASURING] = 1u << KEYSPACE_NOT_DELETING,
+        [KEYSPACE_MEASURED] = 1u << KEYSPACE_MEASURING,
+        [KEYSPACE_DELETING] = 1u << KEYSPACE_MEASURED,
+        [KEYSPACE_COMPLETED] = 1u << KEYSPACE_MEASURING | 1u << KEYSPACE_DELETING,
+        [KEYSPACE_REJECTED] = 1u << KEYSPACE_MEASURED,
+    };
+    struct keyspace_deletion *deletion = &plan->view.meta.deletion;
+    NK_ASSERT((sources[phase] >> deletion->phase & 1) != 0);
+    deletion->phase = phase;
+    if (phase == KEYSPACE_COMPLETED || phase == KEYSPACE_REJECTED) {
+        plan->outcome.deletion = *deletion;
+        *deletion = (struct keyspace_deletion){0};
+    }
+}
+
 static size_t weight_of(struct nk_bytes key)
 {
     return 1 + key.size / KEY_UNIT_BYTES;
@@ -154,8 +173,7 @@ static void end_deletion(struct keyspace_plan *plan)
         meta->revision = meta->deletion.position.revision;
         plan->outcome.raises_revision = true;
     }
-    plan->outcome.deletion = meta->deletion;
-    meta->deletion = (struct keyspace_deletion){0};
+    enter_phase(plan, KEYSPACE_COMPLETED);
 }
 
 /* Ends a deletion that does not fit on disk. A lease remains, and its TTL is restarted, so that its
@@ -171,8 +189,7 @@ static enum nk_err reject_deletion(struct keyspace_plan *plan)
         }
         keyspace_plan_lease(plan, lease.id, lease.ttl_s, false);
     }
-    plan->outcome.deletion = *deletion;
-    *deletion = (struct keyspace_deletion){0};
+    enter_phase(plan, KEYSPACE_REJECTED);
     return NK_OK;
 }
 
@@ -185,7 +202,7 @@ static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_
     struct keyspace_deletion *deletion = &plan->view.meta.deletion;
     enum nk_err err = deletion->phase == KEYSPACE_MEASURING ? visit_keys(plan, bounds) : NK_OK;
     if (err == NK_NOT_FOUND && deletion->key_count > 0) {
-        deletion->phase = KEYSPACE_MEASURED;
+        enter_phase(plan, KEYSPACE_MEASURED);
         set_bound(&bounds->next, nk_buf_bytes(&bounds->start));
         err = NK_OK;
     }
@@ -193,7 +210,7 @@ static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_
                     deletion->bytes <=
                         deletion->key_count * KV_DELETED_KEY_BYTES + 3 * NK_KEYSPACE_READ_BYTES_MAX;
     if (deletion->phase == KEYSPACE_MEASURED && (is_admitted || is_small)) {
-        deletion->phase = KEYSPACE_DELETING;
+        enter_phase(plan, KEYSPACE_DELETING);
     }
     if (deletion->phase == KEYSPACE_DELETING) {
         err = visit_keys(plan, bounds);
@@ -211,10 +228,10 @@ enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease, st
     struct keyspace_meta *meta = &plan->view.meta;
     NK_ASSERT(plan->step_keys > 0);
     NK_ASSERT(plan->event_count == 0);
-    NK_ASSERT(!keyspace_is_deleting(meta));
     NK_ASSERT((lease == 0) == (range_end.size > 0));
-    meta->deletion = (struct keyspace_deletion){
-        .phase = KEYSPACE_MEASURING, .position = {meta->revision + 1, 0}, .lease = lease};
+    enter_phase(plan, KEYSPACE_MEASURING);
+    meta->deletion.position.revision = meta->revision + 1;
+    meta->deletion.lease = lease;
     struct deletion_bounds bounds = {0};
     set_bound(&bounds.next, key);
     set_bound(&bounds.end, range_end);
@@ -266,7 +283,7 @@ bool kv_complete_deletion_response(const struct keyspace_outcome *outcome,
     }
     response->revision = outcome->meta.revision;
     response->bytes = outcome->meta.bytes;
-    if (deletion->phase == KEYSPACE_MEASURED) {
+    if (deletion->phase == KEYSPACE_REJECTED) {
         response->error = KEYSPACE_ERROR(NO_SPACE);
         response->n_results = 0;
     } else if (response->n_results > 0) {

@@ -84,6 +84,37 @@ int64_t kv_revision_floor(const struct kv *kv);
 /* The size of the records that the deletion of a key writes, apart from the copies of the key. */
 #define KV_DELETED_KEY_BYTES ((size_t)128)
 
+/* The states of a deletion, and the functions that change them:
+ *
+ *                keyspace_plan_deletion
+ *     NOT_DELETING ----------------> MEASURING ---------------------------+
+ *                                        | advance_deletion               |
+ *                   reject_deletion      v                                | end_deletion,
+ *         REJECTED <---------------- MEASURED                             | without keys
+ *                                        | advance_deletion               |
+ *                                        v          end_deletion          v
+ *                                    DELETING ----------------------> COMPLETED
+ *
+ * One command can make several transitions. The values up to DELETING are stored, and must not
+ * change. A deletion that is COMPLETED or REJECTED moves to the outcome of the command, and its
+ * keyspace returns to NOT_DELETING. */
+enum keyspace_deletion_phase : uint8_t {
+    KEYSPACE_NOT_DELETING = 0,
+
+    /* The keys are being counted, and none has changed. */
+    KEYSPACE_MEASURING = 1,
+
+    /* The deletion waits until the leader admits it, unless it is small. */
+    KEYSPACE_MEASURED = 2,
+
+    /* The events are being written to reserved space, so the deletion can no longer fail. */
+    KEYSPACE_DELETING = 3,
+    KEYSPACE_COMPLETED,
+
+    /* The events would not fit on disk, and no key has changed. */
+    KEYSPACE_REJECTED,
+};
+
 /* What remains to be done for the request of a command that has been applied. */
 enum kv_keyspace_progress {
     KV_KEYSPACE_DONE,
@@ -112,6 +143,38 @@ uint64_t kv_measured_bytes(const struct kv *kv);
 /* The maximum number of leases in a command that revokes expired leases. */
 #define KV_EXPIRED_LEASES_MAX ((size_t)1024)
 
+/* The states of a lease in the table of its leader (maintenance/lease_table.h):
+ *
+ *     ---> ACTIVE <----> EXPIRED
+ *           ^  |            |
+ *           |  +-----+------+----> REVOKING
+ *           |        v                |
+ *           +---- REVOKED <-----------+
+ *
+ *     none, REVOKED              -> ACTIVE     keyspace_plan_grant
+ *     ACTIVE                     -> EXPIRED    expire_leases
+ *     EXPIRED                    -> ACTIVE     reject_deletion, keyspace_plan_renewal
+ *     ACTIVE, EXPIRED            -> REVOKING   revoke_lease_without_steps
+ *     ACTIVE, EXPIRED, REVOKING  -> REVOKED    end_deletion, revoke_lease_without_steps
+ *
+ * The leader calls expire_leases. The other functions apply commands, whose results store_lease
+ * copies to the table. A lease keeps its state while a deletion removes its keys in steps. */
+enum kv_lease_state : uint8_t {
+    /* Only an active lease has a deadline and can be renewed. */
+    KV_LEASE_ACTIVE,
+
+    /* The leader has proposed the revocation, and renewals wait for its outcome. This state is not
+     * stored, so the lease is active again under the next leader. */
+    KV_LEASE_EXPIRED,
+
+    /* A command without steps has revoked the lease, but has left some of its keys. The leader
+     * revokes it again. The record of such a lease has a TTL of 0. */
+    KV_LEASE_REVOKING,
+
+    /* The record has been removed. The next expire_leases removes the lease from the table. */
+    KV_LEASE_REVOKED,
+};
+
 /* The state of a keyspace after a command, and optionally of one of its leases. */
 struct kv_lease_report {
     uint8_t name[NK_KEYSPACE_NAME_BYTES_MAX];
@@ -127,14 +190,13 @@ struct kv_lease_report {
     int64_t compacted_revision;
     uint64_t bytes;
 
-    /* Whether a deletion is in progress, whether it awaits its admission, and the lease that it
-     * revokes, or 0. */
-    bool is_deleting;
-    bool is_measured;
+    /* The deletion in progress, and the lease that it revokes, or 0. */
+    enum keyspace_deletion_phase deletion_phase;
     int64_t revoked_lease;
 
-    /* The lease, or 0. The TTL is 0 while the lease is being revoked, and -1 afterward. */
+    /* The lease, or 0. The TTL is 0 unless the lease is active. */
     int64_t id;
+    enum kv_lease_state lease_state;
     int64_t ttl_s;
 
     /* The log time before which no expiration revokes the lease, and the index of the entry that

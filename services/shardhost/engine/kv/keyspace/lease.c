@@ -126,8 +126,7 @@ static struct kv_lease_report describe_keyspace(struct nk_bytes name,
                                      .revision = meta->revision,
                                      .compacted_revision = meta->compacted,
                                      .bytes = meta->bytes,
-                                     .is_deleting = keyspace_is_deleting(meta),
-                                     .is_measured = meta->deletion.phase == KEYSPACE_MEASURED,
+                                     .deletion_phase = meta->deletion.phase,
                                      .revoked_lease = meta->deletion.lease};
     NK_ASSERT(name.size <= sizeof report.name);
     memcpy(report.name, name.data, name.size);
@@ -138,6 +137,7 @@ static void describe_lease(struct kv_lease_report *report, const struct keyspace
                            uint64_t index)
 {
     report->id = lease->id;
+    report->lease_state = lease->ttl_s > 0 ? KV_LEASE_ACTIVE : KV_LEASE_REVOKING;
     report->ttl_s = lease->ttl_s;
     report->deadline_ms = lease->deadline_ms;
     report->index = index;
@@ -166,11 +166,12 @@ void keyspace_report_leases(const struct kv *kv, struct lsm_sequence version,
             continue;
         }
         struct nk_bytes suffix = nk_bytes_of(record.key.data + table.size, 8);
-        struct keyspace_lease lease = {(int64_t)kv_get_ordered_u64(suffix.data), .ttl_s = -1};
+        struct keyspace_lease lease = {.id = (int64_t)kv_get_ordered_u64(suffix.data)};
         enum nk_err err =
             record.tombstone ? NK_OK : keyspace_lease_decode(suffix, record.value, &lease);
         NK_ASSERT(err == NK_OK);
         describe_lease(&report, &lease, version.index);
+        report.lease_state = record.tombstone ? KV_LEASE_REVOKED : report.lease_state;
         kv->observer.keyspace_changed(kv->observer.ctx, &report);
     }
 }

@@ -29,8 +29,7 @@ struct keyspace_outcome {
     struct keyspace_meta meta;
     bool raises_revision;
 
-    /* The last deletion that the command has ended, or zeros. It is in the phase KEYSPACE_MEASURED
-     * if it has failed for lack of space. */
+    /* The last deletion that the command has ended, or zeros. */
     struct keyspace_deletion deletion;
     enum kv_keyspace_progress progress;
 

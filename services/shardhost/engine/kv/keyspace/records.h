@@ -35,14 +35,6 @@ static inline bool keyspace_is_same(struct keyspace_position a, struct keyspace_
     return a.revision == b.revision && a.event == b.event;
 }
 
-/* The values are stored, and must not change. */
-enum keyspace_deletion_phase {
-    KEYSPACE_NOT_DELETING = 0,
-    KEYSPACE_MEASURING = 1,
-    KEYSPACE_MEASURED = 2,
-    KEYSPACE_DELETING = 3,
-};
-
 /* A deletion that spans several commands (deletion.c), or zeros. */
 struct keyspace_deletion {
     enum keyspace_deletion_phase phase;

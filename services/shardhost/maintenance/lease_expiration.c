@@ -1,0 +1,160 @@
+/* Checks the lease tables of a host periodically. A check revokes the expired leases, restarts the
+ * TTLs after an outage, and starts the loads that are due. */
+
+#include "services/shardhost/maintenance/lease_internal.h"
+
+#include "common/base/alloc.h"
+#include "proto/binary.h"
+#include "services/shardhost/maintenance/expiration.h"
+
+/* The tables are checked several times within LEASE_OUTAGE_US, so that one failed or late check
+ * is not mistaken for an outage. */
+#define INTERVAL_US (LEASE_OUTAGE_US / 4)
+
+/* Returns whether a renewal that arrived now would succeed. On a slow network, the leader's own
+ * lease has gaps, in which a renewal waits for a read index. */
+static bool accepts_renewals(struct replica *replica, uint64_t now_us)
+{
+    struct raft_status status;
+    raft_get_status(replica->raft, now_us / NK_US_PER_MS, &status);
+    return status.lease_valid || (status.confirmed && status.applied >= status.commit);
+}
+
+/* A failed proposal is repeated after the next check. So is an expiration that has had no effect,
+ * because log time has not reached the stored deadlines. */
+static void propose_expiration(struct replica *replica, struct lease_keyspace *keyspace,
+                               int64_t *ids, size_t count)
+{
+    Norikv__Internal__V1__KeyspaceLeaseIds expired = NORIKV__INTERNAL__V1__KEYSPACE_LEASE_IDS__INIT;
+    expired.ids = ids;
+    expired.n_ids = count;
+    Norikv__Internal__V1__KeyspaceWrite command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+    command.keyspace = nk_binary_of(lease_keyspace_name(&keyspace->state));
+    command.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_EXPIRE_LEASES;
+    command.expire_leases = &expired;
+    command.step_keys = replica->host->config->limits.step_keys;
+    struct nk_buf packed = {0};
+    nk_pack(&command.base, &packed);
+    if (replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&packed),
+                                 &keyspace->expiration_index) == NK_OK) {
+        keyspace->expiration_ms = replica_time_ms(replica);
+    }
+    nk_buf_deinit(&packed);
+}
+
+/* Removes the revoked leases from the array. If `may_revoke` is set, also proposes to revoke the
+ * expired leases, which then accept no renewal. */
+static void expire_leases(struct replica *replica, struct lease_keyspace *keyspace, bool may_revoke,
+                          uint64_t now_us)
+{
+    int64_t ids[KV_EXPIRED_LEASES_MAX];
+    size_t expired_count = 0;
+    size_t count = 0;
+    bool is_repeated = false;
+    keyspace->due_us = UINT64_MAX;
+    for (size_t i = 0; i < lease_count(keyspace); i++) {
+        struct lease lease = lease_array(keyspace)[i];
+        if (lease.state == KV_LEASE_REVOKED) {
+            continue;
+        }
+        NK_ASSERT(lease.state == KV_LEASE_ACTIVE || lease.deadline_us == 0);
+        if (may_revoke && lease.deadline_us <= now_us && expired_count < NK_COUNT_OF(ids)) {
+            is_repeated |= lease.state != KV_LEASE_ACTIVE;
+            lease.state = lease.state == KV_LEASE_ACTIVE ? KV_LEASE_EXPIRED : lease.state;
+            lease.deadline_us = 0;
+            ids[expired_count++] = lease.id;
+        }
+        keyspace->due_us = nk_min_u64(keyspace->due_us, lease.deadline_us);
+        lease_array(keyspace)[count++] = lease;
+    }
+    keyspace->leases.size = count * sizeof(struct lease);
+    if (keyspace->leases.size < keyspace->leases.capacity / 4) {
+        struct nk_buf smaller = {0};
+        nk_buf_append(&smaller, nk_buf_bytes(&keyspace->leases));
+        nk_buf_deinit(&keyspace->leases);
+        keyspace->leases = smaller;
+    }
+    if (expired_count > 0) {
+        keyspace->has_backlog = is_repeated || expired_count == NK_COUNT_OF(ids);
+        propose_expiration(replica, keyspace, ids, expired_count);
+    }
+}
+
+/* Does the work that is due, and adds the table to the totals. Returns whether the table needs
+ * further checks. Each keyspace has one expiration in progress, so it cannot delay the others. */
+static bool check_table(struct replica *replica, struct lease_table *table)
+{
+    struct lease_tables *tables = replica->host->lease_tables;
+    uint64_t now_us = host_now_us(replica->host);
+    bool is_available = accepts_renewals(replica, now_us);
+    bool ends_outage = is_available && now_us - table->available_us > LEASE_OUTAGE_US;
+    table->available_us = is_available ? now_us : table->available_us;
+    bool is_loaded = table->is_loaded;
+    bool has_leases = false;
+    struct lease_keyspace *keyspace;
+    for (size_t at = 0; (keyspace = lease_next_keyspace(&table->keyspaces, &at)) != NULL;) {
+        if (ends_outage) {
+            lease_restart_ttls(keyspace, now_us);
+        }
+        if (keyspace->due_us <= now_us) {
+            bool may_revoke = is_available &&
+                              keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING &&
+                              expiration_may_propose(replica) &&
+                              replica_applied(replica).index >= keyspace->expiration_index;
+            expire_leases(replica, keyspace, may_revoke, now_us);
+        }
+        is_loaded &= keyspace->is_loaded;
+        has_leases |= lease_count(keyspace) > 0;
+        tables->bytes += sizeof *keyspace + keyspace->leases.capacity;
+        tables->keyspace_count++;
+    }
+    if (!is_loaded && table->load == NULL && !replica->host->stopping) {
+        lease_load_start(replica);
+    }
+    return has_leases || !is_loaded;
+}
+
+uint64_t lease_tables_tick(struct host *host)
+{
+    struct lease_tables *tables = host->lease_tables;
+    if (host->tick_us < tables->due_us) {
+        return UINT64_MAX;
+    }
+    *tables = (struct lease_tables){.due_us = UINT64_MAX};
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_LEASES) {
+        lease_table_schedule(replica);
+        lease_handover_apply(replica);
+        struct replica_leases *state = &replica->leases;
+        if ((state->table != NULL && check_table(replica, state->table)) ||
+            state->handover != NULL) {
+            tables->due_us = nk_min_u64(tables->due_us, host->tick_us + INTERVAL_US);
+        }
+        work_queue_set(replica, WORK_LEASES, state->table != NULL || state->handover != NULL);
+    }
+    tables->fits = lsm_engine_lend_cache(host->engine, tables->bytes);
+    nk_gauge_set(&host->metrics.lease_bytes, (int64_t)tables->bytes);
+    return UINT64_MAX;
+}
+
+uint64_t lease_tables_next_us(const struct host *host)
+{
+    return host->lease_tables->due_us;
+}
+
+void lease_tables_open(struct host *host)
+{
+    host->lease_tables = nk_alloc(sizeof *host->lease_tables);
+    *host->lease_tables = (struct lease_tables){.due_us = UINT64_MAX, .fits = true};
+}
+
+void lease_tables_close(struct host *host)
+{
+    nk_free(host->lease_tables);
+    host->lease_tables = NULL;
+}
+
+void lease_table_forget(struct replica *replica)
+{
+    lease_table_discard(replica);
+    lease_handover_discard(replica);
+}
