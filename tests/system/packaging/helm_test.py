@@ -27,7 +27,7 @@ VARIANTS = {
     "s3-role": ("--set", "backup.s3.url=s3://bucket,backup.s3.roleArn=arn:aws:iam::1:role/backup",
                 "--set", "backup.s3.stsEndpoint=https://sts.example.com"),
     "s3-agent": ("--set", "backup.s3.url=s3://bucket,backup.s3.existingCaSecret=own-ca",
-                 "--set", "backup.s3.containerCredentialsUrl=http://agent.example.com/v1"),
+                 "--set", "backup.s3.containerCredentialsUrl=https://agent.example.com/v1"),
 }
 
 
@@ -202,6 +202,17 @@ class Chart(unittest.TestCase):
                     files = re.findall(r"/etc/norikv/secrets/([\w.-]+)", json.dumps(container))
                     self.assertEqual(set(files), {*mounted_secrets(pod["spec"]),
                                                   *mounted_tokens(pod["spec"])})
+
+    def test_only_the_admin_pod_has_a_token_for_the_source_of_s3_credentials(self):
+        for variant, audience in (("s3-role", "sts.amazonaws.com"),
+                                  ("s3-agent", "pods.eks.amazonaws.com")):
+            specs = {role: pod["spec"] for role, pod in pods(VARIANTS[variant]).items()}
+            self.assertEqual([role for role, spec in specs.items() if mounted_tokens(spec)],
+                             ["admin"])
+            self.assertIn(f'"audience": "{audience}"', json.dumps(specs["admin"]["volumes"]))
+            self.assertIn(specs["admin"]["serviceAccountName"],
+                          [each["metadata"]["name"]
+                           for each in render(VARIANTS[variant], "ServiceAccount")])
 
     def test_the_settings_of_a_role_take_precedence_and_affect_only_its_pods(self):
         values = harness.make_directory("values") / "values.yaml"

@@ -26,9 +26,9 @@ struct inventory {
     struct nk_map doubtful;
 
     /* Samples of the objects that `catalog` references. A sample has an empty name if there is no
-     * such object or `catalog` is NULL. A lifecycle rule selects objects by prefix, tags and a range
-     * of sizes, and only the size differs between objects, so the samples are the smallest and the
-     * largest online object of each size class. */
+     * such object or `catalog` is NULL. A lifecycle rule selects objects by prefix, tags and a
+     * range of sizes, and only the size differs between objects, so the samples are the smallest
+     * and the largest online object of each size class, and one object that may be archived. */
     const struct archive_catalog *catalog;
     struct sample smallest[SIZE_CLASS_COUNT];
     struct sample largest[SIZE_CLASS_COUNT];
