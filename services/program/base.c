@@ -9,10 +9,8 @@
 #include "common/base/buf.h"
 #include "common/meta_lmdb/meta_lmdb.h"
 #include "common/registry/registry_file.h"
+#include "common/service/schema.h"
 #include "common/service/version.h"
-
-/* The data of earlier versions can be migrated only through a backup. */
-#define FIRST_UPGRADABLE_VERSION "0.10.0"
 
 static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *reason);
 static void open_log(struct program_base *base);
@@ -117,18 +115,17 @@ static enum nk_err check_data_format(struct env_posix_fs *fs, struct nk_text *re
     struct nk_fs files = env_posix_fs(fs);
     uint32_t version = read_cluster_version(&files);
     bool is_unsupported =
-        version != NK_VERSION_UNKNOWN && version < nk_version_parse(FIRST_UPGRADABLE_VERSION);
+        version != NK_VERSION_UNKNOWN && !nk_schema_has(version, NK_SCHEMA_METADATA_CHECKSUMS);
     for (size_t i = 0; i < NK_COUNT_OF(roles) && !is_unsupported; i++) {
         is_unsupported = has_unsupported_metadata(&files, roles[i]);
     }
     if (!is_unsupported) {
         return NK_OK;
     }
-    nk_text_add(reason,
-                "data_dir was written by a version before " FIRST_UPGRADABLE_VERSION " and was not "
-                "modified; back it up with that version and restore the backup "
-                "into a new cluster; see \"Migrate from 0.9.0\" in the manual "
-                "(docs/how-to/migrate.md)");
+    nk_text_add(reason, "data_dir was written by a version before 0.10.0 and was not "
+                        "modified; back it up with that version and restore the backup "
+                        "into a new cluster; see \"Migrate from 0.9.0\" in the manual "
+                        "(docs/how-to/migrate.md)");
     return NK_INVALID;
 }
 

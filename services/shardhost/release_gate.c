@@ -1,4 +1,5 @@
-/* Delays the start of a shardhost whose cluster version needs a migration.
+/* Delays the start of a shardhost whose cluster version needs a migration, or is unknown because
+ * the registry file is missing or corrupt.
  *
  * A node cannot tell a full stop from a rolling upgrade that skips a release. The gate therefore
  * registers with gossip without opening the store, and waits until each process that gossip
@@ -64,9 +65,10 @@ static enum nk_err start_waiting(struct release_gate *gate, const struct identit
     struct nk_cluster_member self = shardhost_member(&context, identity);
     self.cluster_version = cluster_version;
     nk_gossip_client_open(nk_bus_context(gate->bus), &self, &gate->gossip_client);
-    nk_log_info(&context.env->log, "shardhost",
-                "data_dir predates the previous release; checking the releases of the other nodes",
-                NK_LOG_TEXT("previous_release", nk_version_oldest_text()));
+    nk_log_info(
+        &context.env->log, "shardhost",
+        "data_dir may predate the previous release; checking the releases of the other nodes",
+        NK_LOG_TEXT("previous_release", nk_version_oldest_text()));
     return NK_OK;
 }
 
@@ -77,16 +79,17 @@ static enum nk_err open_gate(const struct nk_service_context *context, void **ou
     gate->context = context;
     *out_role = gate;
 
-    /* The shardhost handles a registry or an identity that cannot be read. */
+    /* The shardhost handles an identity that cannot be read. */
     struct nk_text ignored;
     nk_text_init(&ignored, gate->reason, sizeof gate->reason);
     struct nk_cluster_registry registry = {0};
     struct identity identity;
-    bool must_wait = nk_registry_file_read(&context->env->fs, &registry) == NK_OK &&
-                     nk_version_needs_migration(registry.cluster_version) &&
-                     identity_read(context, &identity, &ignored) == NK_OK;
-    enum nk_err err = must_wait ? start_waiting(gate, &identity, registry.cluster_version, reason)
-                                : shardhost_role_ops.init(context, &gate->role, reason);
+    enum nk_err err = nk_registry_file_read(&context->env->fs, &registry);
+    bool must_wait = err != NK_FORMAT_TOO_NEW && registry.cluster_version < nk_version_oldest() &&
+                     identity_read(context, &identity, &ignored) == NK_OK &&
+                     identity_has_cluster(&identity);
+    err = must_wait ? start_waiting(gate, &identity, registry.cluster_version, reason)
+                    : shardhost_role_ops.init(context, &gate->role, reason);
     nk_cluster_registry_deinit(&registry);
     if (err != NK_OK) {
         close_gate(out_role);

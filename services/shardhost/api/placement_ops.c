@@ -210,6 +210,8 @@ void placement_ops_hold_version(struct host *host, struct caller caller,
 void placement_ops_release_version(struct host *host, struct caller caller,
                                    const Norikv__Internal__V1__ShardRequest *request)
 {
+    /* The change may depend on a snapshot that the hold prevents. */
+    host->release_requested = true;
     if (begin_change(host, caller, request,
                      &norikv__v1__release_cluster_version_request__descriptor) != NULL) {
         set_version_held(host, caller, false);

@@ -18,6 +18,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/copy_budget.h"
+#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/repair/verification.h"
 
 #define FILE_NAME_SIZE         ((size_t)64)
@@ -440,7 +441,8 @@ void snapshot_source_run(struct replica *replica)
         release_checkpoint(checkpoint);
     } else if (checkpoint == NULL) {
         bool may_start = wanted && raft_has_snapshot_waiter(replica->raft) &&
-                         verification_permits_copy(replica) && has_applied_configuration(replica);
+                         verification_permits_copy(replica) && has_applied_configuration(replica) &&
+                         cluster_version_permits_snapshot(host, replica->shard_id);
         struct copy_budget *budget = may_start ? find_budget(replica) : NULL;
         if (budget != NULL) {
             start_follower_checkpoint(replica, budget);

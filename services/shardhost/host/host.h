@@ -104,6 +104,9 @@ struct host {
      * then rejects new entries, so that its log becomes idle. Only shutdown_tick sets it. */
     bool withdrawn;
 
+    /* Whether this host has received a request to release the hold of the cluster version. */
+    bool release_requested;
+
     /* The storage services. Each one is modified only through the functions of its own header.
      * `identity_value` writes the identity once the store belongs to a cluster. */
     struct identity identity;

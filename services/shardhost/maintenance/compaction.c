@@ -4,7 +4,6 @@
 #include "common/base/assert.h"
 #include "services/shardhost/maintenance/disk_space.h"
 #include "services/shardhost/membership/cluster_version.h"
-#include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/scan_snapshots.h"
 
 /* Work is divided into slices, so that a long compaction does not delay the flushes of other
@@ -29,13 +28,12 @@ static void set_tree_full(struct replica *replica, bool full)
 static void compaction_job_run(struct nk_job *job);
 static void compaction_job_done(struct nk_job *job);
 
-/* Without a hold, the migration itself may depend on a snapshot, if the quorum of the system shard
- * includes a replica that is far behind. */
+/* The migration itself may depend on a snapshot (cluster_version_permits_snapshot). */
 bool compaction_is_suspended(const struct host *host)
 {
-    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct replica *system = host->by_shard[host->total_shards];
     return cluster_version_is_read_only(host) &&
-           (registry == NULL || registry->version_held || work_queue_is_empty(host, WORK_SNAPSHOT));
+           (system == NULL || (system->source.checkpoint == NULL && !system->installer.installing));
 }
 
 static void start_jobs(struct host *host,

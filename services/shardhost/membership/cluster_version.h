@@ -16,9 +16,15 @@ struct host;
 /* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
 uint32_t cluster_version_current(const struct host *host);
 
-/* Returns whether the cluster version needs a migration. The host must then write nothing that the
- * release of that version cannot read, so it rejects writes, and neither flushes nor compacts. */
+/* Returns whether the cluster version needs a migration or is unknown. The host must then write
+ * nothing that an earlier release cannot read, so it rejects writes, and neither flushes nor
+ * compacts. */
 bool cluster_version_is_read_only(const struct host *host);
+
+/* Returns whether a leader may send a snapshot, which requires a flush. A read-only host may do so
+ * only for the system shard, whose quorum the migration needs, and only if the version is not held
+ * or an operator has asked to release it. */
+bool cluster_version_permits_snapshot(const struct host *host, uint32_t shard);
 
 /* Returns NK_FORMAT_TOO_NEW and writes a message to `reason` if this program is older than the
  * given cluster version. */

@@ -4,6 +4,7 @@
 
 #include "services/shardhost/replica/replica_internal.h"
 
+#include "common/service/schema.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 
@@ -54,7 +55,8 @@ enum nk_err replica_propose_internal(struct replica *replica, enum kv_op op,
         if (op != KV_OP_CLOCK && op != KV_OP_PUT) {
             return NK_BUSY;
         }
-        stamp.uses_0_10_format = true;
+        stamp.uses_0_10_format =
+            !nk_schema_has(cluster_version_current(replica->host), NK_SCHEMA_COMMAND_VERSION_4);
     }
     return propose_command(replica, op, &stamp, request, out_index);
 }

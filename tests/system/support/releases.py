@@ -105,7 +105,8 @@ def describe_trees(*roots):
 def describe_store(node):
     """Returns the modification times and hashes of a node's tables, log and registry. Every start
     may restrict their modes, and records the node's listeners in its metadata."""
-    trees = describe_trees(*(node.data_dir / name for name in ("lsm", "raft", "registry")))
+    trees = describe_trees(node.data_dir / "lsm", node.data_dir / "raft",
+                           *node.data_dir.glob("registry"))
     return {path: description[1:] for path, description in trees.items()}
 
 
@@ -142,6 +143,12 @@ def expect_to_be_too_old(case, version, old, new):
                          f"until the cluster version is {old.version} and release any hold")
     member = nodes[0]
     member.kill()
+    store = describe_store(member)
+    expect_exit(member, new.server)
+    case.assertEqual(describe_store(member), store)
+
+    # Without its registry, the member learns the cluster version only from its peers.
+    (member.data_dir / "registry").unlink()
     store = describe_store(member)
     expect_exit(member, new.server)
     case.assertEqual(describe_store(member), store)

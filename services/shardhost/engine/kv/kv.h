@@ -72,7 +72,7 @@ struct kv_stamp {
     uint64_t session_ttl_ms;
 
     /* Marks a command in format version 3, which is applied exactly as release 0.10.0 applies it.
-     * No leader of this release proposes such a command, but a log may still contain one. */
+     * A leader proposes such a command only while the cluster is read-only. */
     bool uses_0_10_format;
 };
 

@@ -1,0 +1,23 @@
+#pragma once
+
+/* The changes of the disk and wire formats, and the release that introduced each of them.
+ *
+ * A change is migrated by raising the cluster version to its release. From then on, processes write
+ * the new form. The reader of the earlier form is permanent, and ordinary writes and compactions
+ * replace that form. See "Data of earlier releases" in services/shardhost/README.md. */
+
+#include <stdint.h>
+
+enum nk_schema_change {
+    /* Metadata files have checksums for their pages. Earlier data is migrated through a backup. */
+    NK_SCHEMA_METADATA_CHECKSUMS,
+
+    /* Commands have version 4 (services/shardhost/engine/kv/FORMAT.md). */
+    NK_SCHEMA_COMMAND_VERSION_4,
+
+    /* The put of a Lock or Campaign call has a fence. */
+    NK_SCHEMA_LOCK_FENCES,
+};
+
+/* Returns whether `change` applies at a cluster version, which it never does at an unknown one. */
+bool nk_schema_has(uint32_t cluster_version, enum nk_schema_change change);
