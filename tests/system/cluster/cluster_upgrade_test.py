@@ -2,7 +2,10 @@
 
 capture_cluster.py describes the recorded data."""
 
+import concurrent.futures
+import functools
 import random
+import subprocess
 import time
 import unittest
 
@@ -16,6 +19,10 @@ CURRENT_VERSION = harness.version()
 NEXT_SERVER = harness.BUILD / "tests/system/next/norikv-server"
 NEXT_VERSION = "255.0.0"
 HOUR_MS = 60 * 60 * 1000
+DAY_S = 24 * 60 * 60
+
+# A remaining TTL may be shorter than expected by the durations of the capture and of the test.
+TOLERANCE_MS = 15 * 60 * 1000
 
 
 def cluster_version(node):
@@ -35,9 +42,9 @@ def live_keys(entries, elapsed_ms):
 class Fixture(unittest.TestCase):
     """Base class for the tests of one release's recorded data."""
 
-    def unpack(self, version):
+    def unpack(self, version, name="recorded"):
         self.version = version
-        self.recorded, self.manifest = releases.unpack(version, f"{self._testMethodName}-recorded")
+        self.recorded, self.manifest = releases.unpack(version, f"{self._testMethodName}-{name}")
         self.keys = keys.Keys()
         self.flags = (*self.keys.secret, *keys.settings(backup__target=self.recorded / "backups",
                                                         etcd__history_ms=0))
@@ -102,7 +109,8 @@ class Fixture(unittest.TestCase):
             remaining_ms = response.headers["Norikv-Ttl-Ms"]
             if entry["ttl_ms"]:
                 expected_ms = entry["ttl_ms"] - elapsed_ms
-                self.assertIn(int(remaining_ms), range(expected_ms - HOUR_MS, expected_ms + 1), key)
+                self.assertIn(int(remaining_ms), range(expected_ms - TOLERANCE_MS, expected_ms + 1),
+                              key)
             else:
                 self.assertIsNone(remaining_ms, key)
 
@@ -120,8 +128,7 @@ class Fixture(unittest.TestCase):
 
     def restore_into_new_cluster(self, backup_id, elapsed_ms, *flags):
         """Restores a backup, checks the keys, and returns the cluster."""
-        cluster = Cluster(self, *self.flags, *flags, size=1, shards=4,
-                          network=network.Network(self))
+        cluster = Cluster(self, *self.flags, *flags, size=1, shards=4)
         node, = cluster.bootstrap(self.shift_clock)
         self.ctl(cluster, "restore", backup_id, "--restore-users", "--yes",
                  "--assume-anonymous-access")
@@ -141,15 +148,12 @@ class RecordedReleases(Fixture):
     # The shifted clocks are accurate only to a few seconds.
     ELAPSED_MS = HOUR_MS - 60 * 1000
 
-    def for_each_release(self, check, first="0.9.0"):
+    def recorded_versions(self):
+        """Returns the versions of all fixtures, and checks that every release has one."""
         versions = releases.versions()
         recorded = {path.stem for path in releases.GOLDEN.glob("*.json")}
         self.assertEqual(recorded - {CURRENT_VERSION}, set(versions) - {CURRENT_VERSION})
-        for version in versions[versions.index(first):] + sorted(recorded - set(versions)):
-            with self.subTest(version):
-                self.unpack(version)
-                check()
-            self.doCleanups()
+        return versions + sorted(recorded - set(versions))
 
     def expect_retries_to_be_detected(self, node, calls):
         client = clients.connect(self, node.rpc_address)
@@ -181,11 +185,26 @@ class RecordedReleases(Fixture):
                           ("writer", "PUT", "scratch/key", 200),
                           ("revoked", "PUT", "scratch/key", 401), *rotated)
         schedule, = self.ctl(cluster, "backup", "schedule")["schedules"]
-        self.assertEqual((schedule["name"], schedule["paused"]), ("weekly", True))
+        schedule.pop("next_ms", None)
+        self.assertEqual({field: value for field, value in schedule.items() if value},
+                         {"name": "weekly", "cron": "@weekly", "keep_last": 3, "paused": True})
+
+    def expect_events(self, client, recorded):
+        """Watches the retained history, in which each revision has changed one key."""
+        watch = client.open("Watch")
+        watch.send(create_request={**etcd.ALL_KEYS, "start_revision": recorded["compacted"] + 1})
+        state, *later_states = recorded["keys"]
+        for event, expected in zip(watch.receive_events(len(later_states)), later_states,
+                                   strict=True):
+            changed = json_format.MessageToDict(event.kv)
+            state = [each for each in state if each["key"] != changed["key"]]
+            state += [changed] if event.type == event.PUT else []
+            self.assertCountEqual(state, expected)
 
     def expect_keyspace(self, node, restored=False):
         """A restore keeps the keys and leases, but not the history."""
         if self.version in ("0.9.0", "0.10.0"):
+            # Keyspaces were introduced in 0.11.0.
             return
         recorded = self.manifest["backup_keyspace" if restored else "keyspace"]
         client = etcd.Client(self, node.rpc_address, [("token", self.manifest["tokens"]["tenant"])])
@@ -198,12 +217,18 @@ class RecordedReleases(Fixture):
         if not restored:
             revisions = range(recorded["compacted"], recorded["revision"] + 1)
             self.assertEqual([*map(read, revisions)], recorded["keys"])
+            self.expect_events(client, recorded)
         with self.assertRaisesRegex(grpc.RpcError, "has been compacted"):
             read(recorded["revision" if restored else "compacted"] - 1)
-        for each in client.call("Range", **etcd.ALL_KEYS).kvs:
-            if each.key.endswith(b"/leased"):
-                lease = client.call("LeaseTimeToLive", ID=each.lease, keys=True)
-                self.assertEqual((lease.grantedTTL, lease.keys), (24 * HOUR_MS // 1000, [each.key]))
+        leased = {each.lease: each.key for each in client.call("Range", **etcd.ALL_KEYS).kvs
+                  if each.key.endswith(b"/leased")}
+        self.assertCountEqual([each.ID for each in client.call("LeaseLeases").leases], leased)
+        for lease_id, key in leased.items():
+            lease = client.call("LeaseTimeToLive", ID=lease_id, keys=True)
+            self.assertEqual((lease.grantedTTL, lease.keys), (DAY_S, [key]))
+
+            # An outage restarts every TTL.
+            self.assertIn(lease.TTL, range(DAY_S - TOLERANCE_MS // 1000, DAY_S + 1))
         self.assertGreater(client.call("Put", key=b"new").header.revision, recorded["revision"])
 
     def check_recorded_nodes(self, cluster):
@@ -231,6 +256,15 @@ class RecordedReleases(Fixture):
         cluster.write_every_shard()
         cluster.expect_acknowledged_writes()
 
+        # This grant restores the access that anonymous etcd clients had in 0.11.0.
+        self.ctl(cluster, "user", "set", "anonymous", "--admin", "--keyspace", "default")
+        anonymous = etcd.Client(self, node.rpc_address)
+        clients.retry(lambda: anonymous.call("Put", key=b"key"),
+                      (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED,
+                       grpc.StatusCode.INVALID_ARGUMENT))
+        self.assertIn("default", [each["name"]
+                                  for each in self.ctl(cluster, "keyspace", "list")["keyspaces"]])
+
         # The cluster still owns its backup.
         self.ctl(cluster, "backup", "delete", self.manifest["backup_id"])
 
@@ -243,8 +277,11 @@ class RecordedReleases(Fixture):
 
     def test_all_state_survives(self):
         # The data of 0.9.0 is migrated through its backup.
-        self.for_each_release(lambda: self.check_recorded_nodes(self.start_recorded_nodes()),
-                              first="0.10.0")
+        for version in self.recorded_versions()[1:]:
+            with self.subTest(version):
+                self.unpack(version)
+                self.check_recorded_nodes(self.start_recorded_nodes())
+            self.doCleanups()
 
     def test_old_data_is_served_but_not_rewritten_while_the_version_is_held(self):
         self.unpack("0.10.0")
@@ -267,7 +304,7 @@ class RecordedReleases(Fixture):
         self.assertEqual(describe_tables(), tables)
 
     def test_a_migration_survives_crashes(self):
-        self.unpack("0.10.0")
+        self.unpack("0.11.0")
         cluster = self.load_recorded_nodes().start()
 
         # The kills fall into the release of the hold, and into the restarts that follow it.
@@ -293,9 +330,10 @@ class RecordedReleases(Fixture):
         self.expect_keys(cluster.nodes[0], self.manifest["keys"], self.ELAPSED_MS)
         self.expect_retries_to_be_detected(cluster.nodes[0], self.manifest["idempotent_calls"])
         self.expect_users_and_schedules(cluster)
+        self.expect_keyspace(cluster.nodes[0])
 
     def test_a_majority_migrates_without_a_hold_and_the_other_node_follows(self):
-        self.unpack("0.11.0")
+        self.unpack("0.10.0")
         cluster = self.load_recorded_nodes()
         *majority, late = cluster.nodes
         self.release_hold(cluster.start(*majority))
@@ -317,26 +355,50 @@ class RecordedReleases(Fixture):
 
     def test_the_old_data_of_a_single_survivor_can_be_recovered(self):
         self.unpack("0.10.0")
+        self.recover_first_node(self.load_recorded_nodes(), "n1,n2", self.manifest["keys"])
+
+    def test_the_old_data_of_a_single_survivor_can_be_salvaged(self):
+        self.unpack("0.10.0")
         cluster = self.load_recorded_nodes()
+        node = cluster.nodes[0]
+        (node.data_dir / "meta/shardhost/data.mdb").unlink()
+        subprocess.run([*node.command(), "--salvage"], check=True, capture_output=True)
+
+        # The metadata held the clock readings that measure an outage, so the TTLs are extended.
+        self.recover_first_node(cluster, "n0,n1,n2",
+                                {key: entry for key, entry in self.manifest["keys"].items()
+                                 if entry is None or not entry["ttl_ms"]})
+
+    def recover_first_node(self, cluster, lost, entries):
         cluster.nodes[0].start(wait=False)
         secret = ("--secret-file", self.keys.secret_file)
-        cluster.wait_for_success("recover", "--lost", "n1,n2", "--confirm", *secret)
+        cluster.wait_for_success("recover", "--lost", lost, "--confirm", *secret)
         cluster.wait_for_success("accept", "--shards", f"0-{cluster.shards - 1}", "--yes", *secret)
         cluster.wait_for_success("put", "key", "value", *secret)
-        for key, entry in self.manifest["keys"].items():
-            if entry and not entry["ttl_ms"]:
-                self.assertEqual(cluster.ctl("get", key, *secret).stdout.strip(),
-                                 (entry["text"] * entry["repeat"]).strip(), key)
+        self.expect_keys(cluster.nodes[0], entries, self.ELAPSED_MS,
+                         headers=keys.bearer(self.manifest["tokens"]["operator"]))
 
-    def test_the_backup_is_restored_into_a_new_cluster(self):
-        self.for_each_release(lambda: self.check_backup(self.manifest["backup_id"]))
-
-    def test_the_encrypted_backup_is_restored_into_a_new_cluster(self):
+    def test_every_backup_is_restored_into_a_new_cluster(self):
         # Release 0.9.0 cannot encrypt a backup.
-        def check():
-            backup = self.manifest["encrypted_backup"]
-            self.check_backup(backup["id"], *self.keys.backup_key(backup["key"]))
-        self.for_each_release(check, first="0.10.0")
+        versions = self.recorded_versions()
+        backups = [*((version, "plain") for version in versions),
+                   *((version, "encrypted") for version in versions[1:])]
+
+        # The restores run concurrently, because they mostly wait for their clusters to start.
+        cases = []
+        for version, kind in backups:
+            case = RecordedReleases(self._testMethodName)
+            self.addCleanup(case.doCleanups)
+            case.unpack(version, f"{version}-{kind}")
+            backup = case.manifest.get("encrypted_backup")
+            cases.append(functools.partial(case.check_backup, case.manifest["backup_id"])
+                         if kind == "plain" else
+                         functools.partial(case.check_backup, backup["id"],
+                                           *case.keys.backup_key(backup["key"])))
+        with concurrent.futures.ThreadPoolExecutor(4) as pool:
+            for backup, result in zip(backups, [*map(pool.submit, cases)]):
+                with self.subTest(backup):
+                    result.result()
 
 
 class RollingUpgrade(unittest.TestCase):
