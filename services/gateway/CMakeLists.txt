@@ -1,5 +1,5 @@
 nk_library(gateway LAYER 8
-  SOURCES gateway.c metrics.c
+  SOURCES frontend.c gateway.c health_poller.c loop.c metrics.c watch_kinds.c
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     api/load.c api/problem_queries.c api/scan_merge.c api/scans.c
     etcd/calls.c etcd/elections.c etcd/errors.c etcd/feed.c etcd/keyspace_client.c

@@ -61,7 +61,7 @@ enum gateway_retry_class {
 };
 
 /* The module that serves a request. An operation that spans several shards or streams its response
- * needs a new handler, which gateway.c calls from accept_request and cancel_request. */
+ * needs a new handler, which loop.c calls from accept_request and cancel_request. */
 enum gateway_handler {
     /* routing/dispatcher.h sends the request to one shard. */
     GATEWAY_HANDLER_DISPATCHER,

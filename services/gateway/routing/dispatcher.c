@@ -1,6 +1,6 @@
-/* Write path (services/gateway/README.md): gateway.c -> this file -> common/rpc/rpc_client.c.
+/* Write path (services/gateway/README.md): loop.c -> this file -> common/rpc/rpc_client.c.
  * Replies return through `rpc_handler`, and leave through the `completed` callback, which is
- * handle_request_completed in gateway.c. */
+ * loop_complete_request in loop.c. */
 
 #include "services/gateway/routing/dispatcher.h"
 
