@@ -15,7 +15,33 @@
 /* The percentage of its quota above which a keyspace is reported as nearly full. */
 #define NEAR_QUOTA_PERCENT 80
 
+/* The states of a call, which can fail, complete or be canceled in each of them:
+ *
+ *   STARTING ------------------> EXECUTING --> EXECUTED ---------------> PACKING
+ *       |                            ^             |                      ^  | ^
+ *       +-----> AUTHORIZING ---------+             +-----> PAGING --------+  +-+
+ *                  | ^                                      | ^
+ *                  +-+                                      +-+
+ *
+ * handle_shard_response enters EXECUTED, and pack_txn_slice enters PACKING. send_read and
+ * send_write enter the other states, in which the call waits for the shardhost. */
+enum call_state {
+    CALL_STARTING,
+
+    /* The keys of `lease_id` are being read for a restricted user. Nothing has been written. */
+    CALL_AUTHORIZING,
+    CALL_EXECUTING,
+
+    /* From this state on, `first` is set, and a write has been applied. */
+    CALL_EXECUTED,
+    CALL_PAGING,
+
+    /* The call waits in etcd_calls.packing for its next slice. */
+    CALL_PACKING,
+};
+
 struct call {
+    enum call_state state;
     struct etcd_calls *calls;
     struct gateway_request *request;
     struct gateway_tenant tenant;
@@ -33,20 +59,32 @@ struct call {
     /* What the call has added to the charge of its request. */
     size_t charged_bytes;
 
-    /* The first response of the shardhost, or NULL, and the total size of all responses. */
+    /* The response that ended CALL_EXECUTING, and the total size of all pages. */
     const keyspace_response *first;
     size_t received_bytes;
     struct etcd_txn txn;
 
-    /* The put whose lease is being authorized before a transaction is sent, or NULL, and the index
-     * of the next operation. */
-    const Etcdserverpb__PutRequest *leased_put;
+    /* The lease that is being read, and the next operation whose lease must be authorized. */
+    int64_t lease_id;
     size_t next_op;
 
     /* The packed response, and the link in etcd_calls.packing. */
     struct nk_buf response;
     struct nk_list packing_link;
 };
+
+static void set_state(struct call *call, enum call_state state)
+{
+    static const unsigned sources[] = {
+        [CALL_AUTHORIZING] = 1U << CALL_STARTING | 1U << CALL_AUTHORIZING,
+        [CALL_EXECUTING] = 1U << CALL_STARTING | 1U << CALL_AUTHORIZING,
+        [CALL_EXECUTED] = 1U << CALL_EXECUTING,
+        [CALL_PAGING] = 1U << CALL_EXECUTED | 1U << CALL_PAGING,
+        [CALL_PACKING] = 1U << CALL_EXECUTED | 1U << CALL_PAGING | 1U << CALL_PACKING,
+    };
+    NK_ASSERT((sources[state] & 1U << call->state) != 0);
+    call->state = state;
+}
 
 /* ---- Completion ---- */
 
@@ -97,7 +135,7 @@ static void fail_call(struct call *call, struct etcd_error error)
 
     /* A write that has been applied fails with a timeout, because any other error would imply that
      * the request has had no effect. */
-    if (call->txn.has_writes && call->first != NULL) {
+    if (call->txn.has_writes && call->state >= CALL_EXECUTED) {
         error = ETCD_ERROR(NK_TIMEOUT, "the write was applied, but its response is unavailable");
     }
     gateway_request_set_error(call->request, error.err, error.text);
@@ -227,26 +265,28 @@ static bool authorize_lease_keys(struct call *call, enum gateway_permission perm
 
 /* The leader serves every read, including a serializable one. A client such as Patroni acts on the
  * absence of a key, so it must not see the state of a replica that has restarted or is behind. */
-static void send_read(struct call *call, keyspace_read *read)
+static void send_read(struct call *call, enum call_state state, keyspace_read *read)
 {
+    set_state(call, state);
     keyspace_client_read(call->calls->client, &call->shard, read);
 }
 
 static void read_status(struct call *call)
 {
-    send_read(call, &(keyspace_read)KEYSPACE_PB(READ__INIT));
+    send_read(call, CALL_EXECUTING, &(keyspace_read)KEYSPACE_PB(READ__INIT));
 }
 
-static void read_lease(struct call *call, int64_t id, bool with_keys, ProtobufCBinaryData start_key)
+static void read_lease(struct call *call, enum call_state state, bool with_keys,
+                       ProtobufCBinaryData start_key)
 {
     Norikv__Internal__V1__KeyspaceLeaseQuery query = KEYSPACE_PB(LEASE_QUERY__INIT);
-    query.id = id;
+    query.id = call->lease_id;
     query.keys = with_keys;
     query.start_key = start_key;
     keyspace_read read = KEYSPACE_PB(READ__INIT);
     read.query_case = KEYSPACE_PB(READ__QUERY_LEASE);
     read.lease = &query;
-    send_read(call, &read);
+    send_read(call, state, &read);
 }
 
 static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase command)
@@ -262,6 +302,7 @@ static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase
 static void send_write(struct call *call, keyspace_write *write)
 {
     const struct etcd_calls *calls = call->calls;
+    set_state(call, CALL_EXECUTING);
     write->step_keys = calls->step_keys;
     if (call->fence != NULL &&
         nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)) >= NK_VERSION_0_13) {
@@ -274,15 +315,12 @@ static void send_write(struct call *call, keyspace_write *write)
 
 /* ---- KV ---- */
 
-static void read_txn(struct call *call, keyspace_txn *txn)
+static void read_txn(struct call *call, enum call_state state, keyspace_txn *txn)
 {
-    if (call->txn.has_writes) {
-        NK_ASSERT(call->first != NULL);
-    }
     keyspace_read read = KEYSPACE_PB(READ__INIT);
     read.query_case = KEYSPACE_PB(READ__QUERY_TXN);
     read.txn = txn;
-    send_read(call, &read);
+    send_read(call, state, &read);
 }
 
 /* Sends a transaction that writes. A restricted user may attach a key only to a lease that it could
@@ -291,17 +329,15 @@ static void read_txn(struct call *call, keyspace_txn *txn)
 static void write_txn(struct call *call)
 {
     keyspace_txn txn = etcd_txn_message(&call->txn);
-    int64_t authorized_lease = call->leased_put != NULL ? call->leased_put->lease : 0;
     while (call->tenant.is_restricted && call->next_op < txn.n_ops) {
         const keyspace_op *op = txn.ops[call->next_op++];
         if (op->op_case == KEYSPACE_PB(OP__OP_PUT) && op->put->lease != 0 &&
-            op->put->lease != authorized_lease) {
-            call->leased_put = op->put;
-            read_lease(call, op->put->lease, true, (ProtobufCBinaryData){0});
+            op->put->lease != call->lease_id) {
+            call->lease_id = op->put->lease;
+            read_lease(call, CALL_AUTHORIZING, true, (ProtobufCBinaryData){0});
             return;
         }
     }
-    call->leased_put = NULL;
     keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_TXN));
     write.txn = &txn;
     send_write(call, &write);
@@ -311,16 +347,13 @@ static void write_txn(struct call *call)
 static void authorize_leased_put(struct call *call,
                                  const Norikv__Internal__V1__KeyspaceLease *lease)
 {
-    /* Nothing has been written yet. */
-    call->first = NULL;
     if ((lease != NULL && !authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, lease)) ||
         !reserve_memory(call, 0)) {
         return;
     }
     if (lease != NULL && lease->next_key.len > 0) {
-        read_lease(call, call->leased_put->lease, true, lease->next_key);
+        read_lease(call, CALL_AUTHORIZING, true, lease->next_key);
     } else {
-        call->received_bytes = 0;
         write_txn(call);
     }
 }
@@ -347,7 +380,7 @@ static void start_txn(struct call *call)
     if (call->txn.has_writes) {
         write_txn(call);
     } else {
-        read_txn(call, &txn);
+        read_txn(call, CALL_EXECUTING, &txn);
     }
 }
 
@@ -358,18 +391,19 @@ static void pack_txn_slice(struct call *call)
     if (etcd_txn_pack_slice(&call->txn, &header, &call->response)) {
         complete_call(call);
     } else if (reserve_memory(call, call->received_bytes)) {
+        set_state(call, CALL_PACKING);
         nk_list_append(&call->calls->packing, &call->packing_link);
     }
 }
 
 static void continue_txn(struct call *call, const keyspace_response *response)
 {
-    if (call->leased_put != NULL) {
+    if (call->state == CALL_AUTHORIZING) {
         authorize_leased_put(call, response->lease);
         return;
     }
-    if (response == call->first ? !etcd_txn_add_results(&call->txn, response)
-                                : !etcd_txn_add_page(&call->txn, response)) {
+    if (call->state == CALL_EXECUTED ? !etcd_txn_add_results(&call->txn, response)
+                                     : !etcd_txn_add_page(&call->txn, response)) {
         fail_with_invalid_response(call);
         return;
     }
@@ -378,7 +412,7 @@ static void continue_txn(struct call *call, const keyspace_response *response)
     if (next == NULL) {
         pack_txn_slice(call);
     } else if (reserve_response(call, remaining_bytes)) {
-        read_txn(call, next);
+        read_txn(call, CALL_PAGING, next);
     }
 }
 
@@ -455,10 +489,8 @@ static void finish_grant(struct call *call, const keyspace_response *)
 
 static void send_revocation(struct call *call)
 {
-    const Etcdserverpb__LeaseRevokeRequest *request = call->message;
     keyspace_write write = new_write(KEYSPACE_PB(WRITE__COMMAND_REVOKE_LEASE));
-    write.revoke_lease = request->id;
-    call->first = NULL;
+    write.revoke_lease = call->lease_id;
     send_write(call, &write);
 }
 
@@ -467,26 +499,26 @@ static void send_revocation(struct call *call)
 static void start_revoke(struct call *call)
 {
     const Etcdserverpb__LeaseRevokeRequest *request = call->message;
+    call->lease_id = request->id;
     if (call->tenant.is_restricted) {
-        read_lease(call, request->id, true, (ProtobufCBinaryData){0});
+        read_lease(call, CALL_AUTHORIZING, true, (ProtobufCBinaryData){0});
     } else {
         send_revocation(call);
     }
 }
 
-/* Handles the response to a read of the lease's keys, or to a revocation. Only the response to a
- * read has `lease`. */
 static void continue_revoke(struct call *call, const keyspace_response *result)
 {
-    const Etcdserverpb__LeaseRevokeRequest *request = call->message;
-    if (result->lease == NULL) {
+    if (call->state == CALL_EXECUTED) {
         respond_with_header(call, result);
+    } else if (result->lease == NULL) {
+        fail_with_invalid_response(call);
     } else if (!authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, result->lease)) {
         return;
     } else if (result->lease->next_key.len == 0) {
         send_revocation(call);
     } else if (reserve_response(call, 0)) {
-        read_lease(call, request->id, true, result->lease->next_key);
+        read_lease(call, CALL_AUTHORIZING, true, result->lease->next_key);
     }
 }
 
@@ -512,13 +544,13 @@ static void finish_keep_alive(struct call *call, const keyspace_response *result
 static void start_time_to_live(struct call *call)
 {
     const Etcdserverpb__LeaseTimeToLiveRequest *request = call->message;
-    read_lease(call, request->id, request->keys, (ProtobufCBinaryData){0});
+    call->lease_id = request->id;
+    read_lease(call, CALL_EXECUTING, request->keys, (ProtobufCBinaryData){0});
 }
 
 /* Each page is packed at once, because protobuf merges concatenated messages. */
 static void continue_time_to_live(struct call *call, const keyspace_response *result)
 {
-    const Etcdserverpb__LeaseTimeToLiveRequest *request = call->message;
     const Norikv__Internal__V1__KeyspaceLease *lease = result->lease;
     Etcdserverpb__LeaseTimeToLiveResponse response = ETCD_PB(LEASE_TIME_TO_LIVE_RESPONSE__INIT);
     if (lease == NULL) {
@@ -532,13 +564,13 @@ static void continue_time_to_live(struct call *call, const keyspace_response *re
     if (lease == NULL || lease->next_key.len == 0) {
         etcd_header header = header_of(call);
         response.header = &header;
-        response.id = request->id;
+        response.id = call->lease_id;
         response.ttl = lease != NULL ? (int64_t)(lease->remaining_ms / 1000) : -1;
         response.grantedttl = lease != NULL ? lease->granted_ttl_s : 0;
         respond(call, &response.base);
     } else if (reserve_response(call, 0)) {
         nk_pack(&response.base, &call->response);
-        read_lease(call, request->id, true, lease->next_key);
+        read_lease(call, CALL_PAGING, true, lease->next_key);
     }
 }
 
@@ -546,7 +578,7 @@ static void start_leases(struct call *call)
 {
     keyspace_read read = KEYSPACE_PB(READ__INIT);
     read.query_case = KEYSPACE_PB(READ__QUERY_LIST_LEASES);
-    send_read(call, &read);
+    send_read(call, CALL_EXECUTING, &read);
 }
 
 static void finish_leases(struct call *call, const keyspace_response *result)
@@ -728,12 +760,17 @@ static void handle_shard_response(struct keyspace_call *shard, const keyspace_re
         error.err = NK_RESPONSE_FULL;
     }
 
-    bool accepts_missing_lease = method->accepts_missing_lease || call->leased_put != NULL;
+    bool accepts_missing_lease =
+        method->accepts_missing_lease || (call->state == CALL_AUTHORIZING && call->txn.has_writes);
     if (error.err != NK_OK && !(error.err == NK_NOT_FOUND && accepts_missing_lease)) {
         fail_call(call, error);
         return;
     }
-    call->first = call->first != NULL ? call->first : response;
+    if (call->state == CALL_EXECUTING) {
+        set_state(call, CALL_EXECUTED);
+        call->first = response;
+        call->received_bytes = 0;
+    }
     call->received_bytes += shard->response_bytes;
     method->resume(call, response);
 }
