@@ -50,6 +50,7 @@ void etcd_rig_settle(struct etcd_rig *rig)
     do {
         keyspace_client_tick(&rig->client);
         (void)etcd_calls_tick(&rig->calls);
+        etcd_elections_tick(&rig->elections);
         etcd_watches_tick(rig->watches, rig->fake.now_us);
         (void)gateway_dispatcher_tick(rig->dispatcher, rig->fake.now_us);
     } while (keyspace_client_next_us(&rig->client) == 0);
@@ -111,7 +112,11 @@ void etcd_rig_start(struct etcd_rig *rig, struct etcd_rig_call *call, enum gatew
     call->request.op = op;
     call->request.message = nk_buf_bytes(&call->message);
     call->request.deadline_us = UINT64_MAX;
-    etcd_calls_accept(&rig->calls, &call->request);
+    if (gateway_operation_of(op)->handler == GATEWAY_HANDLER_ELECTIONS) {
+        etcd_elections_accept(&rig->elections, &call->request);
+    } else {
+        etcd_calls_accept(&rig->calls, &call->request);
+    }
     etcd_rig_settle(rig);
 }
 
@@ -177,6 +182,9 @@ void etcd_rig_open(struct etcd_rig *rig)
         .failed = close_stream,
     };
     etcd_watches_open(&watches, &rig->watches);
+    rig->elections = (struct etcd_elections){
+        .calls = &rig->calls, .watches = rig->watches, .released = record_result};
+    etcd_elections_init(&rig->elections, rig->fake.context.metrics);
     announce_cluster(rig);
     etcd_rig_settle(rig);
     etcd_rig_set_term(rig, 3);

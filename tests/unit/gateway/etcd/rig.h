@@ -3,8 +3,7 @@
 /* Runs the etcd API of a gateway with its dispatcher. The test acts as the only shardhost, and
  * decides when and how each request is answered. */
 
-#include "services/gateway/etcd/calls.h"
-#include "services/gateway/etcd/watches.h"
+#include "services/gateway/etcd/elections.h"
 #include "tests/unit/fake_env/fake_env.h"
 #include "tests/unit/gateway/connection.h"
 
@@ -27,6 +26,7 @@ struct etcd_rig {
     struct keyspace_client client;
     struct etcd_calls calls;
     struct etcd_watches *watches;
+    struct etcd_elections elections;
     uint64_t frame_number;
 
     /* The requests that have been neither answered nor canceled, oldest first. */
@@ -66,7 +66,7 @@ void etcd_rig_reply(struct etcd_rig *rig, size_t index, enum nk_err err,
 void etcd_rig_start(struct etcd_rig *rig, struct etcd_rig_call *call, enum gateway_op op,
                     const ProtobufCMessage *message);
 
-/* Cancels the call unless it is done, and zeroes it. */
+/* Cancels the call unless it is done, and zeroes it. An election call must be done. */
 void etcd_rig_end(struct etcd_rig_call *call);
 
 static inline ProtobufCBinaryData binary_of_string(const char *text)
