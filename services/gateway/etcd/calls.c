@@ -51,6 +51,9 @@ struct call {
     bool is_step;
     Norikv__Internal__V1__KeyspaceFence *fence;
 
+    /* Set if the owner of the step may start its write again after an unknown outcome. */
+    bool is_repeatable;
+
     /* The decoded request and its memory, and the memory of everything else. */
     void *message;
     struct nk_arena request_arena;
@@ -146,8 +149,9 @@ static void fail_call(struct call *call, struct etcd_error error)
 static void fail_with_shard_error(struct call *call)
 {
     const struct gateway_request *failed = &call->shard.internal.request;
-    fail_call(call,
-              failed->err == NK_INVALID ? ETCD_TOO_LARGE : ETCD_ERROR(failed->err, failed->text));
+    enum nk_err err =
+        failed->err == NK_TIMEOUT && call->is_repeatable ? NK_INTERRUPTED : failed->err;
+    fail_call(call, err == NK_INVALID ? ETCD_TOO_LARGE : ETCD_ERROR(err, failed->text));
 }
 
 static void fail_with_invalid_response(struct call *call)
@@ -308,7 +312,8 @@ static void send_write(struct call *call, keyspace_write *write)
         nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)) >= NK_VERSION_0_13) {
         write->fence = call->fence;
     }
-    call->shard.is_at_most_once = write->fence != call->fence;
+    call->is_repeatable = write->fence != NULL && call->shard.is_persistent;
+    call->shard.is_at_most_once = call->fence != NULL;
     write->quota_bytes = call->tenant.quota_bytes;
     keyspace_client_write(call->calls->client, &call->shard, write);
 }

@@ -53,8 +53,9 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
  * `is_persistent` is set, the request is repeated during outages.
  *
  * A write fails with NK_CONFLICT if `fence` does not hold. The fence may be NULL, and is borrowed
- * like the step. Below cluster version 0.13.0, the write is sent without its fence, and fails with
- * NK_TIMEOUT instead of being repeated if its outcome is unknown. */
+ * like the step. A persistent write with a fence is not repeated if its outcome is unknown. It
+ * fails with NK_INTERRUPTED, and the caller may start it again. Below cluster version 0.13.0, the
+ * fence is not sent, and that error is NK_TIMEOUT. */
 void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bool is_persistent,
                       Norikv__Internal__V1__KeyspaceFence *fence);
 

@@ -52,6 +52,11 @@ struct call {
     /* The fence of the candidate's current put. */
     Norikv__Internal__V1__KeyspaceFence fence;
 
+    /* The version that the current put gives the entry. `lost_version` is that of the latest put
+     * whose outcome is unknown, or 0 if there is no such put or a later one has succeeded. */
+    int64_t put_version;
+    int64_t lost_version;
+
     /* The current step. `resume` runs in a tick, and receives the decoded response. */
     struct gateway_request step;
     struct nk_buf step_message;
@@ -397,6 +402,7 @@ static void handle_entry_put(struct call *call, const void *result)
     const Etcdserverpb__TxnResponse *txn = result;
     const etcd_key_value *entry = key_read_by(txn, 1);
     const etcd_key_value *leader = key_read_by(txn, 2);
+    call->lost_version = 0;
     if (entry == NULL || leader == NULL) {
         fail_without_entry(call);
         return;
@@ -420,6 +426,20 @@ static void handle_entry_put(struct call *call, const void *result)
  * its entry nor changes the value, which may be that of a later call. */
 static void put_entry(struct call *call, const void *read)
 {
+    const etcd_key_value *current = key_read_by(read, 0);
+    call->put_version = current != NULL ? current->version + 1 : 1;
+
+    /* A call that is canceled after a lost put still puts its entry, because that fences the lost
+     * put and yields the revision for the deletion. A higher version belongs to another call. */
+    if (call->is_canceled && current != NULL) {
+        if (current->version > call->lost_version) {
+            complete_call(call, NULL);
+            return;
+        }
+        if (call->create_revision == 0) {
+            call->create_revision = current->create_revision;
+        }
+    }
     call->fence.revision = ((const Etcdserverpb__TxnResponse *)read)->header->revision;
     Etcdserverpb__Compare compare = compare_creation(call);
     Etcdserverpb__PutRequest put = put_of_key(call);
@@ -646,9 +666,10 @@ bool etcd_elections_cancel(struct gateway_request *request)
         return true;
     }
 
-    /* A put in progress is awaited, because the deletion needs its revision. It is not repeated,
-     * because it could then overwrite the entry of the call that has replaced this one. */
-    bool is_writing = call->is_leaving || call->resume == handle_entry_put;
+    /* A put in progress is awaited, because the deletion needs its revision. Unless a put has been
+     * lost, the call has no reason to send a put that the shardhost has not received yet. */
+    bool is_writing =
+        call->is_leaving || call->resume == handle_entry_put || call->lost_version != 0;
     if (!is_writing && call->put_revision == 0) {
         free_call(call);
         return true;
@@ -656,7 +677,7 @@ bool etcd_elections_cancel(struct gateway_request *request)
     call->is_canceled = true;
     if (!is_writing) {
         fail_call(call, ETCD_ERROR(NK_CANCELLED, ""));
-    } else if (!call->is_leaving) {
+    } else if (!call->is_leaving && call->lost_version == 0) {
         etcd_calls_stop_retrying(&call->step);
     }
     return false;
@@ -671,12 +692,17 @@ void etcd_elections_tick(struct etcd_elections *elections)
         end_step(call);
         if (call->is_leaving) {
             complete_call(call, NULL);
+        } else if (call->step.err == NK_INTERRUPTED && call->resume == handle_entry_put) {
+            call->lost_version = call->put_version;
+            read_entry(call);
         } else if (call->step.err == NK_CONFLICT && call->resume == handle_entry_put &&
                    !call->is_canceled) {
             /* The fence has failed, possibly because of an earlier attempt of the same put. */
             read_entry(call);
         } else if (call->step.err != NK_OK) {
-            fail_call(call, ETCD_ERROR(call->step.err, call->step.text));
+            /* A lost put may have left an entry, unless the lease has ended. */
+            bool is_in_doubt = call->lost_version != 0 && call->step.err != NK_NOT_FOUND;
+            fail_call(call, ETCD_ERROR(is_in_doubt ? NK_TIMEOUT : call->step.err, call->step.text));
         } else {
             call->resume(call, call->result);
         }

@@ -226,3 +226,60 @@ Test(etcd_elections, a_put_without_a_fence_is_not_repeated)
     cr_expect_null(lose_write().write->fence);
     cr_expect_eq(call.request.err, NK_TIMEOUT);
 }
+
+Test(etcd_elections, a_canceled_waiter_deletes_the_entry_of_a_lost_put)
+{
+    for (int served = 0; served < 2; served++) {
+        etcd_rig_end(&call);
+        start_campaign();
+        (void)execute(lose_write());
+        for (int i = 0; i < served; i++) {
+            serve_request();
+        }
+        cancel_call();
+        serve_until_done();
+        cr_expect_eq(entry.version, 0, "canceled after %d requests", served);
+        delete_entry();
+    }
+}
+
+Test(etcd_elections, a_put_that_is_lost_after_a_cancellation_cannot_arrive_late)
+{
+    start_campaign();
+    serve_until_write();
+    cancel_call();
+    struct etcd_rig_request late = lose_write();
+    serve_until_done();
+    (void)execute(late);
+    cr_expect_eq(entry.version, 0);
+}
+
+Test(etcd_elections, a_canceled_call_keeps_an_entry_that_another_call_may_hold)
+{
+    holder.version = 0;
+    start_campaign();
+    (void)lose_write();
+    cancel_call();
+    put_entry();
+    serve_until_done();
+    cr_expect_neq(entry.version, 0);
+}
+
+Test(etcd_elections, a_canceled_waiter_keeps_an_entry_that_another_call_has_put_again)
+{
+    start_campaign();
+    (void)execute(lose_write());
+    cancel_call();
+    put_entry();
+    serve_until_done();
+    cr_expect_eq(entry.version, 2);
+}
+
+Test(etcd_elections, an_error_after_a_lost_put_does_not_imply_that_nothing_was_written)
+{
+    start_campaign();
+    (void)execute(lose_write());
+    serve_until_write();
+    etcd_rig_reply(&rig, 0, NK_NO_SPACE, nullptr);
+    cr_expect_eq(call.request.err, NK_TIMEOUT);
+}
