@@ -6,7 +6,8 @@
  *
  * An attempt whose response was lost may still arrive, even after the lock has been released. Every
  * put of an entry therefore has a fence, which rejects the put if the entry has been written or
- * deleted since it was read. The deletion of an entry compares its mod_revision instead. */
+ * deleted since it was read. So does the deletion by Unlock or Resign. A candidate that deletes its
+ * own entry compares the mod_revision instead. */
 
 #include "services/gateway/etcd/elections.h"
 
@@ -49,7 +50,7 @@ struct call {
     /* The revision of the candidate's latest put, or 0 if the call must not delete its entry. */
     int64_t put_revision;
 
-    /* The fence of the candidate's current put. */
+    /* The fence of the current put or release. */
     Norikv__Internal__V1__KeyspaceFence fence;
 
     /* The version that the current put gives the entry. `lost_version` is that of the latest put
@@ -165,6 +166,20 @@ static void handle_step_done(struct gateway_request *step)
     }
 }
 
+/* A key that is too long for a fence cannot exist. */
+static bool is_step_fenced(const struct call *call)
+{
+    return (call->resume == handle_entry_put || call->resume == respond_with_header) &&
+           call->key.size <= NK_KEYSPACE_KEY_BYTES_MAX;
+}
+
+static void set_fence(struct call *call, const Etcdserverpb__TxnResponse *read)
+{
+    call->fence = (Norikv__Internal__V1__KeyspaceFence)KEYSPACE_PB(FENCE__INIT);
+    call->fence.key = binary_of_buf(&call->key);
+    call->fence.revision = read->header->revision;
+}
+
 static void start_step(struct call *call, enum gateway_op op, const ProtobufCMessage *message,
                        const ProtobufCMessageDescriptor *result_type,
                        void (*resume)(struct call *call, const void *result))
@@ -189,7 +204,7 @@ static void start_step(struct call *call, enum gateway_op op, const ProtobufCMes
     /* The transactions of candidates and observers may be repeated, so they outlast any outage. */
     etcd_calls_start(call->elections->calls, &call->step,
                      op == GATEWAY_OP_ETCD_TXN && (is_candidate(call) || is_observer(call)),
-                     resume == handle_entry_put ? &call->fence : NULL);
+                     is_step_fenced(call) ? &call->fence : NULL);
 }
 
 #define OPERATION(kind, field, message)                                                            \
@@ -440,7 +455,7 @@ static void put_entry(struct call *call, const void *read)
             call->create_revision = current->create_revision;
         }
     }
-    call->fence.revision = ((const Etcdserverpb__TxnResponse *)read)->header->revision;
+    set_fence(call, read);
     Etcdserverpb__Compare compare = compare_creation(call);
     Etcdserverpb__PutRequest put = put_of_key(call);
     put.ignore_value = call->create_revision != 0;
@@ -498,12 +513,25 @@ static void start_candidate(struct call *call)
                    call->lease < 0 ? -(uint64_t)call->lease : (uint64_t)call->lease);
     nk_buf_append(&call->key, nk_buf_bytes(&call->prefix));
     nk_buf_append_string(&call->key, lease);
-    call->fence = (Norikv__Internal__V1__KeyspaceFence)KEYSPACE_PB(FENCE__INIT);
-    call->fence.key = binary_of_buf(&call->key);
     read_entry(call);
 }
 
 /* ---- The other methods ---- */
+
+static void release_key(struct call *call, const void *read)
+{
+    set_fence(call, read);
+    Etcdserverpb__Compare compare = compare_creation(call);
+    delete_key(call, call->request->op == GATEWAY_OP_ETCD_RESIGN ? &compare : NULL,
+               respond_with_header);
+}
+
+/* Obtains the revision for the fence of Unlock or Resign. The transaction is empty, because Unlock
+ * needs no permission to read its key. */
+static void start_release(struct call *call)
+{
+    start_txn(call, NULL, NULL, 0, release_key);
+}
 
 static void finish_proclamation(struct call *call, const void *result)
 {
@@ -596,8 +624,7 @@ static void start_as_leader(struct call *call, const V3electionpb__ProclaimReque
     if (call->request->op == GATEWAY_OP_ETCD_PROCLAIM) {
         start_with_lease(call, NULL);
     } else {
-        Etcdserverpb__Compare compare = compare_creation(call);
-        delete_key(call, &compare, respond_with_header);
+        start_release(call);
     }
 }
 
@@ -619,7 +646,7 @@ static void start_method(struct call *call)
         start_campaign(call, named);
     } else if (op == GATEWAY_OP_ETCD_UNLOCK) {
         nk_buf_append(&call->key, nk_bytes_of_binary(named->name));
-        delete_key(call, NULL, respond_with_header);
+        start_release(call);
     } else {
         set_name(call, named->name);
         read_leader(call, NULL);
@@ -695,10 +722,9 @@ void etcd_elections_tick(struct etcd_elections *elections)
         } else if (call->step.err == NK_INTERRUPTED && call->resume == handle_entry_put) {
             call->lost_version = call->put_version;
             read_entry(call);
-        } else if (call->step.err == NK_CONFLICT && call->resume == handle_entry_put &&
-                   !call->is_canceled) {
-            /* The fence has failed, possibly because of an earlier attempt of the same put. */
-            read_entry(call);
+        } else if (call->step.err == NK_CONFLICT && is_step_fenced(call) && !call->is_canceled) {
+            /* The fence has failed, because of another call, a lost put or a compaction. */
+            (is_candidate(call) ? read_entry : start_release)(call);
         } else if (call->step.err != NK_OK) {
             /* A lost put may have left an entry, unless the lease has ended. */
             bool is_in_doubt = call->lost_version != 0 && call->step.err != NK_NOT_FOUND;

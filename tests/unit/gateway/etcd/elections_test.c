@@ -6,6 +6,7 @@
 #include "common/bus/bus.h"
 #include "common/service/version.h"
 #include "proto/etcd/v3/election.pb-c.h"
+#include "proto/etcd/v3/lock.pb-c.h"
 #include "tests/unit/gateway/etcd/rig.h"
 
 static struct etcd_rig rig;
@@ -186,6 +187,13 @@ static void start_campaign(void)
     start_call(GATEWAY_OP_ETCD_CAMPAIGN, &request.base);
 }
 
+static void start_unlock(ProtobufCBinaryData key)
+{
+    V3lockpb__UnlockRequest request = V3LOCKPB__UNLOCK_REQUEST__INIT;
+    request.key = key;
+    start_call(GATEWAY_OP_ETCD_UNLOCK, &request.base);
+}
+
 static void cancel_call(void)
 {
     call.is_done = etcd_elections_cancel(&call.request);
@@ -282,4 +290,53 @@ Test(etcd_elections, an_error_after_a_lost_put_does_not_imply_that_nothing_was_w
     serve_until_write();
     etcd_rig_reply(&rig, 0, NK_NO_SPACE, nullptr);
     cr_expect_eq(call.request.err, NK_TIMEOUT);
+}
+
+Test(etcd_elections, a_late_unlock_does_not_release_a_later_acquisition)
+{
+    put_entry();
+    start_unlock(entry.key);
+    struct etcd_rig_request late = lose_write();
+    cr_expect_eq(call.request.err, NK_TIMEOUT);
+    delete_entry();
+    put_entry();
+    (void)execute(late);
+    cr_expect_eq(entry.version, 1);
+}
+
+Test(etcd_elections, a_late_resignation_does_not_end_a_later_campaign)
+{
+    put_entry();
+    V3electionpb__LeaderKey leader = V3ELECTIONPB__LEADER_KEY__INIT;
+    leader.key = entry.key;
+    leader.rev = entry.create_revision;
+    V3electionpb__ResignRequest request = V3ELECTIONPB__RESIGN_REQUEST__INIT;
+    request.leader = &leader;
+    start_call(GATEWAY_OP_ETCD_RESIGN, &request.base);
+    struct etcd_rig_request late = lose_write();
+    cr_expect_eq(call.request.err, NK_TIMEOUT);
+    put_entry();
+    (void)execute(late);
+    cr_expect_eq(entry.version, 2);
+}
+
+Test(etcd_elections, an_unlock_deletes_a_key_that_is_put_while_it_runs)
+{
+    put_entry();
+    start_unlock(entry.key);
+    serve_until_write();
+    put_entry();
+    serve_until_done();
+    cr_expect_eq(call.request.err, NK_OK);
+    cr_expect_eq(entry.version, 0);
+}
+
+/* The shardhost would reject the fence, but etcd accepts the deletion of any key. */
+Test(etcd_elections, an_unlock_has_no_fence_if_its_key_is_too_long_to_exist)
+{
+    static uint8_t key[NK_KEYSPACE_KEY_BYTES_MAX + 1];
+    start_unlock((ProtobufCBinaryData){sizeof key, key});
+    serve_until_write();
+    cr_expect_null(rig.requests[0].write->fence);
+    serve_until_done();
 }
