@@ -336,9 +336,12 @@ static void inject_fault(struct sim_world *world, enum fault fault)
         operations = draw_operations(world);
         sim_nemesis_schedule_crash(sim_draw_node(world, prng), operations, false);
         break;
-    case FAULT_KILL_AT_SEND:
-        draw_process(world)->sends_until_kill = nk_prng_between(prng, 1, 20);
+    case FAULT_KILL_AT_SEND: {
+        /* Compilers evaluate the two sides of an assignment in different orders. */
+        struct sim_process *victim = draw_process(world);
+        victim->sends_until_kill = nk_prng_between(prng, 1, 20);
         break;
+    }
     case FAULT_STOP_PROCESS:
         down_us = sim_nemesis_down_us(world);
         sim_process_stop(draw_process(world), down_us);
