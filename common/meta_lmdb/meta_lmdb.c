@@ -29,12 +29,18 @@
 struct nk_meta_lmdb {
     /* Serializes all calls, because LMDB's own locking is disabled. */
     struct nk_mutex mutex;
+    char *directory;
+
+    /* NULL after an attempt to reopen the environment has failed. */
     MDB_env *env;
     MDB_dbi unnamed;
     MDB_dbi facts;
 
     /* The sum of meta_fact_crc over all committed records. */
     uint32_t sum;
+
+    /* The ID of the last transaction that was committed. */
+    uint64_t transaction;
 
     /* A power of two between MAP_BYTES_FIRST and NK_META_LMDB_BYTES_MAX. */
     size_t map_bytes;
@@ -53,6 +59,7 @@ static enum nk_err err_from_lmdb(int code)
     case MDB_MAP_FULL:
     case ENOSPC:
     case EDQUOT:
+    case EFBIG:
         return NK_NO_SPACE;
     case MDB_INVALID:
     case MDB_CORRUPTED:
@@ -102,7 +109,8 @@ static int commit_with_checksum(struct nk_meta_lmdb *lmdb, MDB_txn *txn, uint32_
     uint8_t version[4];
     uint8_t checksum[META_CHECKSUM_BYTES];
     nk_put_u32(version, META_FORMAT_VERSION);
-    meta_checksum_encode(mdb_txn_id(txn), sum, checksum);
+    uint64_t transaction = mdb_txn_id(txn);
+    meta_checksum_encode(transaction, sum, checksum);
     int code = put_unnamed(lmdb, txn, META_FORMAT_KEY, nk_bytes_of(version, sizeof version));
     if (code == 0) {
         code = put_unnamed(lmdb, txn, META_CHECKSUM_KEY, nk_bytes_of(checksum, sizeof checksum));
@@ -111,11 +119,15 @@ static int commit_with_checksum(struct nk_meta_lmdb *lmdb, MDB_txn *txn, uint32_
         mdb_txn_abort(txn);
         return code;
     }
+    errno = 0;
     code = mdb_txn_commit(txn);
     if (code == 0) {
         lmdb->sum = sum;
+        lmdb->transaction = transaction;
     }
-    return code;
+
+    /* If only some of the pages fit on the disk, no system call fails, and LMDB returns EIO. */
+    return code == EIO && errno != EIO ? ENOSPC : code;
 }
 
 /* ---- Open ---- */
@@ -176,18 +188,13 @@ static int open_tables(struct nk_meta_lmdb *lmdb, bool write_checksum)
     return write_checksum ? commit_with_checksum(lmdb, txn, lmdb->sum) : mdb_txn_commit(txn);
 }
 
-static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
+/* Opens LMDB's environment, and sets *out_transaction to the ID of its newest transaction. */
+static int open_lmdb(struct nk_meta_lmdb *lmdb, uint64_t *out_transaction)
 {
-    struct meta_verified verified;
-    enum nk_err err = verify_file(lmdb, directory, &verified);
-    if (err != NK_OK) {
-        return err;
-    }
-    lmdb->sum = verified.sum;
     int code = mdb_env_create(&lmdb->env);
     if (code != 0) {
         lmdb->env = NULL;
-        return err_from_lmdb(code);
+        return code;
     }
     code = mdb_env_set_maxdbs(lmdb->env, 1);
     if (code == 0) {
@@ -197,21 +204,58 @@ static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
         /* LMDB's lock file is not needed because the role's lock and the mutex already provide
          * exclusion. It is also a sparse mapped file, so touching it on a full disk would raise
          * SIGBUS. */
-        code = mdb_env_open(lmdb->env, directory, MDB_NOTLS | MDB_NOLOCK, FILE_MODE);
+        code = mdb_env_open(lmdb->env, lmdb->directory, MDB_NOTLS | MDB_NOLOCK, FILE_MODE);
     }
     /* Grow the map until it covers the existing file. */
     while (code == 0) {
         MDB_envinfo info;
         code = mdb_env_info(lmdb->env, &info);
-        if (code != 0 || info.me_mapsize <= lmdb->map_bytes) {
+        if (code == 0 && info.me_mapsize <= lmdb->map_bytes) {
+            *out_transaction = info.me_last_txnid;
             break;
         }
-        code = grow_map(lmdb);
+        code = code == 0 ? grow_map(lmdb) : code;
     }
+    return code;
+}
+
+static enum nk_err open_env(struct nk_meta_lmdb *lmdb)
+{
+    struct meta_verified verified;
+    enum nk_err err = verify_file(lmdb, lmdb->directory, &verified);
+    if (err != NK_OK) {
+        return err;
+    }
+    lmdb->sum = verified.sum;
+    int code = open_lmdb(lmdb, &lmdb->transaction);
     if (code == 0) {
         code = open_tables(lmdb, verified.version == 0);
     }
     return record_result(lmdb, code);
+}
+
+/* Begins a transaction. After a failed write of a header, LMDB returns MDB_PANIC until the
+ * environment is reopened. A full disk is enough to cause that on a copy-on-write file system. The
+ * reopened file is used only if the failed transaction has not taken effect, because the checksum
+ * in memory would otherwise be outdated. */
+static int begin_transaction(struct nk_meta_lmdb *lmdb, unsigned flags, MDB_txn **out_txn)
+{
+    int code = lmdb->env != NULL ? mdb_txn_begin(lmdb->env, NULL, flags, out_txn) : MDB_PANIC;
+    if (code != MDB_PANIC) {
+        return code;
+    }
+    mdb_env_close(lmdb->env);
+    uint64_t transaction = 0;
+    code = open_lmdb(lmdb, &transaction);
+    if (code == 0) {
+        code = transaction == lmdb->transaction ? open_tables(lmdb, false) : MDB_PANIC;
+    }
+    if (code != 0) {
+        mdb_env_close(lmdb->env);
+        lmdb->env = NULL;
+        return code;
+    }
+    return mdb_txn_begin(lmdb->env, NULL, flags, out_txn);
 }
 
 static void describe_open_error(const struct nk_meta_lmdb *lmdb, enum nk_err err,
@@ -243,9 +287,10 @@ enum nk_err nk_meta_lmdb_open(const char *directory, struct nk_meta_lmdb **out_l
 {
     NK_ASSERT(strlen(directory) < NK_PATH_BYTES_MAX);
     struct nk_meta_lmdb *lmdb = nk_alloc_zero(1, sizeof *lmdb);
+    lmdb->directory = nk_strdup(directory);
     lmdb->map_bytes = MAP_BYTES_FIRST;
     nk_mutex_init(&lmdb->mutex);
-    enum nk_err err = open_env(lmdb, directory);
+    enum nk_err err = open_env(lmdb);
     if (err != NK_OK) {
         describe_open_error(lmdb, err, directory, reason);
         nk_meta_lmdb_close(&lmdb);
@@ -262,6 +307,7 @@ void nk_meta_lmdb_close(struct nk_meta_lmdb **lmdb)
     }
     mdb_env_close((*lmdb)->env);
     nk_mutex_deinit(&(*lmdb)->mutex);
+    nk_free((*lmdb)->directory);
     nk_free(*lmdb);
     *lmdb = NULL;
 }
@@ -277,7 +323,7 @@ static enum nk_err read_value(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
                               struct nk_buf *out_value)
 {
     MDB_txn *txn;
-    int code = mdb_txn_begin(lmdb->env, NULL, MDB_RDONLY, &txn);
+    int code = begin_transaction(lmdb, MDB_RDONLY, &txn);
     if (code != 0) {
         return err_from_lmdb(code);
     }
@@ -297,7 +343,7 @@ static int try_update_key(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
                           const struct nk_bytes *value)
 {
     MDB_txn *txn;
-    int code = mdb_txn_begin(lmdb->env, NULL, 0, &txn);
+    int code = begin_transaction(lmdb, 0, &txn);
     if (code != 0) {
         return code;
     }
@@ -365,7 +411,7 @@ meta_list(void *ctx, struct nk_bytes prefix,
     MDB_txn *txn;
     MDB_cursor *cursor;
     nk_mutex_lock(&lmdb->mutex);
-    int code = mdb_txn_begin(lmdb->env, NULL, MDB_RDONLY, &txn);
+    int code = begin_transaction(lmdb, MDB_RDONLY, &txn);
     if (code != 0) {
         nk_mutex_unlock(&lmdb->mutex);
         return err_from_lmdb(code);

@@ -1,10 +1,13 @@
 
 #include <criterion/criterion.h>
+#include <fcntl.h>
 #include <lmdb.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/resource.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "common/base/codec.h"
@@ -205,6 +208,76 @@ Test(meta_lmdb, grows_map_when_full)
     cr_expect_eq(put(&fixture, "more", nk_bytes_of(bytes, VALUE_BYTES_MAX)), NK_OK);
     nk_buf_deinit(&value);
     free(bytes);
+    remove_directory(&fixture);
+}
+
+static struct stat stat_data_file(const struct fixture *fixture)
+{
+    char path[96];
+    (void)snprintf(path, sizeof path, "%s/data.mdb", fixture->directory);
+    struct stat status;
+    cr_assert_eq(stat(path, &status), 0);
+    return status;
+}
+
+static void expect_value(struct fixture *fixture, const char *key, const char *expected)
+{
+    struct nk_buf value = {0};
+    cr_expect_eq(get(fixture, key, &value), NK_OK);
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&value), nk_bytes_of_string(expected)));
+    nk_buf_deinit(&value);
+}
+
+/* Like a nearly full disk, a limit on the file size makes a write store only its first pages. */
+Test(meta_lmdb, short_write_is_reported_as_no_space)
+{
+    static const uint8_t large[VALUE_BYTES_MAX];
+    struct fixture fixture;
+    open_meta(&fixture);
+    cr_assert_eq(put(&fixture, "a", nk_bytes_of_string("1")), NK_OK);
+    struct rlimit original;
+    cr_assert_eq(getrlimit(RLIMIT_FSIZE, &original), 0);
+    struct rlimit limit = original;
+    limit.rlim_cur = (rlim_t)stat_data_file(&fixture).st_size + sizeof large / 2 + 1;
+    (void)signal(SIGXFSZ, SIG_IGN);
+    cr_assert_eq(setrlimit(RLIMIT_FSIZE, &limit), 0);
+    enum nk_err err = put(&fixture, "a", nk_bytes_of(large, sizeof large));
+    cr_assert_eq(setrlimit(RLIMIT_FSIZE, &original), 0);
+    cr_expect_eq(err, NK_NO_SPACE);
+    expect_value(&fixture, "a", "1");
+    remove_directory(&fixture);
+}
+
+/* Redirects the descriptor through which LMDB writes its headers to /dev/full. */
+static void fail_header_writes(const struct fixture *fixture)
+{
+    struct stat data = stat_data_file(fixture);
+    int full_fd = open("/dev/full", O_WRONLY | O_CLOEXEC);
+    size_t count = 0;
+    for (int fd = 0; fd < sysconf(_SC_OPEN_MAX) && count == 0; fd++) {
+        struct stat status;
+        if (fstat(fd, &status) == 0 && status.st_dev == data.st_dev &&
+            status.st_ino == data.st_ino && (fcntl(fd, F_GETFL) & O_DSYNC) != 0) {
+            count += dup2(full_fd, fd) == fd;
+        }
+    }
+    cr_assert_eq(count, 1);
+    cr_assert_eq(close(full_fd), 0);
+}
+
+/* On a copy-on-write file system, even overwriting a header requires free space. */
+Test(meta_lmdb, remains_usable_after_a_header_did_not_fit)
+{
+    struct fixture fixture;
+    open_meta(&fixture);
+    cr_assert_eq(put(&fixture, "a", nk_bytes_of_string("1")), NK_OK);
+    fail_header_writes(&fixture);
+    cr_expect_eq(put(&fixture, "a", nk_bytes_of_string("2")), NK_NO_SPACE);
+    expect_value(&fixture, "a", "1");
+    cr_expect_eq(put(&fixture, "b", nk_bytes_of_string("3")), NK_OK);
+    reopen(&fixture);
+    expect_value(&fixture, "a", "1");
+    expect_value(&fixture, "b", "3");
     remove_directory(&fixture);
 }
 
