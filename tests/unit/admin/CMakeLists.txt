@@ -1,6 +1,7 @@
 nk_unit_test(admin
   SOURCES admin_test.c placement/downtime_test.c
-    backup/archive/archive_test.c backup/cron_test.c backup/exposure_test.c
+    backup/archive/archive_test.c backup/archive/directory_test.c
+    backup/cron_test.c backup/exposure_test.c
     backup/retention_test.c backup/retrying_target_test.c
     backup/target/credentials_file_test.c backup/target/target_test.c recovery/closure_test.c
     recovery/plan_test.c recovery/shard_plan_test.c state/identity_test.c

@@ -61,13 +61,33 @@ static void ignore_name(void *, const char *)
 {
 }
 
-/* Returns whether `err` means that a single object is missing. Returns false if the entire target
- * is missing, for example because its volume is not mounted. */
-static bool is_missing_object(const struct archive_directory *directory, enum nk_err err)
+/* Returns whether *err means that a single object is missing. Returns false if the entire target is
+ * missing, for example because its volume is not mounted. If the target cannot be listed, *err
+ * becomes the error of the listing. */
+static bool is_missing_object(const struct archive_directory *directory, enum nk_err *err)
 {
-    return err == NK_NOT_FOUND &&
-           (directory->create_if_missing ||
-            nk_fs_list(&directory->fs, directory->path, ignore_name, NULL) != NK_NOT_FOUND);
+    if (*err != NK_NOT_FOUND || directory->create_if_missing) {
+        return *err == NK_NOT_FOUND;
+    }
+    enum nk_err listed = nk_fs_list(&directory->fs, directory->path, ignore_name, NULL);
+    *err = listed != NK_OK ? listed : *err;
+    return listed == NK_OK;
+}
+
+/* Makes the next lookup of `path` find a name that another machine has created. An NFS client
+ * remembers for up to a minute that a name is missing, unless the name's directory is opened
+ * (close-to-open consistency in nfs(5)). nk_fs_open rejects a directory only after opening it, and
+ * unlike a listing takes constant time. */
+static void revalidate_parents(const struct archive_directory *directory, const char *path)
+{
+    for (const char *slash = strchr(path + strlen(directory->path), '/'); slash != NULL;
+         slash = strchr(slash + 1, '/')) {
+        char parent[PATH_SIZE];
+        (void)snprintf(parent, sizeof parent, "%.*s", (int)(slash - path), path);
+        struct nk_file *file = NULL;
+        (void)!nk_fs_open(&directory->fs, parent, NK_FS_READ, &file);
+        nk_fs_close(&directory->fs, &file);
+    }
 }
 
 /* Syncs the parent directory of the path that consists of the first `size` bytes of `path`. */
@@ -168,7 +188,7 @@ static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes da
     err = err == NK_OK ? sync_parent_directory(fs, path, strlen(path)) : err;
     if (err != NK_OK) {
         /* NFS reports a missing file if it has repeated a rename whose response was lost. */
-        if (is_missing_object(directory, err)) {
+        if (is_missing_object(directory, &err)) {
             nk_text_printf(reason, "the target %s lost %s while it was being written",
                            directory->display_name, name);
             err = NK_IO;
@@ -194,6 +214,10 @@ static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
     uint64_t size = 0;
     nk_buf_clear(out_data);
     enum nk_err err = nk_fs_open(fs, path, NK_FS_READ, &file);
+    if (err == NK_NOT_FOUND) {
+        revalidate_parents(directory, path);
+        err = nk_fs_open(fs, path, NK_FS_READ, &file);
+    }
     err = err == NK_OK ? nk_fs_size(fs, file, &size) : err;
     err = err == NK_OK && size > size_max ? NK_TOO_LARGE : err;
     if (err == NK_OK && size > 0) {
@@ -201,7 +225,7 @@ static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
         err = err == NK_IO && is_media_error(fs) ? NK_CORRUPT : err;
     }
     nk_fs_close(fs, &file);
-    if (err == NK_OK || is_missing_object(directory, err) || err == NK_TOO_LARGE) {
+    if (err == NK_OK || is_missing_object(directory, &err) || err == NK_TOO_LARGE) {
         return err;
     }
     enum nk_err failure = describe_failure(directory, err, "read", reason);
@@ -215,13 +239,17 @@ static enum nk_err directory_remove(void *ctx, const char *name, struct nk_text 
     char path[PATH_SIZE];
     path_of(directory, name, path);
     enum nk_err err = nk_fs_remove(&directory->fs, path);
+    if (err == NK_NOT_FOUND) {
+        revalidate_parents(directory, path);
+        err = nk_fs_remove(&directory->fs, path);
+    }
 
     /* Sync even if the file is missing, because the process that removed it may have crashed before
      * syncing. */
     if (err == NK_OK || err == NK_NOT_FOUND) {
         err = sync_parent_directory(&directory->fs, path, strlen(path));
     }
-    return err == NK_OK || is_missing_object(directory, err)
+    return err == NK_OK || is_missing_object(directory, &err)
                ? NK_OK
                : describe_failure(directory, err, "written", reason);
 }
@@ -243,9 +271,10 @@ static enum nk_err directory_list(void *ctx, const char *name, nk_target_visit *
     const struct archive_directory *directory = ctx;
     char path[PATH_SIZE];
     path_of(directory, name, path);
+    revalidate_parents(directory, path);
     enum nk_err err =
         nk_fs_list(&directory->fs, path, visit_file, &(struct listing){visit, visitor});
-    return err == NK_OK || is_missing_object(directory, err)
+    return err == NK_OK || is_missing_object(directory, &err)
                ? NK_OK
                : describe_failure(directory, err, "read", reason);
 }
