@@ -48,7 +48,8 @@ enum nk_err program_open(struct program_base *base, struct nk_text *reason)
     }
     if (err == NK_OK) {
         struct nk_fs fs = env_posix_fs(base->fs);
-        program_prepare_space(&fs, base->role, env_posix_random_seed());
+        base->spare_refill.is_needed =
+            !program_prepare_space(&fs, base->role, env_posix_random_seed());
     }
     return err;
 }

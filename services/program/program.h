@@ -14,6 +14,18 @@
 
 /* ---- Startup and shutdown ---- */
 
+/* The state of program_refill_spare_space. */
+struct program_spare_refill {
+    /* Set if spare files may be missing. */
+    bool is_needed;
+    bool is_running;
+
+    /* The remaining fields belong to the job while it is running. */
+    struct nk_job job;
+    const struct nk_env *env;
+    bool has_succeeded;
+};
+
 /* The state of a program, initially zeroed. The fields are opened in order and closed in
  * reverse. */
 struct program_base {
@@ -38,6 +50,7 @@ struct program_base {
     struct nk_log log;
     struct env_posix_fs *fs;
     struct program_lock *lock;
+    struct program_spare_refill spare_refill;
 };
 
 /* Loads the settings from the flags, the environment and the configuration file. The file is named
@@ -140,9 +153,14 @@ void program_run_file_remove(const struct nk_fs *fs, const char *role);
 /* ---- Spare space ---- */
 
 /* Deletes as many spare files as the process needs in order to start on a full disk, or replaces
- * the deleted files if there is space. The caller must hold the lock of `role`. Errors are ignored,
- * because the writes that follow report them. */
-void program_prepare_space(const struct nk_fs *fs, const char *role, uint64_t seed);
+ * the deleted files if there is space. Returns whether all spare files are known to exist. The
+ * caller must hold the lock of `role`. Errors are ignored, because the writes that follow report
+ * them. */
+bool program_prepare_space(const struct nk_fs *fs, const char *role, uint64_t seed);
+
+/* Replaces the deleted spare files on a worker thread, if `refill->is_needed` is set and the disk
+ * has space. Must be called periodically on the event loop thread. */
+void program_refill_spare_space(struct program_spare_refill *refill, const struct nk_env *env);
 
 /* Deletes one spare file. Returns false if there is none. */
 bool program_release_spare_space(const struct nk_fs *fs);

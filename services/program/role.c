@@ -793,8 +793,8 @@ static enum nk_err write_run_file(struct process *process, struct nk_text *reaso
     return NK_OK;
 }
 
-/* Recreates the run file and the bus sockets if they have been deleted, for example by a temporary
- * file cleaner. Processes that start later need them to find this process. */
+/* Recreates the run file, the bus sockets and the spare files if they have been deleted, for
+ * example by a temporary file cleaner. Processes that start later need them. */
 static void restore_run_dir(struct process *process)
 {
     char line[TEXT_BYTES_MAX];
@@ -816,6 +816,8 @@ static void restore_run_dir(struct process *process)
                     NK_LOG_TEXT("data_dir", process->base.config->data_dir));
     }
     process->run_dir_failed = err != NK_OK;
+    process->base.spare_refill.is_needed |= lost;
+    program_refill_spare_space(&process->base.spare_refill, &process->env);
 }
 
 /* ---- Running and closing ---- */

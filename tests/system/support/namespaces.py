@@ -65,7 +65,7 @@ def mount_tmpfs(case, directory, size):
     case.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
 
 
-def mount_image(case, directory, kind, mib):
+def mount_image(case, directory, kind, mib, *mount_options):
     """Mounts a new file system, such as "xfs", on a loop device until the test case ends."""
     require_privileges()
     with open("/proc/filesystems", encoding="utf-8") as known:
@@ -79,7 +79,8 @@ def mount_image(case, directory, kind, mib):
         file.truncate(mib << 20)
     options = ("-m", "0") if kind == "ext4" else ()
     subprocess.run([f"mkfs.{kind}", "-q", *options, image], stdout=subprocess.DEVNULL, check=True)
-    subprocess.run(["mount", "-o", "loop", image, directory], check=True)
+    subprocess.run(["mount", "-o", ",".join(("loop", *mount_options)), image, directory],
+                   check=True)
     image.unlink()
     case.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
 

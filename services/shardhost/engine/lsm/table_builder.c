@@ -415,6 +415,13 @@ static enum nk_err write_remaining_blocks(struct lsm_table_builder *builder, str
     if (err == NK_OK) {
         err = put_properties_and_footer(builder, warm);
     }
+
+    /* XFS allocates up to twice the size of a growing file, and keeps the excess until the file is
+     * closed or truncated. The finished table keeps the file open. */
+    if (err == NK_OK) {
+        err = check_write(builder, nk_fs_truncate(builder->io->fs, builder->file, builder->written),
+                          "cannot truncate table");
+    }
     if (err == NK_OK && !NK_BUG_INJECTED(manifest_before_tables)) {
         err = check_write(builder, nk_fs_sync(builder->io->fs, builder->file), "cannot sync table");
     }

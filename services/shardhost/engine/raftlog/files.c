@@ -4,6 +4,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/prng.h"
 #include "common/base/units.h"
 
 #define RESERVE_NAME       "reserve"
@@ -289,9 +290,24 @@ static enum nk_err open_reserve(struct raftlog_files *files, enum nk_fs_open mod
     return err;
 }
 
+/* Appends pseudorandom bytes, because zeros occupy almost no space on a file system that compresses
+ * them, such as btrfs or ZFS. */
+static enum nk_err extend_reserve(struct raftlog_files *files, struct nk_file *file)
+{
+    uint64_t words[RESERVE_STEP_BYTES / sizeof(uint64_t)];
+    struct nk_prng prng;
+    nk_prng_init(&prng, files->reserve_bytes);
+    for (size_t i = 0; i < NK_COUNT_OF(words); i++) {
+        words[i] = nk_prng_next(&prng);
+    }
+    enum nk_err err =
+        nk_fs_pwrite(&files->fs, file, files->reserve_bytes, nk_bytes_of(words, sizeof words));
+    files->reserve_bytes += err == NK_OK ? sizeof words : 0;
+    return err;
+}
+
 void raftlog_files_fill_reserve(struct raftlog_files *files)
 {
-    static const uint8_t zeros[RESERVE_STEP_BYTES];
     struct nk_file *file = NULL;
     if (files->options.reserve_bytes == 0) {
         return;
@@ -304,9 +320,7 @@ void raftlog_files_fill_reserve(struct raftlog_files *files)
         err = nk_fs_size(&files->fs, file, &files->reserve_bytes);
     }
     while (err == NK_OK && files->reserve_bytes < files->options.reserve_bytes) {
-        err =
-            nk_fs_pwrite(&files->fs, file, files->reserve_bytes, nk_bytes_of(zeros, sizeof zeros));
-        files->reserve_bytes += err == NK_OK ? sizeof zeros : 0;
+        err = extend_reserve(files, file);
     }
     nk_fs_close(&files->fs, &file);
 }
