@@ -1,7 +1,7 @@
 #include "services/gateway/etcd/calls.h"
 
 #include "common/base/alloc.h"
-#include "common/service/version.h"
+#include "common/service/schema.h"
 #include "services/gateway/etcd/members.h"
 #include "services/gateway/etcd/txn.h"
 #include "services/gateway/etcd/watches.h"
@@ -309,7 +309,8 @@ static void send_write(struct call *call, keyspace_write *write)
     set_state(call, CALL_EXECUTING);
     write->step_keys = calls->step_keys;
     if (call->fence != NULL &&
-        nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)) >= NK_VERSION_0_13) {
+        nk_schema_has(nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)),
+                      NK_SCHEMA_LOCK_FENCES)) {
         write->fence = call->fence;
     }
     call->is_repeatable = write->fence != NULL && call->shard.is_persistent;
