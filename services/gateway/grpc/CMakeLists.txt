@@ -1,6 +1,6 @@
-# The reflection service needs the descriptors of all served services.
-set(served_protos norikv/v1/kv.proto norikv/v1/meta.proto norikv/v1/admin.proto etcd/v3/rpc.proto
-  etcd/v3/lock.proto etcd/v3/election.proto
+# The reflection service needs the descriptors of all served services and of their imports.
+set(served_protos norikv/v1/kv.proto norikv/v1/meta.proto norikv/v1/admin.proto etcd/v3/mvcc.proto
+  etcd/v3/rpc.proto etcd/v3/lock.proto etcd/v3/election.proto
   grpc/health/v1/health.proto grpc/reflection/v1/reflection.proto
   grpc/reflection/v1alpha/reflection.proto)
 list(TRANSFORM served_protos PREPEND ${PROJECT_SOURCE_DIR}/proto/ OUTPUT_VARIABLE sources)
