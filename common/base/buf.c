@@ -5,6 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/codec.h"
 #include "common/base/units.h"
 
 /* nk_buf_recycle never frees a buffer up to this capacity. */
@@ -68,6 +69,12 @@ void nk_buf_append_string(struct nk_buf *buf, const char *text)
 void nk_buf_append_u8(struct nk_buf *buf, uint8_t value)
 {
     *nk_buf_extend(buf, 1) = value;
+}
+
+void nk_buf_append_varint(struct nk_buf *buf, uint64_t value)
+{
+    nk_buf_reserve(buf, NK_VARINT_BYTES_MAX);
+    buf->size += nk_put_varint(buf->data + buf->size, value);
 }
 
 void nk_buf_printf(struct nk_buf *buf, const char *format, ...)

@@ -29,6 +29,7 @@ void nk_buf_append(struct nk_buf *buf, struct nk_bytes bytes);
 /* Appends `text` without its terminating NUL. */
 void nk_buf_append_string(struct nk_buf *buf, const char *text);
 void nk_buf_append_u8(struct nk_buf *buf, uint8_t value);
+void nk_buf_append_varint(struct nk_buf *buf, uint64_t value);
 
 /* Appends formatted output, like printf, without a terminating NUL. No argument may point into the
  * buffer. */

@@ -35,3 +35,21 @@ static inline size_t nk_max_size(size_t a, size_t b)
 {
     return a > b ? a : b;
 }
+
+static inline uint64_t nk_subtract_or_zero(uint64_t a, uint64_t b)
+{
+    return a > b ? a - b : 0;
+}
+
+/* These functions order integers for qsort and bsearch. */
+static inline int nk_compare_u32(const void *a, const void *b)
+{
+    const uint32_t *left = a, *right = b;
+    return (*left > *right) - (*left < *right);
+}
+
+static inline int nk_compare_u64(const void *a, const void *b)
+{
+    const uint64_t *left = a, *right = b;
+    return (*left > *right) - (*left < *right);
+}

@@ -4,17 +4,12 @@
 #include "common/base/assert.h"
 #include "common/base/map.h"
 
-static uint64_t saturating_subtract(uint64_t a, uint64_t b)
-{
-    return a > b ? a - b : 0;
-}
-
 /* ---- Nodes ---- */
 
 bool projection_node_is_dead(const struct planner_cluster *cluster, size_t node)
 {
     const struct planner_node *input = &cluster->nodes[node];
-    uint64_t down_ms = saturating_subtract(cluster->now_ms, input->down_since_ms);
+    uint64_t down_ms = nk_subtract_or_zero(cluster->now_ms, input->down_since_ms);
     return input->state == PLANNER_NODE_LOST ||
            (input->down && down_ms >= cluster->settings.dead_after_ms);
 }
@@ -32,12 +27,12 @@ static struct projected_node project_node(const struct planner_cluster *cluster,
         .decommissioning = input->state == PLANNER_NODE_DECOMMISSIONING,
         .copies_stalled = input->copies_stalled,
         .capacity_bytes = capacity,
-        .move_space_bytes = saturating_subtract(move_limit, input->used_bytes),
-        .watermark_space_bytes = saturating_subtract(capacity, input->used_bytes),
+        .move_space_bytes = nk_subtract_or_zero(move_limit, input->used_bytes),
+        .watermark_space_bytes = nk_subtract_or_zero(capacity, input->used_bytes),
         .repair_space_bytes =
-            saturating_subtract(nk_max_u64(capacity, input->repair_limit_bytes), input->used_bytes),
+            nk_subtract_or_zero(nk_max_u64(capacity, input->repair_limit_bytes), input->used_bytes),
         .above_watermark = input->used_bytes > capacity,
-        .excess_bytes = saturating_subtract(input->used_bytes, capacity),
+        .excess_bytes = nk_subtract_or_zero(input->used_bytes, capacity),
     };
     node.accepts_replicas = node.up && !node.decommissioning && !input->disk_full;
     return node;
@@ -386,7 +381,7 @@ void projection_apply(struct projection *projection, const struct group *group, 
         struct projected_node *source = &projection->nodes[from];
         source->replica_count--;
         source->replica_bytes -= size_bytes;
-        source->excess_bytes = saturating_subtract(source->excess_bytes, size_bytes);
+        source->excess_bytes = nk_subtract_or_zero(source->excess_bytes, size_bytes);
     }
     if (to != PLANNER_NO_NODE) {
         /* An existing learner has already been counted. Its whole size is reserved nevertheless,
@@ -394,9 +389,9 @@ void projection_apply(struct projection *projection, const struct group *group, 
         struct projected_node *target = &projection->nodes[to];
         target->replica_count += to != group->learner;
         target->replica_bytes += to != group->learner ? size_bytes : 0;
-        target->move_space_bytes = saturating_subtract(target->move_space_bytes, size_bytes);
+        target->move_space_bytes = nk_subtract_or_zero(target->move_space_bytes, size_bytes);
         target->watermark_space_bytes =
-            saturating_subtract(target->watermark_space_bytes, size_bytes);
-        target->repair_space_bytes = saturating_subtract(target->repair_space_bytes, size_bytes);
+            nk_subtract_or_zero(target->watermark_space_bytes, size_bytes);
+        target->repair_space_bytes = nk_subtract_or_zero(target->repair_space_bytes, size_bytes);
     }
 }

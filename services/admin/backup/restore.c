@@ -183,19 +183,12 @@ static bool assumes_anonymous_access(const struct job *job)
                                      : job->record->restore->assume_anonymous_access;
 }
 
-static int compare_shard_ids(const void *a, const void *b)
-{
-    uint32_t left = *(const uint32_t *)a;
-    uint32_t right = *(const uint32_t *)b;
-    return (left > right) - (left < right);
-}
-
 /* Returns whether the job may write to a shard of this cluster. May be called on any thread. */
 static bool is_destination(const struct job *job, uint32_t shard)
 {
     const Norikv__Internal__V1__RestoreShardsRequest *selection = selection_of(job);
     return selection == NULL || bsearch(&shard, selection->shards, selection->n_shards,
-                                        sizeof shard, compare_shard_ids) != NULL;
+                                        sizeof shard, nk_compare_u32) != NULL;
 }
 
 /* ---- The time and the settings of this cluster ----

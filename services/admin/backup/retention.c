@@ -3,6 +3,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "common/base/units.h"
+
 #define MS_PER_DAY ((uint64_t)24 * 3600 * 1000)
 
 struct rule {
@@ -40,13 +42,6 @@ static bool policy_retains(struct policy *policy, const Norikv__V1__Backup *back
     return retained;
 }
 
-static int compare_shard_ids(const void *a, const void *b)
-{
-    uint32_t left = *(const uint32_t *)a;
-    uint32_t right = *(const uint32_t *)b;
-    return (left > right) - (left < right);
-}
-
 static bool is_intact(const Norikv__V1__Backup *backup)
 {
     return backup->whole && (backup->state == NORIKV__V1__BACKUP__STATE__GOOD ||
@@ -57,7 +52,7 @@ static bool contains_shard(const Norikv__V1__Backup *backup, uint32_t shard)
 {
     return backup->whole && (backup->n_missing_shards == 0 ||
                              bsearch(&shard, backup->missing_shards, backup->n_missing_shards,
-                                     sizeof shard, compare_shard_ids) == NULL);
+                                     sizeof shard, nk_compare_u32) == NULL);
 }
 
 /* Returns whether backups[position] contains a shard that no later intact backup before `end`

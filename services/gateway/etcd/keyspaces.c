@@ -85,12 +85,6 @@ static int compare_names(const void *a, const void *b)
                   (*(Norikv__V1__Keyspace *const *)b)->name);
 }
 
-static int compare_shards(const void *a, const void *b)
-{
-    return (*(const uint32_t *)a > *(const uint32_t *)b) -
-           (*(const uint32_t *)a < *(const uint32_t *)b);
-}
-
 static void finish_listing(struct call *call)
 {
     NK_ASSERT(call->next_shard == call->calls->total_shards);
@@ -104,7 +98,7 @@ static void finish_listing(struct call *call)
     }
     if (response.n_unavailable_shards > 0) {
         qsort(response.unavailable_shards, response.n_unavailable_shards, sizeof(uint32_t),
-              compare_shards);
+              nk_compare_u32);
     }
     complete_call(call, ETCD_OK, &response.base);
 }

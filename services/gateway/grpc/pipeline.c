@@ -201,21 +201,14 @@ static void start_call(struct pipeline *pipeline, const struct pipeline_call *he
     frontend_stream_submit(stream, &call->task, request, finish_call);
 }
 
-static int compare_ids(const void *a, const void *b)
-{
-    uint64_t left = *(const uint64_t *)a;
-    uint64_t right = *(const uint64_t *)b;
-    return (left > right) - (left < right);
-}
-
 /* Cancels the calls that have one of the IDs, and sorts `ids`. A write that is waiting for a leader
  * could otherwise overwrite a later write of the same client. Cancellations are rare, so they
  * search the list instead of making every call maintain an index. */
 static void cancel_calls_by_id(struct frontend_stream *stream, uint64_t *ids, size_t count)
 {
-    qsort(ids, count, sizeof *ids, compare_ids);
+    qsort(ids, count, sizeof *ids, nk_compare_u64);
     NK_LIST_FOR_EACH (struct pipelined_call, call, &stream->tasks, task.link) {
-        if (bsearch(&call->header.id, ids, count, sizeof *ids, compare_ids) != NULL) {
+        if (bsearch(&call->header.id, ids, count, sizeof *ids, nk_compare_u64) != NULL) {
             call->is_canceled_by_client = true;
             frontend_task_cancel(&call->task);
         }

@@ -3,20 +3,16 @@
 #include "common/base/assert.h"
 #include "services/gateway/request/token.h"
 
-/* The number of varints before the cursors. */
-#define HEADER_VARINTS ((size_t)3)
-
 void resume_token_encode(const struct resume_token *token, const uint64_t *cursors,
                          struct nk_buf *out)
 {
     struct nk_buf payload = {0};
     nk_buf_append(&payload, nk_bytes_of(token->cluster_id, sizeof token->cluster_id));
-    nk_buf_reserve(&payload, (HEADER_VARINTS + token->shards.count) * NK_VARINT_BYTES_MAX);
-    payload.size += nk_put_varint(payload.data + payload.size, token->recovery);
-    payload.size += nk_put_varint(payload.data + payload.size, token->shards.first);
-    payload.size += nk_put_varint(payload.data + payload.size, token->shards.count);
+    nk_buf_append_varint(&payload, token->recovery);
+    nk_buf_append_varint(&payload, token->shards.first);
+    nk_buf_append_varint(&payload, token->shards.count);
     for (uint32_t i = 0; i < token->shards.count; i++) {
-        payload.size += nk_put_varint(payload.data + payload.size, cursors[i]);
+        nk_buf_append_varint(&payload, cursors[i]);
     }
     gateway_token_encode(GATEWAY_TOKEN_RESUME, nk_buf_bytes(&payload), out);
     nk_buf_deinit(&payload);

@@ -11,11 +11,6 @@ struct free_space {
     uint64_t later_bytes;
 };
 
-static uint64_t saturating_subtract(uint64_t a, uint64_t b)
-{
-    return a > b ? a - b : 0;
-}
-
 static bool is_learner(const struct replica *replica)
 {
     return replica_is_participating(replica) &&
@@ -31,25 +26,25 @@ static struct free_space measure_free_space(const struct replica *replica)
 {
     const struct disk *disk = &replica->host->disk;
     uint64_t own_bytes = copy_space_is_reserved(replica) ? replica->reservation.bytes : 0;
-    uint64_t others_bytes = saturating_subtract(
+    uint64_t others_bytes = nk_subtract_or_zero(
         copy_space_used_bytes(replica->host) - disk->usage.data_bytes, own_bytes);
 
     /* Obsolete files can be used only once they are gone. A stopped replica may use the whole
      * reserve, because it holds the log until its snapshot has been installed. */
     uint64_t untouched_bytes = replica_applies_entries(replica) ? disk->reserve_bytes / 2 : 0;
     uint64_t free_bytes =
-        saturating_subtract(disk->total_bytes > 0 ? disk->free_bytes : UINT64_MAX, untouched_bytes);
+        nk_subtract_or_zero(disk->total_bytes > 0 ? disk->free_bytes : UINT64_MAX, untouched_bytes);
     uint64_t excess_log_bytes =
-        saturating_subtract(disk->usage.held_log_bytes, disk->reserve_bytes - untouched_bytes);
+        nk_subtract_or_zero(disk->usage.held_log_bytes, disk->reserve_bytes - untouched_bytes);
     uint64_t bytes = disk->full ? free_bytes
-                                : saturating_subtract(disk_data_max_bytes(disk),
+                                : nk_subtract_or_zero(disk_data_max_bytes(disk),
                                                       disk->usage.data_bytes + excess_log_bytes);
     uint64_t unplaced_bytes = is_learner(replica) ? copy_space_unplaced_bytes(replica->host) : 0;
     uint64_t lone_margin_bytes = nk_min_u64(disk_margin_bytes(disk), unplaced_bytes);
     uint64_t margin_bytes = others_bytes == 0 ? lone_margin_bytes : disk_margin_bytes(disk);
     uint64_t kept_bytes = others_bytes + (own_bytes == 0 ? margin_bytes : 0);
-    return (struct free_space){saturating_subtract(nk_min_u64(bytes, free_bytes), kept_bytes),
-                               saturating_subtract(bytes, lone_margin_bytes)};
+    return (struct free_space){nk_subtract_or_zero(nk_min_u64(bytes, free_bytes), kept_bytes),
+                               nk_subtract_or_zero(bytes, lone_margin_bytes)};
 }
 
 /* Returns the space that the release of the tables would free. The tables that the snapshot reuses
@@ -64,8 +59,8 @@ static uint64_t releasable_bytes(const struct replica *replica,
     if (replica->db == NULL) {
         return needed_bytes;
     }
-    return saturating_subtract(replica_size_bytes(replica),
-                               saturating_subtract(snapshot->size_bytes, needed_bytes));
+    return nk_subtract_or_zero(replica_size_bytes(replica),
+                               nk_subtract_or_zero(snapshot->size_bytes, needed_bytes));
 }
 
 static enum release_verdict check_release(struct replica *replica)

@@ -3,11 +3,6 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/metrics/log_messages.h"
 
-static uint64_t saturating_subtract(uint64_t a, uint64_t b)
-{
-    return a > b ? a - b : 0;
-}
-
 uint64_t copy_space_needed_bytes(const struct replica *leader)
 {
     return leader->shard_id == leader->host->total_shards
@@ -94,7 +89,7 @@ uint64_t copy_space_used_bytes(const struct host *host)
 
 static uint64_t space_below(const struct host *host, uint64_t limit_bytes)
 {
-    return host->disk.full ? 0 : saturating_subtract(limit_bytes, copy_space_used_bytes(host));
+    return host->disk.full ? 0 : nk_subtract_or_zero(limit_bytes, copy_space_used_bytes(host));
 }
 
 uint64_t copy_space_available_bytes(const struct host *host)
@@ -128,7 +123,7 @@ uint64_t copy_space_repair_limit_bytes(const struct host *host)
     uint64_t max_bytes = disk_data_max_bytes(&host->disk);
     uint64_t missing_bytes = copy_space_unplaced_bytes(host);
     bool completes = missing_bytes > 0 && missing_bytes <= space_below(host, max_bytes);
-    return saturating_subtract(max_bytes, completes ? 0 : disk_margin_bytes(&host->disk));
+    return nk_subtract_or_zero(max_bytes, completes ? 0 : disk_margin_bytes(&host->disk));
 }
 
 uint64_t copy_space_repair_bytes(const struct host *host)

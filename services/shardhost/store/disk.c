@@ -105,11 +105,6 @@ void disk_measure_space(struct disk *disk)
     apply_space_measurement(disk);
 }
 
-static uint64_t saturating_subtract(uint64_t a, uint64_t b)
-{
-    return a > b ? a - b : 0;
-}
-
 /* Returns whether `bytes` of pinned or reserved space leave no space for puts. A flush also needs
  * space, because it writes its table before it frees the log. */
 static bool lacks_space(const struct disk *disk, uint64_t bytes)
@@ -164,7 +159,7 @@ static bool live_data_exceeds_reserve(const struct disk *disk)
         return false;
     }
     uint64_t bytes =
-        saturating_subtract((uint64_t)-disk->headroom_bytes, disk->usage.uninspected_bytes);
+        nk_subtract_or_zero((uint64_t)-disk->headroom_bytes, disk->usage.uninspected_bytes);
     return disk->below_reserve || !lsm_engine_can_reclaim(disk->engine, bytes);
 }
 
@@ -178,7 +173,7 @@ static void apply_space_measurement(struct disk *disk)
     disk->total_bytes = disk->space_total_bytes;
     set_reserve(disk, disk->space_total_bytes);
     disk->other_bytes =
-        saturating_subtract(saturating_subtract(disk->total_bytes, disk->free_bytes),
+        nk_subtract_or_zero(nk_subtract_or_zero(disk->total_bytes, disk->free_bytes),
                             usage->data_bytes + usage->fetched_bytes + usage->obsolete_bytes);
 
     /* Files that were deleted during the measurement may be missing from the free space, although
@@ -193,7 +188,7 @@ static void apply_space_measurement(struct disk *disk)
     uint64_t spare_bytes =
         disk->headroom_bytes < 0 || usage->copy_is_blocked
             ? 0
-            : saturating_subtract((uint64_t)disk->headroom_bytes, usage->reserved_bytes);
+            : nk_subtract_or_zero((uint64_t)disk->headroom_bytes, usage->reserved_bytes);
     lsm_engine_set_space(disk->engine, disk->free_bytes, spare_bytes);
     disk->below_reserve = track_reclaiming(disk) || live_data_exceeds_reserve(disk);
     update_full_state(disk);
@@ -208,7 +203,7 @@ void disk_log_written(struct disk *disk, uint64_t bytes)
 {
     /* The small log entry of a touch can add a large value to the data. */
     disk->unmeasured_bytes += bytes;
-    uint64_t added_bytes = saturating_subtract(disk->usage.data_bytes, disk->measured_data_bytes);
+    uint64_t added_bytes = nk_subtract_or_zero(disk->usage.data_bytes, disk->measured_data_bytes);
     if (nk_max_u64(disk->unmeasured_bytes, added_bytes) >= disk->reserve_bytes / MEASURE_DIVISOR) {
         disk_check_space(disk);
     }
@@ -243,7 +238,7 @@ uint64_t disk_data_max_bytes(const struct disk *disk)
 {
     return disk->total_bytes == 0
                ? INT64_MAX
-               : nk_min_u64(saturating_subtract(disk->total_bytes - disk->other_bytes,
+               : nk_min_u64(nk_subtract_or_zero(disk->total_bytes - disk->other_bytes,
                                                 disk->reserve_bytes),
                             INT64_MAX);
 }
@@ -261,11 +256,11 @@ uint64_t disk_data_limit_bytes(const struct disk *disk)
     uint64_t usable_bytes = disk->total_bytes - disk->other_bytes;
     uint32_t free_percent = 100 - disk->context->config->disk.high_watermark_percent;
     uint64_t below_watermark =
-        saturating_subtract(usable_bytes, disk->total_bytes / 100 * free_percent);
+        nk_subtract_or_zero(usable_bytes, disk->total_bytes / 100 * free_percent);
 
     /* On a small disk, the reserve can be larger than the space above the watermark. */
     uint64_t below_reserve =
-        saturating_subtract(disk_data_max_bytes(disk), disk_margin_bytes(disk));
+        nk_subtract_or_zero(disk_data_max_bytes(disk), disk_margin_bytes(disk));
     return nk_min_u64(nk_max_u64(below_watermark, below_reserve / SHARED_DISK_DIVISOR),
                       below_reserve);
 }
@@ -326,8 +321,8 @@ void disk_count_full_tree(struct disk *disk, bool full)
 void disk_set_usage(struct disk *disk, const struct disk_usage *usage)
 {
     NK_ASSERT(usage->flush_bytes <= usage->data_bytes);
-    uint64_t released_bytes = saturating_subtract(disk->usage.pinned_bytes, usage->pinned_bytes);
-    disk->pinned_bytes = saturating_subtract(disk->pinned_bytes, released_bytes);
+    uint64_t released_bytes = nk_subtract_or_zero(disk->usage.pinned_bytes, usage->pinned_bytes);
+    disk->pinned_bytes = nk_subtract_or_zero(disk->pinned_bytes, released_bytes);
     disk->usage = *usage;
     disk->obsolete_peak_bytes =
         nk_max_u64(disk->space_job_running ? disk->obsolete_peak_bytes : 0, usage->obsolete_bytes);

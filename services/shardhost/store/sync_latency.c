@@ -24,20 +24,13 @@ void sync_latency_add(struct sync_latency *latency, uint64_t now_us, uint64_t to
     latency->samples[at].took_us = nk_max_u64(took_us / (1 + bytes / NK_MIB), 1);
 }
 
-static int compare_durations(const void *a, const void *b)
-{
-    uint64_t first = *(const uint64_t *)a;
-    uint64_t second = *(const uint64_t *)b;
-    return (first > second) - (first < second);
-}
-
 /* Sorts the values and returns their upper median, or 0 if there are no values. */
 static uint64_t find_median(uint64_t *values, size_t count)
 {
     if (count == 0) {
         return 0;
     }
-    qsort(values, count, sizeof *values, compare_durations);
+    qsort(values, count, sizeof *values, nk_compare_u64);
     return values[count / 2];
 }
 

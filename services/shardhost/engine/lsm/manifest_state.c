@@ -24,32 +24,26 @@ void lsm_manifest_state_deinit(struct lsm_manifest_state *state)
 
 /* ---- Writing ---- */
 
-static void put_varint(struct nk_buf *out, uint64_t value)
-{
-    nk_buf_reserve(out, NK_VARINT_BYTES_MAX);
-    out->size += nk_put_varint(out->data + out->size, value);
-}
-
 static void put_bytes(struct nk_buf *out, struct nk_bytes bytes)
 {
-    put_varint(out, bytes.size);
+    nk_buf_append_varint(out, bytes.size);
     nk_buf_append(out, bytes);
 }
 
 void lsm_manifest_state_put_position(struct nk_buf *out, const struct lsm_position *position)
 {
     NK_ASSERT(position->state_size <= LSM_STATE_BYTES_MAX);
-    put_varint(out, LSM_EDIT_POSITION);
-    put_varint(out, position->applied.term);
-    put_varint(out, position->applied.index);
-    put_varint(out, position->time_ms);
+    nk_buf_append_varint(out, LSM_EDIT_POSITION);
+    nk_buf_append_varint(out, position->applied.term);
+    nk_buf_append_varint(out, position->applied.index);
+    nk_buf_append_varint(out, position->time_ms);
     put_bytes(out, nk_bytes_of(position->state, position->state_size));
 }
 
 void lsm_manifest_state_put_number_next(struct nk_buf *out, uint64_t number_next)
 {
-    put_varint(out, LSM_EDIT_NUMBER_NEXT);
-    put_varint(out, number_next);
+    nk_buf_append_varint(out, LSM_EDIT_NUMBER_NEXT);
+    nk_buf_append_varint(out, number_next);
 }
 
 void lsm_manifest_state_put_add(struct nk_buf *out, uint32_t level,
@@ -59,36 +53,36 @@ void lsm_manifest_state_put_add(struct nk_buf *out, uint32_t level,
     uint64_t kind = meta->shadowed_bytes > 0    ? LSM_EDIT_ADD_SHADOWED
                     : meta->ephemeral.count > 0 ? LSM_EDIT_ADD_EPHEMERAL
                                                 : LSM_EDIT_ADD;
-    put_varint(out, kind);
-    put_varint(out, level);
-    put_varint(out, meta->number);
-    put_varint(out, meta->size_bytes);
-    put_varint(out, meta->digest);
-    put_varint(out, meta->record_count);
-    put_varint(out, meta->tombstone_count);
-    put_varint(out, meta->index_min);
-    put_varint(out, meta->index_max);
-    put_varint(out, meta->expire_count);
-    put_varint(out, meta->expire_min_ms);
-    put_varint(out, meta->expire_max_ms);
+    nk_buf_append_varint(out, kind);
+    nk_buf_append_varint(out, level);
+    nk_buf_append_varint(out, meta->number);
+    nk_buf_append_varint(out, meta->size_bytes);
+    nk_buf_append_varint(out, meta->digest);
+    nk_buf_append_varint(out, meta->record_count);
+    nk_buf_append_varint(out, meta->tombstone_count);
+    nk_buf_append_varint(out, meta->index_min);
+    nk_buf_append_varint(out, meta->index_max);
+    nk_buf_append_varint(out, meta->expire_count);
+    nk_buf_append_varint(out, meta->expire_min_ms);
+    nk_buf_append_varint(out, meta->expire_max_ms);
     put_bytes(out, meta->smallest);
     put_bytes(out, meta->largest);
     if (kind >= LSM_EDIT_ADD_EPHEMERAL) {
-        put_varint(out, meta->ephemeral.count);
-        put_varint(out, meta->ephemeral.bytes);
-        put_varint(out, meta->ephemeral.short_count);
-        put_varint(out, meta->ephemeral.short_expire_ms);
+        nk_buf_append_varint(out, meta->ephemeral.count);
+        nk_buf_append_varint(out, meta->ephemeral.bytes);
+        nk_buf_append_varint(out, meta->ephemeral.short_count);
+        nk_buf_append_varint(out, meta->ephemeral.short_expire_ms);
     }
     if (kind == LSM_EDIT_ADD_SHADOWED) {
-        put_varint(out, meta->shadowed_bytes);
+        nk_buf_append_varint(out, meta->shadowed_bytes);
     }
 }
 
 void lsm_manifest_state_put_remove(struct nk_buf *out, uint32_t level, uint64_t number)
 {
-    put_varint(out, LSM_EDIT_REMOVE);
-    put_varint(out, level);
-    put_varint(out, number);
+    nk_buf_append_varint(out, LSM_EDIT_REMOVE);
+    nk_buf_append_varint(out, level);
+    nk_buf_append_varint(out, number);
 }
 
 void lsm_manifest_state_put_all(struct nk_buf *out, const struct lsm_position *position,

@@ -113,17 +113,10 @@ static enum nk_err report_corruption(const struct lsm_version_set *versions, con
     return lsm_fault_set(versions->faults, NK_CORRUPT, versions->directory, file, 0, what);
 }
 
-static int by_number(const void *a, const void *b)
-{
-    uint64_t left = *(const uint64_t *)a;
-    uint64_t right = *(const uint64_t *)b;
-    return (left > right) - (left < right);
-}
-
 static void sort_files(struct inventory *inventory)
 {
     if (file_count(inventory) > 0) {
-        qsort(inventory->numbers.data, file_count(inventory), sizeof(uint64_t), by_number);
+        qsort(inventory->numbers.data, file_count(inventory), sizeof(uint64_t), nk_compare_u64);
     }
 }
 
@@ -131,7 +124,7 @@ static bool has_file(const struct inventory *inventory, uint64_t number)
 {
     return file_count(inventory) > 0 &&
            bsearch(&number, inventory->numbers.data, file_count(inventory), sizeof number,
-                   by_number) != NULL;
+                   nk_compare_u64) != NULL;
 }
 
 /* Ignores files whose numbers are too high to belong to this database. */

@@ -217,9 +217,8 @@ enum nk_err lsm_footer_decode(const uint8_t in[LSM_FOOTER_BYTES], uint64_t file_
 
 static void put_property(struct nk_buf *out, enum property id, struct nk_bytes bytes)
 {
-    nk_buf_reserve(out, 2 * NK_VARINT_BYTES_MAX);
-    out->size += nk_put_varint(out->data + out->size, (uint64_t)id);
-    out->size += nk_put_varint(out->data + out->size, bytes.size);
+    nk_buf_append_varint(out, (uint64_t)id);
+    nk_buf_append_varint(out, bytes.size);
     nk_buf_append(out, bytes);
 }
 

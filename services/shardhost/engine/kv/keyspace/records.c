@@ -80,16 +80,10 @@ void keyspace_garbage_key(struct kv_key *out, uint64_t id, struct nk_bytes name)
 
 /* ---- Values ---- */
 
-static void add_varint(struct nk_buf *out, uint64_t value)
-{
-    nk_buf_reserve(out, NK_VARINT_BYTES_MAX);
-    out->size += nk_put_varint(out->data + out->size, value);
-}
-
 static void add_position(struct nk_buf *out, struct keyspace_position position)
 {
-    add_varint(out, (uint64_t)position.revision);
-    add_varint(out, position.event);
+    nk_buf_append_varint(out, (uint64_t)position.revision);
+    nk_buf_append_varint(out, position.event);
 }
 
 /* Reads a varint, and fails the reader if the value exceeds `max`. */
@@ -119,25 +113,25 @@ void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
     if (meta->collecting != 0) {
         NK_ASSERT(meta->collecting <= meta->compacted);
     }
-    add_varint(out, keyspace_is_deleting(meta) ? META_VERSION_DELETING : META_VERSION);
-    add_varint(out, meta->id);
-    add_varint(out, (uint64_t)meta->revision);
-    add_varint(out, (uint64_t)(meta->compacted + 1));
-    add_varint(out, (uint64_t)meta->collected);
-    add_varint(out, (uint64_t)meta->collecting);
-    add_varint(out, meta->collect_at_ms);
+    nk_buf_append_varint(out, keyspace_is_deleting(meta) ? META_VERSION_DELETING : META_VERSION);
+    nk_buf_append_varint(out, meta->id);
+    nk_buf_append_varint(out, (uint64_t)meta->revision);
+    nk_buf_append_varint(out, (uint64_t)(meta->compacted + 1));
+    nk_buf_append_varint(out, (uint64_t)meta->collected);
+    nk_buf_append_varint(out, (uint64_t)meta->collecting);
+    nk_buf_append_varint(out, meta->collect_at_ms);
     add_position(out, meta->cursor);
-    add_varint(out, meta->key_count);
-    add_varint(out, meta->lease_count);
-    add_varint(out, meta->bytes);
-    add_varint(out, meta->copy_id);
-    add_varint(out, meta->copied_ms);
+    nk_buf_append_varint(out, meta->key_count);
+    nk_buf_append_varint(out, meta->lease_count);
+    nk_buf_append_varint(out, meta->bytes);
+    nk_buf_append_varint(out, meta->copy_id);
+    nk_buf_append_varint(out, meta->copied_ms);
     if (keyspace_is_deleting(meta)) {
-        add_varint(out, meta->deletion.phase);
+        nk_buf_append_varint(out, meta->deletion.phase);
         add_position(out, meta->deletion.position);
-        add_varint(out, (uint64_t)meta->deletion.lease);
-        add_varint(out, meta->deletion.key_count);
-        add_varint(out, meta->deletion.bytes);
+        nk_buf_append_varint(out, (uint64_t)meta->deletion.lease);
+        nk_buf_append_varint(out, meta->deletion.key_count);
+        nk_buf_append_varint(out, meta->deletion.bytes);
     }
 }
 
@@ -189,10 +183,10 @@ void keyspace_head_encode(const struct keyspace_head *head, struct nk_buf *out)
         NK_ASSERT(head->value_size == 0);
     }
     add_position(out, head->position);
-    add_varint(out, (uint64_t)head->create_revision);
-    add_varint(out, (uint64_t)head->version);
-    add_varint(out, (uint64_t)head->lease);
-    add_varint(out, head->value_size);
+    nk_buf_append_varint(out, (uint64_t)head->create_revision);
+    nk_buf_append_varint(out, (uint64_t)head->version);
+    nk_buf_append_varint(out, (uint64_t)head->lease);
+    nk_buf_append_varint(out, head->value_size);
 }
 
 static void read_head(struct nk_reader *reader, struct keyspace_head *out)
@@ -215,10 +209,10 @@ void keyspace_event_encode(const struct keyspace_event *event, struct nk_buf *ou
 {
     NK_ASSERT(event->value.size == event->head.value_size);
     keyspace_head_encode(&event->head, out);
-    add_varint(out, event->time_ms);
+    nk_buf_append_varint(out, event->time_ms);
     add_position(out, event->previous);
-    add_varint(out, event->previous_bytes);
-    add_varint(out, event->key.size);
+    nk_buf_append_varint(out, event->previous_bytes);
+    nk_buf_append_varint(out, event->key.size);
     nk_buf_append(out, event->key);
     nk_buf_append(out, event->value);
 }
@@ -243,8 +237,8 @@ void keyspace_lease_encode(const struct keyspace_lease *lease, struct nk_buf *ou
     NK_ASSERT(lease->ttl_s >= 0);
     NK_ASSERT(lease->ttl_s <= NK_KEYSPACE_LEASE_TTL_S_MAX);
     NK_ASSERT((lease->ttl_s == 0) == (lease->deadline_ms == 0));
-    add_varint(out, (uint64_t)lease->ttl_s);
-    add_varint(out, lease->deadline_ms);
+    nk_buf_append_varint(out, (uint64_t)lease->ttl_s);
+    nk_buf_append_varint(out, lease->deadline_ms);
 }
 
 enum nk_err keyspace_lease_decode(struct nk_bytes suffix, struct nk_bytes value,
