@@ -6,8 +6,6 @@
  *
  * Assert one condition at a time, and write an implication as `if (a) { NK_ASSERT(b); }`. */
 
-#include <assert.h>
-
 #define NK_ASSERT(cond) ((cond) ? (void)0 : nk_assert_fail(#cond, __FILE__, __LINE__, __func__))
 
 /* NK_INVARIANT is for expensive checks. It is enabled only in the dev and asan presets. */

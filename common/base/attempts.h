@@ -4,7 +4,6 @@
  * keeps retransmitting the data of a closed connection, so an attempt can arrive minutes after its
  * retry has succeeded. Executing it could then undo a later call, such as the removal of a user. */
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -3,7 +3,6 @@
 /* A non-owning view of a byte array. Unless a function documents otherwise, the bytes are valid
  * only for the duration of the call. */
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>

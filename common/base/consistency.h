@@ -3,8 +3,6 @@
 /* The consistency levels of a read. deploy/docs/concepts/consistency.md specifies their
  * guarantees. */
 
-#include <stdbool.h>
-
 #include "common/base/bytes.h"
 
 /* The levels are ordered from the strongest to the weakest. */

@@ -7,8 +7,6 @@
  * Codes 100 to 199 are faults, such as I/O errors and corruption. They propagate to the role, which
  * quarantines the shard or exits. */
 
-#include <stdbool.h>
-
 enum [[nodiscard]] nk_err {
     NK_OK = 0,
     NK_NOT_FOUND = 1,

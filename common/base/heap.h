@@ -3,7 +3,6 @@
 /* An intrusive binary min-heap. Nodes with equal keys are returned in insertion order, which keeps
  * simulation runs deterministic. */
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -8,8 +8,6 @@
  * it violates one of the central safety properties that bugs.txt lists, no other bug already tests
  * the same check of that property, and it costs little more than one short condition. */
 
-#include <stdbool.h>
-
 #define NK_BUGS(X)                                                                                 \
     /* The shardhost treats entries as persisted before they are synced. */                        \
     X(responds_before_fsync)                                                                       \

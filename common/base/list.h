@@ -3,7 +3,6 @@
 /* An intrusive, circular, doubly linked list with a sentinel head. A node belongs to at most one
  * list. An unlinked node points to itself. */
 
-#include <stdbool.h>
 #include <stddef.h>
 
 struct nk_list {

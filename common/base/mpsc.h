@@ -4,7 +4,6 @@
  * the consumer takes the whole stack and reverses it. The caller must bound the number of nodes. */
 
 #include <stdatomic.h>
-#include <stdbool.h>
 #include <stddef.h>
 
 struct nk_mpsc_node {

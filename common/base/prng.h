@@ -4,7 +4,6 @@
  * and Vigna, "Scrambled Linear Pseudorandom Number Generators", 2021. It is not cryptographically
  * secure. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct nk_prng {

@@ -9,7 +9,6 @@
  * A zeroed struct is valid. All times use one unit, which the caller chooses, and `now` is read
  * from a monotonic clock. The functions are pure and do not allocate. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 /* The longest round-trip time expected on a LAN. Timeouts that must stay constant on a LAN subtract

@@ -6,7 +6,6 @@
  * Only nk_poller_wake is thread-safe. Times are microseconds on the monotonic clock. */
 
 #include <stdatomic.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -15,7 +15,6 @@
  * becomes readable. Wakeups are therefore never lost, and they require a system call only while the
  * loop is asleep. */
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

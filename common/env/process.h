@@ -3,7 +3,6 @@
 /* Resource usage of the current process. common/env_posix/process_posix.c implements this
  * interface, and the simulator does not provide it. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct nk_process_usage {

@@ -11,7 +11,6 @@
  * Writes that precede wakeup_signal() are visible to the loop once it has seen the new count. */
 
 #include <stdatomic.h>
-#include <stdbool.h>
 #include <stdint.h>
 
 #include "common/base/err.h"

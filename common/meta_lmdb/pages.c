@@ -2,7 +2,6 @@
  * affect LMDB's behavior, such as statistics and the map size, are not checked. */
 #include "common/meta_lmdb/pages.h"
 
-#include <assert.h>
 #include <lmdb.h>
 
 #include "common/base/alloc.h"

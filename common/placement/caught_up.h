@@ -9,8 +9,6 @@
  * The lag is not measured in entries, because a replica that keeps up with a busy shard is always
  * behind by the entries of one round trip, which can be thousands. */
 
-#include <stdbool.h>
-
 #include "common/base/units.h"
 
 /* The maximum lag of a caught-up replica on a link without delay. */

@@ -14,8 +14,6 @@
  * Nodes and shards are identified by their positions in the arrays of the planner_cluster. The
  * planner asserts that its input is well-formed, so the caller must validate the shard reports. */
 
-#include <stdbool.h>
-
 #include "common/base/limits.h"
 
 #define PLANNER_NO_NODE      UINT16_MAX

@@ -4,8 +4,6 @@
  * ranking, so a plan names the targets that the leaders choose for their own repairs. The functions
  * are pure, and are inline because they dominate the planning time. */
 
-#include <stdbool.h>
-
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/base/units.h"

@@ -4,8 +4,6 @@
  * share these rules. The rules do not rely on the entry for anonymous or on the recorded history
  * alone, because version 0.12.0 adds users without writing either. */
 
-#include <stdbool.h>
-
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 
 /* Returns whether the list has never been changed. Only then is anonymous an administrator without

@@ -3,7 +3,6 @@
 /* The conditions that a shardhost reports about itself. The functions keep no state and may be
  * called on any thread. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 /* Each row gives the name, the code that /health shows, and whether the condition prevents the

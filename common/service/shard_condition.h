@@ -5,8 +5,6 @@
  * placement and backups all act on the same value. The functions keep no state and may be called on
  * any thread. */
 
-#include <stdbool.h>
-
 /* The values are sent in ReplicationReport.condition, so add new values at the end. */
 enum nk_shard_condition {
     NK_SHARD_SERVING = 0,

@@ -1,6 +1,5 @@
 #include "common/service/shared_bytes.h"
 
-#include <stdalign.h>
 #include <stdatomic.h>
 
 #include "common/base/alloc.h"

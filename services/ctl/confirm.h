@@ -3,8 +3,6 @@
 /* Asks the user to confirm a destructive action. A command that has received --yes does not call
  * these functions. */
 
-#include <stdbool.h>
-
 #define CTL_YES_HELP                                                                               \
     "  --yes             do not ask for confirmation; required without a terminal\n"
 

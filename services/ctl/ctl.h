@@ -3,8 +3,6 @@
 /* The commands of norikvctl. Each receives the arguments after its name and returns the exit
  * status. */
 
-#include <stdbool.h>
-
 #define CTL_PROGRAM "norikvctl"
 
 enum ctl_exit {

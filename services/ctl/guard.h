@@ -8,7 +8,6 @@
  * blocked in a request or stopped. It also kills the command if norikvctl exits for any reason.
  * A process can have only one guard. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #include "common/base/text.h"

@@ -2,7 +2,6 @@
 
 /* Shows the progress of a long command on one line of standard error, if that is a terminal. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct ctl_progress {

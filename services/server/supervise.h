@@ -13,7 +13,6 @@
  * after 10 s plus the gateway's stop delay are killed. If any child fails to exit cleanly, the
  * server's exit status is 1. */
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -3,8 +3,6 @@
 /* Evaluates the retention policy of a schedule, which admin.proto specifies. deletion.c deletes the
  * expired backups. Days and weeks are in UTC, and weeks start on Monday. */
 
-#include <stdbool.h>
-
 #include "proto/norikv/v1/admin.pb-c.h"
 
 /* Sets out_retained[i] if backups[i] was the newest backup of some shard when a recovery happened.

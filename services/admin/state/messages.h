@@ -3,8 +3,6 @@
 /* Helpers for mutable protobuf messages, all of whose parts are allocated with malloc. The
  * functions may be called on any thread. */
 
-#include <stdbool.h>
-
 #include <protobuf-c/protobuf-c.h>
 
 void *message_copy(const ProtobufCMessage *message);

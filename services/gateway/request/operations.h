@@ -4,7 +4,6 @@
  * authorization, routing, retries and metrics take their behavior from that row. README.md explains
  * how to add an operation. The table is constant, so any thread may read it. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #include "proto/norikv/internal/v1/shard.pb-c.h"

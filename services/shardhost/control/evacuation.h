@@ -14,7 +14,6 @@
  * log is busy and a new leader there would have to catch up before serving requests. All functions
  * must be called on the event loop thread. */
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -6,7 +6,6 @@
  * The review is level-triggered. It derives the next step from the present state of each group, so
  * a missed event only causes a delay. All functions must be called on the event loop thread. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct host;

@@ -3,7 +3,6 @@
 /* Computes the result of /readyz. A host is ready when it is safe to stop another host. All
  * functions must be called on the event loop thread. */
 
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

@@ -27,7 +27,6 @@
  * are limited to raft.retained_log_bytes and a tenth of the disk, and yield like all pinned files
  * (disk_space.h). */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct host;

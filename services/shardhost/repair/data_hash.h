@@ -8,7 +8,6 @@
  *
  * All functions must be called on the event loop thread. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 #include "common/base/units.h"

@@ -12,7 +12,6 @@
  *
  * All functions must be called on the event loop thread. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct host;

@@ -11,7 +11,6 @@
  * The data is a checkpoint in diverged/shard-N-TERM-INDEX. Its tables are hard links, so setting
  * it aside copies nothing. All functions must be called on the event loop thread. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 struct host;

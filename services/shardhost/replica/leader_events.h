@@ -4,8 +4,6 @@
  * leadership changes at once, so the changes are counted and logged as one summary when they stop.
  * All functions must be called on the event loop thread. */
 
-#include <stdbool.h>
-
 #include "common/env/env.h"
 
 struct leader_events;

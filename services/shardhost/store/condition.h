@@ -7,7 +7,6 @@
  * least NK_CALM_PERIOD_MS after the last symptom. This prevents leader flapping, and ensures that a
  * slow disk is not considered healthy merely because it is idle. Times come from nk_mono_us. */
 
-#include <stdbool.h>
 #include <stdint.h>
 
 /* An operation is slow if it takes longer than raft.lease_ms divided by this value. */

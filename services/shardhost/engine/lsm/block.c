@@ -1,7 +1,5 @@
 #include "services/shardhost/engine/lsm/block.h"
 
-#include <assert.h>
-
 #include "common/base/codec.h"
 
 #define SUFFIX_COPY ((size_t)16)

@@ -8,8 +8,6 @@
 
 #include "services/shardhost/engine/lsm/chunk.h"
 
-#include <assert.h>
-#include <stdbool.h>
 #include <string.h>
 
 #include "common/base/alloc.h"

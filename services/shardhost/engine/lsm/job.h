@@ -16,7 +16,6 @@
  * ready, running or done. */
 
 #include <stdatomic.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 

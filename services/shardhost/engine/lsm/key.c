@@ -1,7 +1,5 @@
 #include "services/shardhost/engine/lsm/key.h"
 
-#include <assert.h>
-
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 

@@ -14,8 +14,6 @@
 
 #include "services/shardhost/engine/lsm/manifest.h"
 
-#include <assert.h>
-
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"

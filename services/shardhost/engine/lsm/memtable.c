@@ -41,7 +41,6 @@
 
 #include "services/shardhost/engine/lsm/memtable.h"
 
-#include <assert.h>
 #include <stdatomic.h>
 #include <string.h>
 

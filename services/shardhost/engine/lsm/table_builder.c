@@ -6,8 +6,6 @@
 
 #include "services/shardhost/engine/lsm/table_builder.h"
 
-#include <assert.h>
-
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"

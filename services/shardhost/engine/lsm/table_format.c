@@ -1,7 +1,5 @@
 #include "services/shardhost/engine/lsm/table_format.h"
 
-#include <assert.h>
-
 #include "common/base/assert.h"
 #include "common/base/crc32c.h"
 

@@ -4,7 +4,6 @@
  * event loop thread. */
 
 #include <stdatomic.h>
-#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
