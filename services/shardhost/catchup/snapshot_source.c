@@ -19,6 +19,7 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/copy_budget.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/membership/membership.h"
 #include "services/shardhost/repair/verification.h"
 
 #define FILE_NAME_SIZE         ((size_t)64)
@@ -431,6 +432,16 @@ static void add_put_credit(struct replica *replica, size_t chunk_bytes)
     }
 }
 
+/* Returns whether a leader may send a snapshot, which requires a flush. A read-only host may do so
+ * only for the system shard, whose quorum the migration needs, and only if the version is not held
+ * or an operator has asked to release it. */
+static bool version_permits_snapshot(const struct host *host, uint32_t shard)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    bool may_migrate = host->release_requested || (registry != NULL && !registry->version_held);
+    return !cluster_version_is_read_only(host) || (shard == host->total_shards && may_migrate);
+}
+
 void snapshot_source_run(struct replica *replica)
 {
     struct host *host = replica->host;
@@ -442,7 +453,7 @@ void snapshot_source_run(struct replica *replica)
     } else if (checkpoint == NULL) {
         bool may_start = wanted && raft_has_snapshot_waiter(replica->raft) &&
                          verification_permits_copy(replica) && has_applied_configuration(replica) &&
-                         cluster_version_permits_snapshot(host, replica->shard_id);
+                         version_permits_snapshot(host, replica->shard_id);
         struct copy_budget *budget = may_start ? find_budget(replica) : NULL;
         if (budget != NULL) {
             start_follower_checkpoint(replica, budget);

@@ -28,7 +28,7 @@ static void set_tree_full(struct replica *replica, bool full)
 static void compaction_job_run(struct nk_job *job);
 static void compaction_job_done(struct nk_job *job);
 
-/* The migration itself may depend on a snapshot (cluster_version_permits_snapshot). */
+/* The migration itself may depend on a snapshot (see catchup/snapshot_source.c). */
 bool compaction_is_suspended(const struct host *host)
 {
     const struct replica *system = host->by_shard[host->total_shards];

@@ -2,7 +2,6 @@
 
 #include "common/service/version.h"
 #include "services/shardhost/host/host.h"
-#include "services/shardhost/membership/membership.h"
 
 uint32_t cluster_version_current(const struct host *host)
 {
@@ -14,13 +13,6 @@ uint32_t cluster_version_current(const struct host *host)
 bool cluster_version_is_read_only(const struct host *host)
 {
     return cluster_version_current(host) < nk_version_oldest();
-}
-
-bool cluster_version_permits_snapshot(const struct host *host, uint32_t shard)
-{
-    const struct nk_cluster_registry *registry = membership_registry(host);
-    bool may_migrate = host->release_requested || (registry != NULL && !registry->version_held);
-    return !cluster_version_is_read_only(host) || (shard == host->total_shards && may_migrate);
 }
 
 enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason)

@@ -21,11 +21,6 @@ uint32_t cluster_version_current(const struct host *host);
  * compacts. */
 bool cluster_version_is_read_only(const struct host *host);
 
-/* Returns whether a leader may send a snapshot, which requires a flush. A read-only host may do so
- * only for the system shard, whose quorum the migration needs, and only if the version is not held
- * or an operator has asked to release it. */
-bool cluster_version_permits_snapshot(const struct host *host, uint32_t shard);
-
 /* Returns NK_FORMAT_TOO_NEW and writes a message to `reason` if this program is older than the
  * given cluster version. */
 enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason);
