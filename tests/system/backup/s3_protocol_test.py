@@ -66,8 +66,12 @@ class Protocol(backups.Test):
         self.settings = (*s3.settings, f"backup.s3.ca_file={ca_file}")
         old = self.start_cluster()
         self.expect_error(old.ctl("backup", "create"), 1, "check backup.s3.ca_file")
+        ca_file.write_bytes(keys.ca.read_text().encode("utf-16"))
+        self.expect_error(old.ctl("backup", "create"), 1, "not UTF-8")
         old.kill()
-        ca_file.write_bytes(keys.ca.read_bytes())
+
+        # OpenSSL would skip a certificate that follows a blank line and a byte order mark.
+        ca_file.write_bytes(Keys().ca.read_bytes() + b"\n\xef\xbb\xbf" + keys.ca.read_bytes())
         values = Values(40, 1000)
         old.start().fill(values)
         backup = old.back_up()

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/user_text.h"
 
 #define CONNECT_TIMEOUT_S 10L
 #define STALL_TIMEOUT_S   30L
@@ -9,13 +10,17 @@
 struct exchange {
     struct http_client *client;
     struct http_request *request;
+
+    /* The contents of the client's `ca_file`. */
+    struct nk_buf authorities;
 };
 
-void http_client_init(struct http_client *client, const char *ca_file)
+void http_client_init(struct http_client *client, const char *ca_file,
+                      const struct admin_target_system *system)
 {
     CURLcode result = curl_global_init(CURL_GLOBAL_DEFAULT);
     NK_ASSERT(result == CURLE_OK);
-    *client = (struct http_client){.ca_file = ca_file};
+    *client = (struct http_client){.ca_file = ca_file, .system = system};
 }
 
 void http_client_deinit(struct http_client *client)
@@ -116,8 +121,11 @@ static void set_options(CURL *curl, struct exchange *exchange)
     (void)curl_easy_setopt(curl, CURLOPT_CONNECTTIMEOUT, CONNECT_TIMEOUT_S);
     (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_LIMIT, 1L);
     (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_TIME, STALL_TIMEOUT_S);
-    if (exchange->client->ca_file[0] != '\0') {
-        (void)curl_easy_setopt(curl, CURLOPT_CAINFO, exchange->client->ca_file);
+    if (exchange->authorities.size > 0) {
+        struct curl_blob blob = {exchange->authorities.data, exchange->authorities.size,
+                                 CURL_BLOB_COPY};
+        CURLcode result = curl_easy_setopt(curl, CURLOPT_CAINFO_BLOB, &blob);
+        NK_ASSERT(result == CURLE_OK);
         (void)curl_easy_setopt(curl, CURLOPT_CAPATH, (const char *)NULL);
     }
     if (request->bypasses_proxy) {
@@ -130,14 +138,40 @@ static void set_options(CURL *curl, struct exchange *exchange)
     }
 }
 
+/* Reads the file for each request, so that it can be replaced. libcurl could read it too, but would
+ * not accept the forms in which editors save it. */
+static bool read_authorities(const struct http_client *client, struct nk_buf *out,
+                             struct nk_text *reason)
+{
+    static constexpr char marker[] = "-----BEGIN ";
+    if (client->system->read_file(client->ca_file, HTTP_DOCUMENT_BYTES_MAX, out, reason) != NK_OK) {
+        return false;
+    }
+    nk_user_text_normalize(out);
+    if (out->size > 0 && memmem(out->data, out->size, marker, sizeof marker - 1) != NULL) {
+        return true;
+    }
+    nk_text_printf(reason, "%s contains no certificate in PEM format", client->ca_file);
+    nk_user_text_explain(nk_buf_bytes(out), reason);
+    return false;
+}
+
 enum nk_err http_send(struct http_client *client, struct http_request *request,
                       struct nk_text *reason)
 {
-    struct exchange exchange = {client, request};
-    CURL *curl = acquire_handle(client);
+    struct exchange exchange = {.client = client, .request = request};
     nk_buf_clear(request->response);
+    if (client->ca_file[0] != '\0' && !read_authorities(client, &exchange.authorities, reason)) {
+        nk_text_add(reason, "; check backup.s3.ca_file");
+        nk_buf_deinit(&exchange.authorities);
+        curl_slist_free_all(request->headers);
+        request->headers = NULL;
+        return NK_DENIED;
+    }
+    CURL *curl = acquire_handle(client);
     set_options(curl, &exchange);
     CURLcode code = curl_easy_perform(curl);
+    nk_buf_deinit(&exchange.authorities);
     (void)curl_easy_getinfo(curl, CURLINFO_RESPONSE_CODE, &request->status);
     request->date_ms = header_date_ms(curl, "Date", "");
     if (request->progress != NULL) {

@@ -8,6 +8,7 @@
 
 #include "common/base/units.h"
 #include "common/env/target.h"
+#include "services/admin/backup/target/target.h"
 
 /* The number of idle handles that are cached, together with their connections. */
 #define HTTP_HANDLES_MAX        8
@@ -18,6 +19,7 @@
 struct http_client {
     /* The trusted certificate authorities, or "" for those of the system. */
     const char *ca_file;
+    const struct admin_target_system *system;
 
     /* The idle handles. Empty slots are NULL. */
     _Atomic(CURL *) handles[HTTP_HANDLES_MAX];
@@ -48,8 +50,9 @@ struct http_request {
     uint64_t date_ms;
 };
 
-/* Borrows `ca_file`. Must be called before other threads use libcurl. */
-void http_client_init(struct http_client *client, const char *ca_file);
+/* Borrows its arguments. Must be called before other threads use libcurl. */
+void http_client_init(struct http_client *client, const char *ca_file,
+                      const struct admin_target_system *system);
 void http_client_deinit(struct http_client *client);
 
 /* Adds a header. The value must not contain line breaks. */

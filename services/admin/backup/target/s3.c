@@ -458,7 +458,7 @@ enum nk_err s3_open(const struct nk_config *config, const struct admin_target_sy
     struct s3 *s3 = nk_alloc_zero(1, sizeof *s3);
     s3->config = config;
     s3->system = system;
-    http_client_init(&s3->client, config->backup.s3.ca_file);
+    http_client_init(&s3->client, config->backup.s3.ca_file, system);
     s3->credentials = credentials_source_new(config, system, &s3->client);
     set_bucket_url(s3, bucket, bucket_size);
     const char *prefix = bucket + bucket_size + (bucket[bucket_size] == '/');
