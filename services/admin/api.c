@@ -312,6 +312,7 @@ static enum nk_err get_backup_status(struct request *request)
     const Norikv__Internal__V1__AdminState *state = admin_state(request->admin);
     status.deletion_suspended = state->deletion_suspended;
     status.missing_backups = (uint32_t)ownership_missing_count(request->admin);
+    status.corrupt_backups = state->corrupt_backups;
     status.lifecycle_rule = ownership_has_lifecycle_rule(request->admin);
     status.last_backup_started_ms = state->good_backup_ms;
     status.last_backup_bytes = state->good_backup_bytes;

@@ -128,6 +128,7 @@ static void collect_run(struct task *task)
     nk_text_init(&protection, memory, sizeof memory);
     enum nk_err err = gc->selected.size > 0 ? remove_selected(task, &protection) : NK_OK;
     gc->has_good_backup_result = err == NK_OK;
+    gc->corrupt_count = 0;
     uint64_t published_through = gc->published_through;
     for (size_t i = 0; i < gc->catalog.count && err == NK_OK; i++) {
         const Norikv__V1__Backup *backup = gc->catalog.backups[i];
@@ -136,6 +137,7 @@ static void collect_run(struct task *task)
         }
         append_id(&gc->present, backup->id);
         published_through = nk_max_u64(published_through, archive_operation_of(backup->id));
+        gc->corrupt_count += backup->state == NORIKV__V1__BACKUP__STATE__CORRUPT;
         if (backup->whole && backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
             gc->good_backup_ms = backup->began_ms;
             gc->good_backup_bytes = backup->bytes;
@@ -168,6 +170,7 @@ static void record_collection(struct task *task)
     if (gc->has_good_backup_result) {
         admin_state(admin)->good_backup_ms = gc->good_backup_ms;
         admin_state(admin)->good_backup_bytes = gc->good_backup_bytes;
+        admin_state(admin)->corrupt_backups = gc->corrupt_count;
     }
     size_t offset = 0;
     for (const char *id; (id = next_id(&gc->present, &offset)) != NULL;) {

@@ -37,6 +37,7 @@ struct gc {
     bool has_good_backup_result;
     uint64_t good_backup_ms;
     uint64_t good_backup_bytes;
+    uint32_t corrupt_count;
     task_function *next;
 };
 

@@ -486,6 +486,7 @@ static void move_to_new_directory(struct admin *admin)
     state->ownership = message_copy(&record.base);
     state->good_backup_ms = 0;
     state->good_backup_bytes = 0;
+    state->corrupt_backups = 0;
 }
 
 static void finish_recording(struct task *task)

@@ -441,6 +441,9 @@ static void find_admin_problems(const struct problem_facts *facts, struct nk_pro
     if (backup->missing_backups > 0) {
         nk_problem_add(list, NK_PROBLEM(BACKUP_MISSING), "")->count = backup->missing_backups;
     }
+    if (backup->corrupt_backups > 0) {
+        nk_problem_add(list, NK_PROBLEM(BACKUP_CORRUPT), "")->count = backup->corrupt_backups;
+    }
     if (backup->lifecycle_rule) {
         (void)nk_problem_add(list, NK_PROBLEM(BACKUP_LIFECYCLE_RULE), "");
     }

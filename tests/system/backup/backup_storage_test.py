@@ -54,6 +54,20 @@ class MissingBackups(backups.Test):
         self.assertNotIn("missing", cluster.ctl("status").stdout)
         cluster.json("backup", "delete", first)
 
+    def test_a_move_that_has_copied_only_the_manifests_raises_a_problem(self):
+        cluster = self.start_cluster()
+        cluster.fill(Values(20, 1000))
+        cluster.back_up()
+        objects = {path: path.read_bytes() for path in self.files("*/objects/*")}
+        for path in objects:
+            path.unlink()
+        self.expect_error(cluster.ctl("backup", "verify"), 1, "is corrupt")
+        self.assertRegex(cluster.ctl("status").stdout, "(?s)files of backups.*finish the copy")
+        for path, contents in objects.items():
+            path.write_bytes(contents)
+        self.assertIn("all intact", cluster.json("backup", "verify")["message"])
+        self.assertNotIn("files of backups", cluster.ctl("status").stdout)
+
     def test_the_verification_of_a_missing_backup_raises_the_problem(self):
         cluster = self.start_cluster()
         lost = cluster.back_up()
