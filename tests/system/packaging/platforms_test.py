@@ -30,11 +30,12 @@ chroot "$1" su --login user --command "cd '$2' && tests/system/packaging/first-u
 # Arguments: the root directory of the system, which contains the package as /norikv.deb.
 USE_PACKAGE = """
 mount -t proc proc "$1/proc"
+mount -t devpts devpts "$1/dev/pts"
 exec chroot "$1" env -i PATH=/usr/sbin:/usr/bin DEBIAN_FRONTEND=noninteractive sh -exc '
     apt-get -qq update
     apt-get -qq install --no-install-recommends /norikv.deb >/dev/null
-    setpriv --reuid norikv --regid norikv --clear-groups \\
-        norikv-server --data-dir /var/lib/norikv >/norikv.log 2>&1 &
+    cd /tmp
+    setpriv --reuid norikv --regid norikv --clear-groups norikv-server >/norikv.log 2>&1 &
     norikvctl put --timeout 2m hello world
     test "$(norikvctl get hello)" = world'
 """
