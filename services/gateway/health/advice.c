@@ -387,7 +387,7 @@ static const struct advice_row rows[] = {
      {{"Follow \"Resume deletion\" in the manual, and then run",
        RUN("norikvctl backup resume-deletion")}}},
     {NK_PROBLEM(BACKUP_MISSING), WARNING, "backup",
-     "warning: backups are missing from the target, so nothing is deleted and new backups may fail",
+     "warning: backups are missing from the target, so deletion stops and new backups may fail",
      {{"Mount the volume or move the unreachable backups to the target, and then run",
        RUN("norikvctl backup verify")},
       {"To give up an unreachable backup in \"norikvctl backup list\", run",
