@@ -291,7 +291,9 @@ static void import_member(struct gossip_peers *peers, struct peer *peer,
         }
         member.state = NK_MEMBER_FAILED;
     }
-    if (strcmp(member.role, "gossip") == 0) {
+
+    /* A peer also sends the records of failed gossip processes that it has loaded from disk. */
+    if (strcmp(member.role, "gossip") == 0 && strcmp(member.node_id, peer->node_id) == 0) {
         member.gossip_address = peer->address;
     }
     if (strncmp(member.bus_address, "ipc:", 4) == 0) {

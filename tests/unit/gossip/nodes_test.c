@@ -699,6 +699,21 @@ Test(gossip_nodes, new_node_at_a_known_address_does_not_join)
     }
 }
 
+/* The other nodes exchange the record of node 2 once they have declared it failed. */
+Test(gossip_nodes, node_that_stays_down_after_a_restart_is_still_probed_at_its_address)
+{
+    struct cluster *cluster = open_stopped_cluster_without_seeds();
+    struct node *other = &cluster->nodes[2];
+    start(&cluster->nodes[0]);
+    start(&cluster->nodes[1]);
+    advance(cluster, 10000);
+    reuse_address(other, 2);
+    advance(cluster, 3000);
+    const char *series = "norikv_bus_identity_rejections_total{reason=\"wrong_cluster\"}";
+    cr_expect_geq(fake_env_metric(&other->fake, series), 4);
+    close_cluster(cluster);
+}
+
 Test(gossip_nodes, logs_process_changes)
 {
     struct cluster *cluster = open_cluster();
