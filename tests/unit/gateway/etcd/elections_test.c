@@ -3,7 +3,6 @@
 
 #include <criterion/criterion.h>
 
-#include "common/bus/bus.h"
 #include "common/service/version.h"
 #include "proto/etcd/v3/election.pb-c.h"
 #include "proto/etcd/v3/lock.pb-c.h"
@@ -11,7 +10,6 @@
 
 static struct etcd_rig rig;
 static struct etcd_rig_call call;
-static struct nk_bus *bus;
 
 /* A key exists if its version is not 0. A deleted entry keeps the revision of its deletion. */
 static etcd_key_value entry;
@@ -35,9 +33,9 @@ static void open_rig(void)
     char memory[128];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    cr_assert_eq(nk_bus_open(&rig.fake.context, "gateway", &bus, &reason), NK_OK);
+    cr_assert_eq(nk_bus_open(&rig.fake.context, "gateway", &rig.bus, &reason), NK_OK);
     const struct nk_cluster_member self = {.node_id = "n1", .role = "gateway", .incarnation = 1};
-    nk_gossip_client_open(nk_bus_context(bus), &self, &rig.calls.gossip_client);
+    nk_gossip_client_open(nk_bus_context(rig.bus), &self, &rig.calls.gossip_client);
     fake_env_clear_sent(&rig.fake);
     set_cluster_version(NK_VERSION_0_13);
 
@@ -53,8 +51,6 @@ static void close_rig(void)
 {
     cr_assert(call.is_done);
     etcd_rig_end(&call);
-    nk_gossip_client_close(&rig.calls.gossip_client);
-    nk_bus_close(&bus);
     etcd_rig_close(&rig);
 }
 

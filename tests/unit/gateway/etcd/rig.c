@@ -193,6 +193,8 @@ void etcd_rig_open(struct etcd_rig *rig)
 void etcd_rig_close(struct etcd_rig *rig)
 {
     cr_expect_eq(fake_env_metric(&rig->fake, "gateway_etcd_watches"), 0);
+    nk_gossip_client_close(&rig->calls.gossip_client);
+    nk_bus_close(&rig->bus);
     etcd_watches_close(&rig->watches);
     keyspace_client_deinit(&rig->client);
     cr_expect_eq(budget_used_bytes(rig->budget), 0);

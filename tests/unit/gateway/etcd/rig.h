@@ -3,6 +3,7 @@
 /* Runs the etcd API of a gateway with its dispatcher. The test acts as the only shardhost, and
  * decides when and how each request is answered. */
 
+#include "common/bus/bus.h"
 #include "services/gateway/etcd/elections.h"
 #include "tests/unit/fake_env/fake_env.h"
 #include "tests/unit/gateway/connection.h"
@@ -28,6 +29,10 @@ struct etcd_rig {
     struct etcd_watches *watches;
     struct etcd_elections elections;
     uint64_t frame_number;
+
+    /* A test may open the bus and `calls.gossip_client`. The rig closes them after it has read the
+     * metrics, which include their counters. */
+    struct nk_bus *bus;
 
     /* The requests that have been neither answered nor canceled, oldest first. */
     struct etcd_rig_request requests[64];
