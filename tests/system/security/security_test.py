@@ -381,35 +381,45 @@ class ResourceLimits(SecuredClusterTest):
                                  lambda stream: h2.call(stream, h2.HEALTH_WATCH, h2.message(b"")))
         self.expect_bounded(12, [(watches, 5000)])
 
-    def test_resetting_calls_without_reading_uses_bounded_memory(self):
+    def test_resetting_calls_with_unread_responses_uses_bounded_memory(self):
         """While the responses are blocked, other connections must still be served."""
         sock = self.connect_http2(small_buffer=True)
         sock.sendall(h2.set_window(h2.WINDOW_BYTES_MAX))
         client_port = sock.getsockname()[1]
         streams = itertools.count(1, 2)
-        # The put is rejected with a short response. The other call returns a file descriptor of
-        # several KiB.
-        calls = itertools.cycle(((h2.PUT, h2.message(h2.VALID_PUT)),
-                                 (h2.REFLECTION, h2.message(b"\x22\x0cnorikv.v1.Kv"))))
+        # Reflection returns a large file descriptor. The rejected puts show how many calls the
+        # gateway has processed.
+        describe = (h2.REFLECTION, h2.message(b"\x22\x0fnorikv.v1.Admin"))
+        calls = itertools.cycle((describe, describe, describe, (h2.PUT, h2.message(h2.VALID_PUT))))
+        put_counts = itertools.count(100, 100)
+
+        def server_sockets():
+            return [each for each in h2.server_sockets(self.node.rpc_address)
+                    if each.client_port == client_port]
 
         def call_and_reset():
             batch = [*itertools.islice(streams, 400)]
+            expected = next(put_counts)
             sock.sendall(b"".join(h2.call(stream, *next(calls)) for stream in batch))
             # Send at most 8,000 resets per second, which is about half of FRAMES_WASTE_MAX.
             time.sleep(0.05)
+            # A call that is reset before its response retains no memory.
+            harness.wait_for(lambda: rejections(self.node, "authentication") >= expected
+                             or not server_sockets(), "the gateway to respond to the calls")
             sock.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
             # The resets of a long backlog could exceed that limit when they are read together.
-            harness.wait_for(lambda: not any(
-                each.unread_bytes for each in h2.server_sockets(self.node.rpc_address)
-                if each.client_port == client_port), "the gateway to read the calls")
+            harness.wait_for(lambda: not any(each.unread_bytes for each in server_sockets()),
+                             "the gateway to read the resets")
+            # Read one TLS record, so that the stall timeout does not close the connection first.
+            sock.recv(16384)
 
         def responds_to_ping(_):
             with connect(self.node.rpc_port, tls=True) as other:
                 other.sendall(h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)
                               + h2.frame(h2.PING, 0, 0, b"12345678"))
                 return any(b"12345678" in data for data in iter(lambda: other.recv(999), b""))
-        # These calls take about half of the budget.
-        for _ in range(25):
+        # These calls take about a third of the budget.
+        for _ in range(6):
             call_and_reset()
         with concurrent.futures.ThreadPoolExecutor(40) as pool:
             self.assertTrue(all(pool.map(responds_to_ping, range(400))))
