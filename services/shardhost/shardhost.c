@@ -609,6 +609,7 @@ static enum nk_err shardhost_init(const struct nk_service_context *outer_context
     host->env = context->env;
     host->config = context->config;
     host->total_shards = context->config->cluster.total_shards;
+    host->oldest_version = nk_version_oldest();
     host->shard_count = host->total_shards + 1;
     host->by_shard = nk_alloc_zero(host->shard_count, sizeof *host->by_shard);
     nk_prng_init(&host->prng, context->env->random_seed);

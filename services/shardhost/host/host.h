@@ -104,6 +104,9 @@ struct host {
      * then rejects new entries, so that its log becomes idle. Only shutdown_tick sets it. */
     bool withdrawn;
 
+    /* The result of nk_version_oldest, which is too slow to call for every write. */
+    uint32_t oldest_version;
+
     /* Whether this host has received a request to release the hold of the cluster version. */
     bool release_requested;
 

@@ -12,7 +12,7 @@ uint32_t cluster_version_current(const struct host *host)
 
 bool cluster_version_is_read_only(const struct host *host)
 {
-    return cluster_version_current(host) < nk_version_oldest();
+    return cluster_version_current(host) < host->oldest_version;
 }
 
 enum nk_err cluster_version_check(uint32_t version, struct nk_text *reason)
