@@ -104,6 +104,7 @@ nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
 nk_sim_test(swarm --swarm --seeds 15 --keep-going)
 nk_sim_test(swarm.regression_seeds
   --swarm --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/swarm/seeds.txt)
+set_property(TEST sim.swarm.regression_seeds APPEND PROPERTY LABELS slow)
 nk_sim_test(swarm.many_nodes --swarm --nodes 10 --seeds 2 --keep-going)
 nk_sim_test(swarm.same_trace --swarm --first 50001 --seeds 3 --twice)
 nk_sim_test(data_api --data-api --seeds 40 --keep-going)

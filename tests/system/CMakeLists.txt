@@ -42,10 +42,15 @@ set(frontend_subjects access_matrix budget cluster_view connections contract dat
   security tls)
 
 # These tests form the slow tier, which .ci/run omits. They mostly wait for faults and recoveries.
-set(slow_subjects backup_faults backup_target bandwidth client_faults client_locks client_scale
-  containers corruption degraded_node disaster_recovery disk_space false_divergence
-  key_watch_faults large_shard latency manual memory memory_limit monitoring placement
-  random_operations salvage)
+set(slow_subjects backup_clone backup_faults backup_target bandwidth client_api client_faults
+  client_locks client_scale containers corruption degraded_node disaster_recovery disk_space
+  false_divergence key_watch_faults large_shard latency manual memory memory_limit monitoring
+  overwrites placement random_operations salvage)
+
+# These frontend tests make the same checks in every build, so .ci/run needs to run them only under
+# the sanitizers.
+list(APPEND slow_subjects access_matrix cluster_view connections etcd etcd_json etcd_ports key_watch
+  lock_queue malformed_http2 overload pipeline tls)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})

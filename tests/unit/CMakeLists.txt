@@ -1,10 +1,11 @@
 # Defines the Criterion program unit_NAME and registers it as the test unit.NAME. EXHAUSTIVE lists
 # patterns for cases that take many seconds, typically because they inject a fault at every possible
 # position. These cases form the test unit.NAME.exhaustive, which is not in the quick tier.
+# Under the sanitizers, that tier also omits the programs that are marked HEAVY, which take minutes.
 #
 #   nk_unit_test(lsm SOURCES block_test.c DEPS nk_lsm sim_fs EXHAUSTIVE lsm_faults/*)
 function(nk_unit_test name)
-  cmake_parse_arguments(T "" "" "SOURCES;DEPS;SYSTEM;EXHAUSTIVE" ${ARGN})
+  cmake_parse_arguments(T "HEAVY" "" "SOURCES;DEPS;SYSTEM;EXHAUSTIVE" ${ARGN})
   nk_program(unit_${name} SOURCES ${T_SOURCES} DEPS ${T_DEPS} SYSTEM ${T_SYSTEM} criterion)
   target_link_libraries(unit_${name} PRIVATE enable_bug)
   # Criterion's assertions expand to so much code that optimizing the test cases doubles their
@@ -26,7 +27,11 @@ function(nk_unit_test name)
   set_tests_properties(${tests} PROPERTIES LABELS unit TIMEOUT 300
     PROCESSORS ${NK_SLOTS_PER_CORE} FAIL_REGULAR_EXPRESSION
     "LeakSanitizer: detected memory leaks;AddressSanitizer:;runtime error:;Tested: 0 ")
-  nk_quick_tests(unit unit.${name})
+  if(T_HEAVY AND NK_SANITIZE)
+    set_tests_properties(${tests} PROPERTIES TIMEOUT 900)
+  else()
+    nk_quick_tests(unit unit.${name})
+  endif()
 endfunction()
 
 add_subdirectory(fake_env)

@@ -8,7 +8,7 @@ add_subdirectory(engine/raftlog)
 
 # The tests of the role are divided into programs of similar duration. A program runs its cases one
 # at a time under a single timeout, so one program for all cases would exceed it under the sanitizers.
-nk_unit_test(shardhost
+nk_unit_test(shardhost HEAVY
   SOURCES
     test_host.c shardhost_test.c test_cluster.c test_keyspace.c test_watch.c
     api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
@@ -24,7 +24,7 @@ nk_unit_test(shardhost
     host/metrics_test.c
   DEPS shardhost unit_fake_env)
 
-nk_unit_test(shardhost_replicas
+nk_unit_test(shardhost_replicas HEAVY
   SOURCES
     test_host.c test_cluster.c
     replica/copy_space_test.c replica/disk_pressure_test.c replica/log_clock_test.c
@@ -35,7 +35,7 @@ nk_unit_test(shardhost_replicas
   DEPS shardhost unit_fake_env
   EXHAUSTIVE shardhost_disk_pressure/*)
 
-nk_unit_test(shardhost_lifecycle
+nk_unit_test(shardhost_lifecycle HEAVY
   SOURCES
     test_host.c test_cluster.c
     control/bootstrap/bootstrap_test.c control/evacuation_test.c
@@ -52,7 +52,7 @@ nk_unit_test(shardhost_copies
     repair/release_check_test.c
   DEPS shardhost unit_fake_env)
 
-nk_unit_test(shardhost_moves
+nk_unit_test(shardhost_moves HEAVY
   SOURCES test_host.c test_cluster.c control/replica_move_test.c
   DEPS shardhost unit_fake_env)
 target_link_options(unit_shardhost_moves PRIVATE LINKER:--wrap=replica_size_bytes)

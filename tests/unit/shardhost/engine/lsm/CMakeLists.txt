@@ -1,6 +1,6 @@
 add_subdirectory(inspect)
 
-nk_unit_test(lsm
+nk_unit_test(lsm HEAVY
   SOURCES block_test.c cache_test.c checkpoint_test.c chunk_test.c compact_test.c compress_test.c copy_test.c
     empty_ranges_test.c engine_test.c faults_test.c files_test.c filter_test.c flip_test.c golden_test.c history.c
     hostile_test.c job_test.c key_test.c manifest_file.c memtable_test.c merge_test.c model.c model_test.c names_test.c
