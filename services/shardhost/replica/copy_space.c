@@ -66,12 +66,14 @@ static uint64_t add_size(uint64_t total_bytes, uint64_t bytes)
     return total_bytes + nk_min_u64(bytes, INT64_MAX - total_bytes);
 }
 
-/* Returns the space that the deletions in progress still need for their events. */
+/* Returns the space that the deletions in progress still need for their events. A replica whose
+ * snapshot is waiting for space cannot continue its deletions, so no snapshot may wait for them. */
 static uint64_t deletion_bytes_of(const struct host *host)
 {
     uint64_t bytes = 0;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
-        if (replica->state == REPLICA_RUNNING) {
+        if (replica->state == REPLICA_RUNNING &&
+            replica->snapshot_space.state < SNAPSHOT_SPACE_QUEUED) {
             bytes = add_size(bytes, kv_deletion_bytes(replica->kv));
         }
     }

@@ -7,6 +7,7 @@
 #include "services/shardhost/api/manual_move.h"
 #include "services/shardhost/catchup/copy_budget.h"
 #include "services/shardhost/catchup/snapshot_space.h"
+#include "services/shardhost/engine/kv/state.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/replica/copy_space.h"
@@ -192,6 +193,27 @@ Test(shardhost_copy_space, a_learner_does_not_lose_its_space_to_other_copies_bet
 
     /* It has no other copy to wait for, so it must not report progress. */
     cr_expect_eq(learner->snapshot_space.state, SNAPSHOT_SPACE_INSUFFICIENT);
+    test_cluster_close(&cluster);
+}
+
+/* The snapshot fits only into the margin, which it may not use beside other work. */
+Test(shardhost_copy_space, a_snapshot_does_not_wait_for_the_deletion_that_it_replaces)
+{
+    struct test_cluster cluster;
+    open_cluster(&cluster, SHARD_BYTES * 3 / 2);
+    limit_spare_space(&cluster, SHARD_BYTES * 3 / 2);
+    const struct raft_configuration group = {
+        .members = {{1, STORE_0, RAFT_VOTER, RAFT_VOTER}, {2, STORE_2, RAFT_VOTER, RAFT_VOTER}},
+        .count = 2,
+    };
+    struct replica *voter;
+    cr_assert_eq(lifecycle_create_replica(host_at(&cluster, 2), FIRST_SHARD, 2, &group, &voter),
+                 NK_OK);
+    voter->kv->keyspaces.deletion_bytes = 400;
+    work_queue_add(voter, WORK_DELETIONS);
+    const struct raft_snapshot snapshot = {.index = 100, .size_bytes = SHARD_BYTES};
+    cr_assert_eq(snapshot_space_acquire(voter, &snapshot, SHARD_BYTES), SNAPSHOT_SPACE_WAIT);
+    cr_expect_eq(snapshot_space_acquire(voter, &snapshot, SHARD_BYTES), SNAPSHOT_SPACE_FETCH);
     test_cluster_close(&cluster);
 }
 
