@@ -93,11 +93,6 @@ static size_t margin_of(const struct nk_budget *budget, enum nk_resource resourc
     return nk_max_size(budget->limits[resource] / NK_BUDGET_MARGIN_DIVISOR, 1);
 }
 
-static size_t subtract_or_zero(size_t a, size_t b)
-{
-    return a - nk_min_size(a, b);
-}
-
 /* ---- Groups ---- */
 
 static void init_group(struct account_group *group)
@@ -453,7 +448,7 @@ static struct account_group *find_larger(const struct nk_budget *budget,
 
 static size_t probation_limit(const struct nk_budget *budget, enum nk_resource resource)
 {
-    return nk_max_size(subtract_or_zero(budget->limits[resource], budget->users.held[resource]),
+    return nk_max_size(nk_subtract_or_zero(budget->limits[resource], budget->users.held[resource]),
                        margin_of(budget, resource));
 }
 
@@ -885,9 +880,9 @@ size_t nk_charge_speculate(struct nk_charge *charge, size_t bytes_max)
         return 0;
     }
     struct nk_budget *budget = charge->budget;
-    size_t spare = subtract_or_zero(budget->limits[BYTES] / 2, budget->users.held[BYTES]);
+    size_t spare = nk_subtract_or_zero(budget->limits[BYTES] / 2, budget->users.held[BYTES]);
     spare = nk_min_size(
-        spare, subtract_or_zero(NK_OUTPUT_WINDOW_BYTES, 2 * charge->account->output_bytes));
+        spare, nk_subtract_or_zero(NK_OUTPUT_WINDOW_BYTES, 2 * charge->account->output_bytes));
     size_t bytes = nk_min_size(bytes_max, spare / NK_BUDGET_MARGIN_DIVISOR);
     set_output(charge, charge->output_bytes + bytes);
     unlock_budget(budget);

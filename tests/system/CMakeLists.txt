@@ -41,7 +41,8 @@ set(frontend_subjects access_matrix budget cluster_view connections contract dat
   etcd_json etcd_ports hostile_traffic key_watch lock_queue malformed_http2 overload pipeline
   security tls)
 
-# These tests form the slow tier, which .ci/run omits. They mostly wait for faults and recoveries.
+# These tests form the slow tier, which .ci/run omits in the debug build. Most of them wait for
+# faults and recoveries.
 set(slow_subjects backup_clone backup_faults backup_target bandwidth client_api client_faults
   client_locks client_scale containers corruption degraded_node disaster_recovery disk_space
   false_divergence key_watch_faults large_shard latency manual memory memory_limit monitoring

@@ -104,7 +104,7 @@ struct host {
      * then rejects new entries, so that its log becomes idle. Only shutdown_tick sets it. */
     bool withdrawn;
 
-    /* The result of nk_version_oldest, which is too slow to call for every write. */
+    /* The result of nk_version_oldest, cached because that function parses a string. */
     uint32_t oldest_version;
 
     /* Whether this host has received a request to release the hold of the cluster version. */

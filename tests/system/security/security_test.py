@@ -387,8 +387,8 @@ class ResourceLimits(SecuredClusterTest):
         sock.sendall(h2.set_window(h2.WINDOW_BYTES_MAX))
         client_port = sock.getsockname()[1]
         streams = itertools.count(1, 2)
-        # Reflection returns a large file descriptor. The rejected puts show how many calls the
-        # gateway has processed.
+        # Reflection returns a large response. The rejected puts show how many calls the gateway
+        # has processed.
         describe = (h2.REFLECTION, h2.message(b"\x22\x0fnorikv.v1.Admin"))
         calls = itertools.cycle((describe, describe, describe, (h2.PUT, h2.message(h2.VALID_PUT))))
         put_counts = itertools.count(100, 100)
