@@ -163,8 +163,11 @@ class Shell:
         build = self.directory / "build/release"
         build.mkdir(parents=True)
         (build / "bin").symlink_to(harness.BUILD / "bin")
-        # The programs are already built, so deploy/quickstart must not run CMake.
-        (build / "cmake").symlink_to("/bin/true")
+        # The programs are already built, so deploy/quickstart may only check the tools' versions.
+        (build / "gcc").symlink_to(shutil.which("gcc"))
+        cmake = shlex.quote(shutil.which("cmake"))
+        (build / "cmake").write_text(f'#!/bin/sh\n[ "$1" != --version ] || {cmake} "$1"\n', "utf-8")
+        (build / "cmake").chmod(0o755)
         environment = {"PATH": f"{build}:{build}/bin:/usr/bin:/usr/sbin:/bin:/sbin",
                        "PWD": str(self.directory),
                        **{key: value for key, value in os.environ.items() if "SAN_OPTIONS" in key}}
