@@ -14,6 +14,18 @@ bool nk_user_list_is_new(const Norikv__Internal__V1__UserList *list)
     return list->n_users == 0 && list->serial == 0;
 }
 
+bool nk_user_list_has_users(const Norikv__Internal__V1__UserList *list)
+{
+    bool found = false;
+    for (size_t i = 0; i < list->n_pages && !found; i++) {
+        found = list->pages[i]->has_users;
+    }
+    for (size_t i = 0; i < list->n_users && !found; i++) {
+        found = !is_anonymous(list->users[i]);
+    }
+    return found;
+}
+
 bool nk_user_list_has_had_tenants(const Norikv__Internal__V1__UserList *list)
 {
     bool found = list->has_had_tenants;

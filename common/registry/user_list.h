@@ -2,13 +2,17 @@
 
 /* Derives the access of anonymous clients from the user list. The gateways and the admin processes
  * share these rules. The rules do not rely on the entry for anonymous or on the recorded history
- * alone, because version 0.12.0 adds users without writing either. */
+ * alone, because version 0.12.0 adds users without writing either. They also apply to the head of a
+ * list that has pages (user_pages.h), because its writer records both. */
 
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 
 /* Returns whether the list has never been changed. Only then is anonymous an administrator without
  * a grant. */
 bool nk_user_list_is_new(const Norikv__Internal__V1__UserList *list);
+
+/* Returns whether the list or one of its pages has a user other than anonymous. */
+bool nk_user_list_has_users(const Norikv__Internal__V1__UserList *list);
 
 /* Returns whether any user has or has had a keyspace. */
 bool nk_user_list_has_had_tenants(const Norikv__Internal__V1__UserList *list);

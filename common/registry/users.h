@@ -3,10 +3,15 @@
 /* Constants shared by the admin processes, which write the user list, and the gateways, which read
  * it. */
 
+#include <stddef.h>
+
 #include "common/base/units.h"
 
 /* The key of norikv.internal.v1.UserList in the system shard. */
-#define NK_USERS_KEY              "users"
+#define NK_USERS_KEY "users"
+
+/* The maximum number of users, and also of keyspaces, in a list that has records. */
+constexpr size_t NK_USERS_MAX = 10000;
 
 /* The interval at which gateways poll the user list. */
 #define NK_USERS_POLL_INTERVAL_US (NK_US_PER_SEC / 2)

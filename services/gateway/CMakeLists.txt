@@ -12,7 +12,7 @@ nk_library(gateway LAYER 8
     health/advice.c health/cluster_health.c health/health_events.c health/monitor.c
     health/problems.c
     routing/dispatcher.c routing/inflight.c routing/retry_policy.c routing/router.c
-    auth/audit_action.c auth/authorizer.c auth/users.c
+    auth/audit_action.c auth/authorizer.c auth/user_cache.c auth/user_table.c auth/users.c
     request/range.c request/rate_limit.c request/scan_query.c
     request/token.c
     request/operations.c request/pipeline_calls.c request/status.c request/watch_response.c

@@ -9,7 +9,7 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "services/gateway/auth/users.h"
+#include "services/gateway/auth/user_table.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
@@ -85,24 +85,27 @@ static bool any_may_read(const Norikv__Internal__V1__UserList *list, const char 
     return may;
 }
 
+/* Uses the input as the head of a user list, and as the response to a request for its pages. */
 static void try_users(struct nk_bytes bytes)
 {
-    struct nk_arena arena;
-    nk_arena_init(&arena, 4 * NK_KIB, 16 * NK_MIB);
-    const Norikv__Internal__V1__UserList *list =
-        (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, bytes, &arena);
-    if (list != NULL) {
-        const struct gateway_caller caller = {.certificate_name = "a"};
+    struct nk_user_pages list;
+    nk_user_pages_init(&list);
+    struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_DENIED);
+    bool only_added;
+    if (nk_user_pages_set_head(&list, bytes) == NK_OK &&
+        gateway_user_table_update(table, &list, &only_added) == NK_OK) {
         const struct nk_bytes key = nk_bytes_of_string("key");
-        struct nk_buf table = {0};
-        gateway_users_build(list, true, &table);
-        const struct gateway_user *user = gateway_users_find(nk_buf_bytes(&table), &caller);
-        NK_ASSERT(user == NULL ||
-                  !gateway_user_has_permission(user, GATEWAY_PERMISSION_READ, key) ||
-                  any_may_read(list, "a", key));
-        nk_buf_deinit(&table);
+        struct gateway_user_ref ref =
+            gateway_user_table_find(table, &(struct gateway_caller){.certificate_name = "a"});
+        NK_ASSERT(ref.user == NULL ||
+                  !gateway_user_has_permission(ref.user, GATEWAY_PERMISSION_READ, key) ||
+                  any_may_read(list.head, "a", key));
+        gateway_user_ref_release(&ref);
+        enum nk_err err = nk_user_pages_receive(&list, bytes);
+        NK_ASSERT(err != NK_OK || list.head->n_pages == 0 || list.fetched.count > 0);
     }
-    nk_arena_deinit(&arena);
+    gateway_user_table_free(&table);
+    nk_user_pages_deinit(&list);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

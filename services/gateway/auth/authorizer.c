@@ -1,33 +1,27 @@
 #include "services/gateway/auth/authorizer.h"
 
+#include <stdatomic.h>
 #include <stdio.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
-#include "common/service/shared_bytes.h"
 #include "common/registry/users.h"
-#include "proto/frame.h"
-#include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "proto/norikv/v1/kv.pb-c.h"
 #include "services/gateway/auth/audit_action.h"
-#include "services/gateway/auth/users.h"
+#include "services/gateway/auth/user_cache.h"
 #include "common/service/copy_string.h"
 #include "proto/wire.h"
 
 /* The fields of a Restore request that determine the required permission. */
-#define RESTORE_RANGE_FIELD     4
-#define RESTORE_SHARDS_FIELD    7
-#define RESTORE_ASSUME_FIELD    10
+#define RESTORE_RANGE_FIELD  4
+#define RESTORE_SHARDS_FIELD 7
+#define RESTORE_ASSUME_FIELD 10
 
 /* The field that names the keyspace in a DeleteKeyspace or ImportKeyspace request. */
-#define KEYSPACE_NAME_FIELD     1
-
-/* The interval at which the metrics of expiring tokens are updated. */
-#define TOKEN_COUNT_INTERVAL_US NK_US_PER_SEC
+#define KEYSPACE_NAME_FIELD  1
 
 /* A denial truncates a key after about this many characters, so that the advice after it fits. */
-#define QUOTED_KEY_CHARS        40
+#define QUOTED_KEY_CHARS     40
 
 static const char *const actions[] = {
     [GATEWAY_PERMISSION_VIEW] = "view the cluster",
@@ -44,59 +38,19 @@ static const char *const actions[] = {
     [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",
 };
 
-/* What a gateway without a cluster secret knows about the users, whom it could not authenticate. */
-enum user_check {
-    USER_CHECK_PENDING,
-
-    /* The system shard has no leader, and one of its replicas has no users. That suffices for
-     * native keys, because they do not depend on the user. The etcd API waits for the leader. */
-    USER_CHECK_PROVISIONAL,
-
-    /* The cluster has no users, or the gateway has a secret. */
-    USER_CHECK_PASSED,
-    USER_CHECK_FAILED,
-};
-
 struct gateway_authorizer {
     const struct nk_service_context *context;
-    struct nk_calls *calls;
+    struct gateway_user_cache *cache;
 
-    /* The user table (users.h), which any thread may read. */
-    struct nk_shared_bytes table;
-
-    /* The time at which the table becomes stale, or 0 if it has never been loaded. */
-    _Atomic uint64_t fresh_until_us;
-
-    /* Any thread may read the result of the check. */
-    _Atomic enum user_check user_check;
-
-    /* Incremented whenever an authorization decision may have changed. */
-    uint64_t generation;
+    /* Belongs to the cache. */
+    struct gateway_user_table *table;
 
     /* The earliest Unix time at which an accepted token or certificate expires, or UINT64_MAX. Any
      * thread may lower it. */
     _Atomic uint64_t next_expiry_ms;
 
-    /* The metrics registry points to these gauges. */
-    struct nk_gauge expiring_tokens;
-    struct nk_gauge expired_tokens;
-    uint64_t next_count_us;
-
-    /* Whether the user table was up to date at the last tick. */
-    bool current;
-
-    /* The version of the record from which the table was built. */
-    uint64_t term;
-    uint64_t index;
-    struct nk_call call;
-    struct nk_buf request;
-    bool poll_in_progress;
-
-    /* Set if the current or next poll accepts the response of any replica. */
-    bool poll_is_stale;
-
-    uint64_t poll_started_us;
-    uint64_t next_poll_us;
+    /* The number of times that `next_expiry_ms` has been reached. */
+    uint64_t expiry_count;
 };
 
 struct access_check {
@@ -120,232 +74,50 @@ struct access_check {
     char user[NK_USER_NAME_BYTES_MAX + 1];
 };
 
-/* ---- User cache ---- */
-
-/* Returns whether the user list has never been loaded. Thread-safe. */
-static bool is_loading(const struct gateway_authorizer *authorizer)
-{
-    return atomic_load(&authorizer->fresh_until_us) == 0;
-}
-
-static void publish_user_table(struct gateway_authorizer *authorizer,
-                               const Norikv__Internal__V1__UserList *list)
-{
-    const struct nk_service_context *context = authorizer->context;
-    struct nk_buf table = {0};
-    gateway_users_build(list, context->config->auth.required, &table);
-    nk_shared_bytes_set(&authorizer->table, nk_buf_bytes(&table));
-    const struct gateway_caller anonymous_caller = {.token = ""};
-    nk_audit_set_insecure(context->audit, NK_PROTECTION_AUTH,
-                          context->exposed &&
-                              gateway_users_find(nk_buf_bytes(&table), &anonymous_caller)->admin);
-    nk_buf_deinit(&table);
-    authorizer->generation++;
-}
-
-static void register_token_gauge(struct nk_registry *registry, const char *state,
-                                 struct nk_gauge *gauge)
-{
-    struct nk_metric metric = {
-        .name = "gateway_user_tokens",
-        .help = "Number of users whose token is expiring or has expired. A token is expiring if it "
-                "is in the last quarter of its lifetime and expires within 14 days. Tokens that "
-                "have been rotated are not counted.",
-        .labels = {{"state", state}},
-    };
-    (void)nk_registry_add_gauge(registry, &metric, gauge);
-}
-
 void gateway_authorizer_open(const struct nk_service_context *context, struct nk_calls *calls,
                              struct gateway_authorizer **out_authorizer)
 {
+    struct gateway_user_cache *cache = gateway_user_cache_new(context, calls);
     struct gateway_authorizer *authorizer = nk_alloc(sizeof *authorizer);
-    *authorizer = (struct gateway_authorizer){.context = context, .calls = calls, .generation = 1};
-    nk_shared_bytes_init(&authorizer->table);
-    atomic_store(&authorizer->next_expiry_ms, UINT64_MAX);
-    register_token_gauge(context->metrics, "expiring", &authorizer->expiring_tokens);
-    register_token_gauge(context->metrics, "expired", &authorizer->expired_tokens);
-    atomic_store(&authorizer->user_check, USER_CHECK_PASSED);
-    if (context->secret == NULL) {
-        publish_user_table(authorizer,
-                           &(Norikv__Internal__V1__UserList)NORIKV__INTERNAL__V1__USER_LIST__INIT);
-        atomic_store(&authorizer->fresh_until_us, UINT64_MAX);
-        authorizer->current = true;
-
-        /* Only a gateway that is embedded in a test has no audit log. */
-        if (context->audit != NULL) {
-            atomic_store(&authorizer->user_check, USER_CHECK_PENDING);
-        } else {
-            authorizer->next_poll_us = UINT64_MAX;
-        }
-    }
+    *authorizer = (struct gateway_authorizer){.context = context,
+                                              .cache = cache,
+                                              .table = gateway_user_cache_table(cache),
+                                              .next_expiry_ms = UINT64_MAX};
     *out_authorizer = authorizer;
 }
 
 void gateway_authorizer_close(struct gateway_authorizer **authorizer)
 {
-    nk_shared_bytes_deinit(&(*authorizer)->table);
-    nk_buf_deinit(&(*authorizer)->request);
+    gateway_user_cache_free(&(*authorizer)->cache);
     nk_free(*authorizer);
     *authorizer = NULL;
 }
 
 uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authorizer)
 {
-    return authorizer->generation;
+    return gateway_user_cache_generation(authorizer->cache) + authorizer->expiry_count;
 }
 
 bool gateway_authorizer_is_current(const struct gateway_authorizer *authorizer)
 {
-    return authorizer->current;
-}
-
-/* Updates the table of users from a GetResponse. Returns true if the table is now current. */
-static bool update_users(struct gateway_authorizer *authorizer, struct nk_bytes response,
-                         struct nk_arena *arena)
-{
-    const Norikv__V1__GetResponse *found =
-        (const void *)nk_unpack(&norikv__v1__get_response__descriptor, response, arena);
-    if (found == NULL) {
-        return false;
-    }
-    uint64_t term = found->version != NULL ? found->version->term : 0;
-    uint64_t index = found->version != NULL ? found->version->index : 0;
-    if (atomic_load(&authorizer->fresh_until_us) != 0 && term == authorizer->term &&
-        index == authorizer->index) {
-        return true;
-    }
-    struct nk_bytes value = nk_bytes_of(found->value.data, found->value.len);
-    const Norikv__Internal__V1__UserList *list =
-        (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, value, arena);
-    if (list == NULL) {
-        return false;
-    }
-    publish_user_table(authorizer, list);
-    authorizer->term = term;
-    authorizer->index = index;
-    return true;
-}
-
-/* Makes every client an administrator, with the keyspace that the list gives the anonymous user.
- * The list must have no other users. */
-static void publish_open_access(struct gateway_authorizer *authorizer,
-                                Norikv__Internal__V1__UserList list)
-{
-    Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
-    anonymous.name = (char *)NK_USER_ANONYMOUS;
-    anonymous.admin = true;
-    anonymous.keyspace = list.n_users > 0 ? list.users[0]->keyspace : NULL;
-    list.users = (Norikv__V1__User *[]){&anonymous};
-    list.n_users = 1;
-    publish_user_table(authorizer, &list);
-}
-
-/* Decides from a GetResponse whether a gateway without a cluster secret may serve data. */
-static void check_for_users(struct gateway_authorizer *authorizer, struct nk_bytes response,
-                            struct nk_arena *arena)
-{
-    const Norikv__V1__GetResponse *found =
-        (const void *)nk_unpack(&norikv__v1__get_response__descriptor, response, arena);
-    if (found == NULL) {
-        return;
-    }
-    struct nk_bytes value = nk_bytes_of(found->value.data, found->value.len);
-    const Norikv__Internal__V1__UserList *list =
-        (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, value, arena);
-    if (list == NULL) {
-        return;
-    }
-    bool has_users = false;
-    for (size_t i = 0; i < list->n_users; i++) {
-        has_users |= strcmp(list->users[i]->name, NK_USER_ANONYMOUS) != 0;
-    }
-    if (!has_users) {
-        publish_open_access(authorizer, *list);
-    }
-    nk_audit_set_insecure(authorizer->context->audit, NK_PROTECTION_USERS, has_users);
-    atomic_store(&authorizer->user_check, has_users                   ? USER_CHECK_FAILED
-                                          : authorizer->poll_is_stale ? USER_CHECK_PROVISIONAL
-                                                                      : USER_CHECK_PASSED);
-    authorizer->generation++;
-    authorizer->next_poll_us = authorizer->poll_is_stale ? 0 : UINT64_MAX;
-}
-
-static void handle_users_response(struct nk_call *call, enum nk_err err, const char *,
-                                  struct nk_bytes response)
-{
-    struct gateway_authorizer *authorizer = NK_CONTAINER_OF(call, struct gateway_authorizer, call);
-    struct nk_arena arena;
-    nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
-    if (err == NK_OK && authorizer->context->secret == NULL) {
-        check_for_users(authorizer, response, &arena);
-    } else if (err == NK_OK && update_users(authorizer, response, &arena)) {
-        atomic_store(&authorizer->fresh_until_us,
-                     authorizer->poll_started_us +
-                         authorizer->context->config->auth.users_max_age_ms * NK_US_PER_MS);
-    }
-    nk_arena_deinit(&arena);
-    authorizer->poll_in_progress = false;
-    authorizer->poll_is_stale =
-        !authorizer->poll_is_stale && atomic_load(&authorizer->user_check) == USER_CHECK_PENDING;
-}
-
-/* While the check for users is pending, the polls alternate between the leader and any replica, so
- * that a cluster without users can restart while its system shard has no quorum. */
-static void start_poll(struct gateway_authorizer *authorizer, uint64_t now_us)
-{
-    const struct nk_config *config = authorizer->context->config;
-    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
-    get.key = (ProtobufCBinaryData){strlen(NK_USERS_KEY), (uint8_t *)NK_USERS_KEY};
-    get.consistency = (char *)(authorizer->poll_is_stale ? "stale_ok" : "");
-    nk_buf_clear(&authorizer->request);
-    nk_pack(&get.base, &authorizer->request);
-    bool alternates = atomic_load(&authorizer->user_check) == USER_CHECK_PENDING;
-    authorizer->call = (struct nk_call){
-        .callee = NK_CALLEE_LEADER,
-        .shard = config->cluster.total_shards,
-        .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
-        .request = nk_buf_bytes(&authorizer->request),
-        .timeout_us = alternates ? 2 * NK_USERS_POLL_INTERVAL_US : UINT64_MAX,
-        .done = handle_users_response,
-    };
-    authorizer->poll_in_progress = true;
-    authorizer->poll_started_us = now_us;
-    authorizer->next_poll_us = now_us + NK_USERS_POLL_INTERVAL_US;
-    nk_call_begin(authorizer->calls, &authorizer->call);
-}
-
-static void update_token_gauges(struct gateway_authorizer *authorizer, uint64_t wall_ms)
-{
-    struct nk_shared_bytes_block *block;
-    struct gateway_token_counts counts =
-        gateway_users_count_tokens(nk_shared_bytes_ref(&authorizer->table, &block), wall_ms);
-    nk_shared_bytes_release(block);
-    nk_gauge_set(&authorizer->expiring_tokens, (int64_t)counts.expiring);
-    nk_gauge_set(&authorizer->expired_tokens, (int64_t)counts.expired);
+    return gateway_user_cache_is_current(authorizer->cache);
 }
 
 uint64_t gateway_authorizer_tick(struct gateway_authorizer *authorizer, uint64_t now_us)
 {
     /* The new generation causes all open streams to be authorized again, which lowers
      * `next_expiry_ms` to the earliest expiration among the remaining streams. */
-    uint64_t wall_ms = nk_wall_ms(&authorizer->context->env->clock);
-    if (wall_ms >= atomic_load(&authorizer->next_expiry_ms)) {
+    if (nk_wall_ms(&authorizer->context->env->clock) >= atomic_load(&authorizer->next_expiry_ms)) {
         atomic_store(&authorizer->next_expiry_ms, UINT64_MAX);
-        authorizer->generation++;
+        authorizer->expiry_count++;
     }
-    if (now_us >= authorizer->next_count_us && !is_loading(authorizer)) {
-        authorizer->next_count_us = now_us + TOKEN_COUNT_INTERVAL_US;
-        update_token_gauges(authorizer, wall_ms);
-    }
-    bool current = now_us < atomic_load(&authorizer->fresh_until_us) &&
-                   atomic_load(&authorizer->user_check) != USER_CHECK_FAILED;
-    authorizer->generation += current != authorizer->current;
-    authorizer->current = current;
-    if (!authorizer->poll_in_progress && now_us >= authorizer->next_poll_us) {
-        start_poll(authorizer, now_us);
-    }
-    return authorizer->poll_in_progress ? UINT64_MAX : authorizer->next_poll_us;
+    return gateway_user_cache_tick(authorizer->cache, now_us);
+}
+
+/* Returns whether the user list has never been loaded. Thread-safe. */
+static bool is_loading(const struct gateway_authorizer *authorizer)
+{
+    return gateway_user_cache_fresh_until_us(authorizer->cache) == 0;
 }
 
 /* ---- Access checks ---- */
@@ -377,11 +149,12 @@ static enum nk_err verify_built_in(const struct nk_service_context *context,
 
 /* Returns whether a permission depends on the check for users. Operators never wait for that check,
  * because they may have to repair the system shard. */
-static bool awaits_user_check(enum user_check check, enum gateway_permission permission)
+static bool awaits_user_check(enum gateway_user_check check, enum gateway_permission permission)
 {
     return gateway_permission_is_for_keyspace(permission)
-               ? check == USER_CHECK_PENDING || check == USER_CHECK_PROVISIONAL
-               : check == USER_CHECK_PENDING && gateway_permission_is_for_native_keys(permission);
+               ? check == GATEWAY_USER_CHECK_PENDING || check == GATEWAY_USER_CHECK_PROVISIONAL
+               : check == GATEWAY_USER_CHECK_PENDING &&
+                     gateway_permission_is_for_native_keys(permission);
 }
 
 bool gateway_authorizer_awaits_users(const struct gateway_authorizer *authorizer,
@@ -391,7 +164,7 @@ bool gateway_authorizer_awaits_users(const struct gateway_authorizer *authorizer
     enum gateway_credential_kind kind;
     return is_loading(authorizer)
                ? verify_built_in(authorizer->context, caller, &kind) == NK_NOT_FOUND
-               : awaits_user_check(atomic_load(&authorizer->user_check), permission);
+               : awaits_user_check(gateway_user_cache_check(authorizer->cache), permission);
 }
 
 static enum nk_err audit_denial(const struct gateway_authorizer *authorizer,
@@ -487,11 +260,12 @@ static void add_denial_advice(struct nk_text *text, const struct access_check *c
 }
 
 static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
-                                  struct access_check *check, const struct gateway_user *user,
+                                  struct access_check *check, const struct gateway_user_ref *ref,
                                   struct nk_text *text)
 {
-    enum user_check user_check = atomic_load(&authorizer->user_check);
-    if (user_check == USER_CHECK_FAILED && check->permission != GATEWAY_PERMISSION_VIEW) {
+    const struct gateway_user *user = ref->user;
+    enum gateway_user_check user_check = gateway_user_cache_check(authorizer->cache);
+    if (user_check == GATEWAY_USER_CHECK_FAILED && check->permission != GATEWAY_PERMISSION_VIEW) {
         nk_text_add(text, GATEWAY_NO_SECRET_TEXT);
         return NK_UNAVAILABLE;
     }
@@ -500,6 +274,10 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
         return NK_UNAVAILABLE;
     }
     memcpy(check->user, user->name, sizeof check->user);
+    if (ref->is_orphaned && gateway_permission_is_for_keyspace(check->permission)) {
+        return deny_access(authorizer, check, NK_DENIED,
+                           "the keyspace of this user no longer exists", text);
+    }
     bool is_permitted = check->range != NULL
                             ? gateway_user_may_access_range(user, check->permission, *check->range)
                             : gateway_user_has_permission(user, check->permission, check->key);
@@ -550,17 +328,13 @@ static bool accept_until(struct gateway_authorizer *authorizer, uint64_t expires
 static nk_user_id find_user_id(struct gateway_authorizer *authorizer,
                                const struct gateway_caller *caller)
 {
-    if (is_loading(authorizer)) {
-        return NK_USER_ID_UNKNOWN;
-    }
-    struct nk_shared_bytes_block *block;
-    const struct gateway_user *user =
-        gateway_users_find(nk_shared_bytes_ref(&authorizer->table, &block), caller);
+    struct gateway_user_ref ref = gateway_user_table_find(authorizer->table, caller);
+    const struct gateway_user *user = ref.user;
     bool is_valid =
         user != NULL && accept_until(authorizer, user->expires_ms) &&
         gateway_user_has_permission(user, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
     nk_user_id id = is_valid ? user->id : NK_USER_ID_UNKNOWN;
-    nk_shared_bytes_release(block);
+    gateway_user_ref_release(&ref);
     return id;
 }
 
@@ -580,7 +354,7 @@ void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
         bool is_root = caller->credential.kind == GATEWAY_CREDENTIAL_ROOT;
         caller->user = gateway_user_id_of(is_root ? NK_USER_ROOT : NK_USER_SECRET, true);
     } else if (err == NK_NOT_FOUND) {
-        gateway_users_hash_credential(caller);
+        caller->credential = gateway_credential_of(caller);
         caller->user = find_user_id(authorizer, caller);
     }
 }
@@ -593,17 +367,14 @@ void gateway_authorizer_audit_limit(struct gateway_authorizer *authorizer,
                                    .address = caller->address,
                                    .action = "key-value request",
                                    .reason = reason};
-    struct nk_shared_bytes_block *block;
-    bool is_loaded = !is_loading(authorizer);
-    struct nk_bytes table = nk_shared_bytes_ref(&authorizer->table, &block);
+    struct gateway_user_ref ref = gateway_user_table_find(authorizer->table, caller);
     if (authorizer->context->secret == NULL) {
         event.user = NK_USER_ANONYMOUS;
-    } else if (is_loaded) {
-        const struct gateway_user *user = gateway_users_find(table, caller);
-        event.user = user != NULL ? user->name : NULL;
+    } else if (ref.user != NULL) {
+        event.user = ref.user->name;
     }
     nk_audit(authorizer->context->audit, &event);
-    nk_shared_bytes_release(block);
+    gateway_user_ref_release(&ref);
 }
 
 static enum nk_err deny_certificate(const struct gateway_authorizer *authorizer,
@@ -643,7 +414,7 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct ac
     if (verified == NK_OK) {
         *out_identity = (struct gateway_identity){
             .caller = check->caller,
-            .user = kind == GATEWAY_CREDENTIAL_ROOT ? &root : &secret_user};
+            .ref.user = kind == GATEWAY_CREDENTIAL_ROOT ? &root : &secret_user};
         return NK_OK;
     }
     if (verified != NK_NOT_FOUND) {
@@ -655,7 +426,7 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct ac
                            text);
     }
     if (context->secret != NULL &&
-        nk_mono_us(&context->env->clock) >= atomic_load(&authorizer->fresh_until_us)) {
+        nk_mono_us(&context->env->clock) >= gateway_user_cache_fresh_until_us(authorizer->cache)) {
         nk_text_add(text, is_loading(authorizer)
                               ? "NOT_LEADER: this gateway has not loaded the user list yet"
                               : "NOT_LEADER: this gateway's user list is stale");
@@ -663,36 +434,32 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct ac
                     "; the token of root and the cluster secret work without the system shard");
         return NK_UNAVAILABLE;
     }
-    struct nk_shared_bytes_block *block;
-    struct nk_bytes table = nk_shared_bytes_ref(&authorizer->table, &block);
-    const struct gateway_user *user = gateway_users_find(table, caller);
+    struct gateway_user_ref ref = gateway_user_table_find(authorizer->table, caller);
+    const struct gateway_user *user = ref.user;
     if (user == NULL && caller->token[0] == '\0') {
-        nk_shared_bytes_release(block);
         return deny_certificate(authorizer, check, text);
     }
     if (user == NULL) {
-        nk_shared_bytes_release(block);
         enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
         nk_text_add(text, "; use a token that was issued by this cluster and has not been rotated");
         return err;
     }
     if (!accept_until(authorizer, user->expires_ms)) {
         memcpy(check->user, user->name, sizeof check->user);
-        nk_shared_bytes_release(block);
+        gateway_user_ref_release(&ref);
         enum nk_err err =
             deny_access(authorizer, check, NK_UNAUTHENTICATED, "the token has expired", text);
         nk_text_add(text, "; use the user's newest token, or ask an administrator to issue a new "
                           "token with norikvctl user rotate");
         return err;
     }
-    *out_identity =
-        (struct gateway_identity){.caller = check->caller, .user = user, .table = block};
+    *out_identity = (struct gateway_identity){.caller = check->caller, .ref = ref};
     return NK_OK;
 }
 
 void gateway_identity_release(struct gateway_identity *identity)
 {
-    nk_shared_bytes_release(identity->table);
+    gateway_user_ref_release(&identity->ref);
     *identity = (struct gateway_identity){0};
 }
 
@@ -702,7 +469,7 @@ static enum nk_err authenticate_and_authorize(struct gateway_authorizer *authori
     struct gateway_identity identity = {0};
     enum nk_err err = authenticate(authorizer, check, &identity, text);
     if (err == NK_OK) {
-        err = authorize_user(authorizer, check, identity.user, text);
+        err = authorize_user(authorizer, check, &identity.ref, text);
         gateway_identity_release(&identity);
     }
     return err;
@@ -718,7 +485,7 @@ enum nk_err gateway_authorizer_identify(struct gateway_authorizer *authorizer,
     struct gateway_identity identity = {0};
     enum nk_err err = authenticate(authorizer, &check, &identity, text);
     if (err == NK_OK) {
-        err = authorize_user(authorizer, &check, identity.user, text);
+        err = authorize_user(authorizer, &check, &identity.ref, text);
     }
     if (err == NK_OK) {
         *out_identity = identity;
@@ -735,7 +502,7 @@ enum nk_err gateway_authorizer_caller_json(struct gateway_authorizer *authorizer
     struct gateway_identity identity = {0};
     enum nk_err err = gateway_authorizer_identify(authorizer, caller, &identity, text);
     if (err == NK_OK) {
-        gateway_user_json(identity.user, out);
+        gateway_user_json(identity.ref.user, out);
         gateway_identity_release(&identity);
     }
     return err;
@@ -766,16 +533,16 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
 
 /* ---- Keyspaces ---- */
 
+bool gateway_authorizer_find_keyspace(struct gateway_authorizer *authorizer, const char *name,
+                                      struct gateway_keyspace *out_keyspace)
+{
+    return gateway_user_table_find_keyspace(authorizer->table, name, out_keyspace);
+}
+
 uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer, const char *keyspace)
 {
-    if (is_loading(authorizer)) {
-        return 0;
-    }
-    struct nk_shared_bytes_block *block;
-    uint64_t bytes =
-        gateway_users_quota_bytes(nk_shared_bytes_ref(&authorizer->table, &block), keyspace);
-    nk_shared_bytes_release(block);
-    return bytes;
+    struct gateway_keyspace found;
+    return gateway_authorizer_find_keyspace(authorizer, keyspace, &found) ? found.quota_bytes : 0;
 }
 
 enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *authorizer,
@@ -788,14 +555,17 @@ enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *author
         .caller = caller, .permission = permission, .action = actions[permission]};
     struct gateway_identity identity = {0};
     enum nk_err err = authenticate(authorizer, &check, &identity, text);
-    err = err == NK_OK ? authorize_user(authorizer, &check, identity.user, text) : err;
+    err = err == NK_OK ? authorize_user(authorizer, &check, &identity.ref, text) : err;
     if (err == NK_OK) {
-        const struct gateway_user *user = identity.user;
+        const struct gateway_user *user = identity.ref.user;
         nk_copy_string(out_tenant->keyspace, sizeof out_tenant->keyspace,
                        gateway_user_keyspace(user));
+        out_tenant->keyspace_id = identity.ref.keyspace.id;
+
+        /* The built-in administrators do not come from the table. */
         out_tenant->quota_bytes =
             user->admin ? gateway_authorizer_quota_bytes(authorizer, out_tenant->keyspace)
-                        : user->quota_bytes;
+                        : identity.ref.keyspace.quota_bytes;
 
         /* Only the empty prefix matches the empty key. */
         out_tenant->is_restricted =
@@ -894,8 +664,8 @@ enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer
     struct gateway_identity identity = {0};
     enum nk_err err = authenticate(authorizer, &check, &identity, text);
     if (err == NK_OK) {
-        check.permission = required_permission(authorizer, request, identity.user);
-        err = authorize_user(authorizer, &check, identity.user, text);
+        check.permission = required_permission(authorizer, request, identity.ref.user);
+        err = authorize_user(authorizer, &check, &identity.ref, text);
         gateway_identity_release(&identity);
     }
     if (err != NK_OK) {
@@ -930,7 +700,7 @@ bool gateway_authorizer_permits(struct gateway_authorizer *authorizer,
     struct gateway_identity identity = {0};
     bool permitted =
         gateway_authorizer_identify(authorizer, &request->caller, &identity, &ignored) == NK_OK &&
-        gateway_user_has_permission(identity.user, gateway_operation_of(op)->permission,
+        gateway_user_has_permission(identity.ref.user, gateway_operation_of(op)->permission,
                                     (struct nk_bytes){0});
     gateway_identity_release(&identity);
     return permitted;
@@ -998,8 +768,8 @@ enum nk_err gateway_authorizer_check_key_value_as(struct gateway_authorizer *aut
                                  .permission = permission,
                                  .key = key,
                                  .action = actions[permission]};
-    enum nk_err err = authorize_user(authorizer, &check, identity->user, text);
-    if (err == NK_OK && idempotency_key.size > 0 && !identity->user->anonymous) {
+    enum nk_err err = authorize_user(authorizer, &check, &identity->ref, text);
+    if (err == NK_OK && idempotency_key.size > 0 && !identity->ref.user->anonymous) {
         scope_idempotency_key(request, check.user, idempotency_key);
     }
     return err;
@@ -1022,20 +792,20 @@ enum nk_err gateway_authorizer_check_txn(struct gateway_authorizer *authorizer,
                                      .permission = permission,
                                      .key = txn->ops[i].key,
                                      .action = actions[permission]};
-        err = authorize_user(authorizer, &check, identity.user, text);
+        err = authorize_user(authorizer, &check, &identity.ref, text);
         if (err != NK_OK) {
             nk_text_printf(text, " (ops[%zu])", i);
         }
-        may_write = may_write ||
-                    gateway_user_has_permission(identity.user, GATEWAY_PERMISSION_WRITE, check.key);
+        may_write = may_write || gateway_user_has_permission(identity.ref.user,
+                                                             GATEWAY_PERMISSION_WRITE, check.key);
     }
     if (err == NK_OK && idempotency_key->size > 0) {
         if (!may_write) {
             /* The transaction consists of checks, so it is safe to repeat. Storing its outcome
              * would let a reader fill the disk. */
             *idempotency_key = (struct nk_bytes){0};
-        } else if (!identity.user->anonymous) {
-            scope_idempotency_key(request, identity.user->name, *idempotency_key);
+        } else if (!identity.ref.user->anonymous) {
+            scope_idempotency_key(request, identity.ref.user->name, *idempotency_key);
         }
     }
     gateway_identity_release(&identity);

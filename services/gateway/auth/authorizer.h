@@ -1,20 +1,20 @@
 #pragma once
 
-/* Authenticates and authorizes clients against this gateway's cached user list.
+/* Authenticates and authorizes clients against this gateway's cached user list (user_cache.h).
  *
- * With a cluster secret, the gateway polls the system shard for the user list twice a second.
- * Requests are rejected until the first poll succeeds, and whenever the list is older than
- * auth.users_max_age_ms. The gateway delays requests in the first case. The built-in users "root"
- * and "secret" do not depend on the list.
+ * With a cluster secret, requests are rejected until the list has been loaded, and whenever it is
+ * older than auth.users_max_age_ms. The gateway delays requests in the first case. The built-in
+ * users "root" and "secret" do not depend on the list.
  *
  * Without a secret, credentials are ignored and every client is the anonymous user. The gateway
- * then reads the list only at startup, and serves no data unless it has found no users in it.
+ * then serves no data unless it has found no users in the list at startup.
  *
  * Functions must be called on the event loop thread unless they are marked as thread-safe. */
 
 #include "common/base/key_range.h"
 #include "common/rpc/calls.h"
 
+#include "services/gateway/auth/user_table.h"
 #include "services/gateway/request/request.h"
 #include "services/gateway/request/txn.h"
 
@@ -24,13 +24,15 @@ struct gateway_authorizer;
  * be released in the same event loop iteration. The fields are private. */
 struct gateway_identity {
     const struct gateway_caller *caller;
-    const struct gateway_user *user;
-    struct nk_shared_bytes_block *table;
+    struct gateway_user_ref ref;
 };
 
 /* The access of a caller to the etcd API. */
 struct gateway_tenant {
     char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+
+    /* The value of KeyspaceAccess.id for the caller's user, or 0 for the default keyspace. */
+    uint64_t keyspace_id;
 
     /* 0 if the keyspace has no quota. */
     uint64_t quota_bytes;
@@ -46,9 +48,10 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
 /* Frees the authorizer and sets *authorizer to NULL. The caller must close `calls` first. */
 void gateway_authorizer_close(struct gateway_authorizer **authorizer);
 
-/* Returns a number that increases whenever an authorization decision may have changed. This
- * includes the first tick after the expiration of a token or certificate that has been accepted
- * since the previous increase. Open streams must then be authorized again. */
+/* Returns a number that increases whenever an authorization decision may have changed, except
+ * through the addition of users and keyspaces. This includes the first tick after the expiration of
+ * a token or certificate that has been accepted since the previous increase. Open streams must then
+ * be authorized again. */
 uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authorizer);
 
 /* Returns whether the user list was loaded and not stale at the last tick. Without a cluster
@@ -88,7 +91,8 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
                                            struct nk_key_range range, struct nk_text *text);
 
 /* Checks a caller's permission for a method of the etcd API, and selects the caller's keyspace.
- * Returns the errors of gateway_authorizer_check. */
+ * Returns the errors of gateway_authorizer_check. Like every check of a permission for a keyspace,
+ * it returns NK_DENIED if the keyspace of the caller's user no longer exists. */
 enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *authorizer,
                                                const struct gateway_caller *caller,
                                                enum gateway_permission permission,
@@ -102,6 +106,11 @@ enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authori
                                               const char *keyspace,
                                               enum gateway_permission permission,
                                               struct nk_key_range range, struct nk_text *text);
+
+/* Finds the record of a keyspace, as gateway_user_table_find_keyspace does. Until the user list has
+ * been loaded, only the default keyspace is found. Thread-safe. */
+bool gateway_authorizer_find_keyspace(struct gateway_authorizer *authorizer, const char *name,
+                                      struct gateway_keyspace *out_keyspace);
 
 /* Returns the quota of a keyspace, or 0 if it has none or the user list has not been loaded. */
 uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer,

@@ -1,11 +1,9 @@
 #include "services/gateway/auth/users.h"
 
 #include <stdio.h>
-#include <stdlib.h>
 
 #include "common/base/hash.h"
 #include "common/base/codec.h"
-#include "common/registry/user_list.h"
 #include "common/registry/users.h"
 #include "common/secret/secret.h"
 #include "common/service/json.h"
@@ -15,16 +13,6 @@
 #define EXPIRING_MS_MAX           ((uint64_t)14 * 24 * 3600 * NK_MS_PER_SEC)
 #define EXPIRING_LIFETIME_DIVISOR 4
 
-/* The header of the table. The grants are stored after the users. */
-struct table {
-    size_t count;
-    uint64_t default_quota_bytes;
-    bool has_had_certificates;
-
-    /* The anonymous user comes first, and the others are sorted by credential. */
-    struct gateway_user users[];
-};
-
 /* Hashes a certificate name. The hashed string contains a space, so it cannot collide with a
  * token. */
 static void hash_certificate(const char *name, uint8_t out_credential[NK_TOKEN_HASH_BYTES])
@@ -32,11 +20,6 @@ static void hash_certificate(const char *name, uint8_t out_credential[NK_TOKEN_H
     char text[NK_USER_NAME_BYTES_MAX + sizeof "certificate "];
     (void)snprintf(text, sizeof text, "certificate %s", name);
     nk_token_hash(nk_bytes_of_string(text), out_credential);
-}
-
-static int compare_credentials(const void *a, const void *b)
-{
-    return memcmp(a, b, NK_TOKEN_HASH_BYTES);
 }
 
 static void add_grants(enum gateway_permission permission, const ProtobufCBinaryData *prefixes,
@@ -52,34 +35,25 @@ static void add_grants(enum gateway_permission permission, const ProtobufCBinary
 }
 
 static void set_permissions(struct gateway_user *user, const Norikv__V1__User *message,
-                            struct nk_buf *grants)
+                            struct nk_arena *arena)
 {
     user->admin = message->admin;
     user->is_operator = message->operator_;
-    user->grants_offset = (uint32_t)grants->size;
-    add_grants(GATEWAY_PERMISSION_READ, message->read, message->n_read, grants);
-    add_grants(GATEWAY_PERMISSION_WRITE, message->write, message->n_write, grants);
+    struct nk_buf grants = {0};
+    add_grants(GATEWAY_PERMISSION_READ, message->read, message->n_read, &grants);
+    add_grants(GATEWAY_PERMISSION_WRITE, message->write, message->n_write, &grants);
     const Norikv__V1__KeyspaceAccess *access = message->keyspace;
     if (access != NULL && strlen(access->name) < sizeof user->keyspace) {
         memcpy(user->keyspace, access->name, strlen(access->name));
-        add_grants(GATEWAY_PERMISSION_KEYSPACE_READ, access->read, access->n_read, grants);
-        add_grants(GATEWAY_PERMISSION_KEYSPACE_WRITE, access->write, access->n_write, grants);
+        user->keyspace_id = access->id;
+        add_grants(GATEWAY_PERMISSION_KEYSPACE_READ, access->read, access->n_read, &grants);
+        add_grants(GATEWAY_PERMISSION_KEYSPACE_WRITE, access->write, access->n_write, &grants);
     }
-    user->grants_bytes = (uint32_t)grants->size - user->grants_offset;
-}
-
-/* Returns the smallest quota that any user has for a keyspace, or 0 if no user has one. */
-static uint64_t find_quota_bytes(Norikv__V1__User *const *users, size_t count, const char *keyspace)
-{
-    uint64_t bytes = 0;
-    for (size_t i = 0; i < count && keyspace[0] != '\0'; i++) {
-        const Norikv__V1__KeyspaceAccess *access = users[i]->keyspace;
-        if (access != NULL && access->quota_bytes != 0 &&
-            (bytes == 0 || access->quota_bytes < bytes) && strcmp(access->name, keyspace) == 0) {
-            bytes = access->quota_bytes;
-        }
+    if (grants.size > 0) {
+        void *copy = memcpy(nk_arena_alloc(arena, grants.size), grants.data, grants.size);
+        user->grants = nk_bytes_of(copy, grants.size);
     }
-    return bytes;
+    nk_buf_deinit(&grants);
 }
 
 static void set_token(struct gateway_user *user, const Norikv__V1__User *message)
@@ -93,84 +67,54 @@ static void set_token(struct gateway_user *user, const Norikv__V1__User *message
     }
 }
 
-/* Adds a copy of `user` for each previous token. The copies share the user's grants. */
-static void add_previous_tokens(struct table *table, const struct gateway_user *user,
-                                const Norikv__V1__User *message)
+bool gateway_user_init(struct gateway_user *user, const Norikv__V1__User *message,
+                       struct nk_arena *arena)
 {
-    for (size_t i = 0; i < message->n_previous_tokens; i++) {
-        const Norikv__V1__PreviousToken *token = message->previous_tokens[i];
-        if (token->token_sha256.len == NK_TOKEN_HASH_BYTES && token->expires_ms != 0) {
-            struct gateway_user *copy = &table->users[table->count++];
-            *copy = *user;
-            memcpy(copy->credential, token->token_sha256.data, NK_TOKEN_HASH_BYTES);
-            copy->expires_ms = token->expires_ms;
-            copy->expiring_from_ms = 0;
-        }
+    if (message->name[0] == '\0' || strlen(message->name) > NK_USER_NAME_BYTES_MAX ||
+        strcmp(message->name, NK_USER_ANONYMOUS) == 0 ||
+        (!message->certificate && message->token_sha256.len != NK_TOKEN_HASH_BYTES)) {
+        return false;
+    }
+    *user = (struct gateway_user){.id = gateway_user_id_of(message->name, message->admin)};
+    memcpy(user->name, message->name, strlen(message->name));
+    if (message->certificate) {
+        hash_certificate(message->name, user->credential);
+    } else {
+        set_token(user, message);
+    }
+    set_permissions(user, message, arena);
+    return true;
+}
+
+void gateway_user_init_anonymous(struct gateway_user *user, const Norikv__V1__User *message,
+                                 bool has_had_tenants, struct nk_arena *arena)
+{
+    *user = (struct gateway_user){.name = NK_USER_ANONYMOUS,
+                                  .anonymous = true,
+                                  .is_confined = has_had_tenants,
+                                  .id = NK_USER_ID_ANONYMOUS};
+    set_permissions(user, message, arena);
+
+    /* A client becomes the anonymous user when its login fails. If it could be a tenant, it must
+     * not get the default keyspace, because it would take that keyspace for its own. */
+    if (user->admin && !user->is_confined) {
+        memcpy(user->keyspace, NK_DEFAULT_KEYSPACE, sizeof NK_DEFAULT_KEYSPACE);
     }
 }
 
-/* A client becomes the anonymous user when its login fails. If it could be a tenant, it must not
- * get the default keyspace, because it would take that keyspace for its own. */
-static void select_anonymous_keyspace(struct gateway_user *anonymous,
-                                      const Norikv__Internal__V1__UserList *list)
+bool gateway_user_use_previous_token(struct gateway_user *user,
+                                     const Norikv__V1__PreviousToken *token)
 {
-    anonymous->is_confined = nk_user_list_has_had_tenants(list);
-    if (anonymous->admin && !anonymous->is_confined) {
-        memcpy(anonymous->keyspace, NK_DEFAULT_KEYSPACE, sizeof NK_DEFAULT_KEYSPACE);
+    if (token->token_sha256.len != NK_TOKEN_HASH_BYTES || token->expires_ms == 0) {
+        return false;
     }
-    anonymous->quota_bytes = find_quota_bytes(list->users, list->n_users, anonymous->keyspace);
+    memcpy(user->credential, token->token_sha256.data, NK_TOKEN_HASH_BYTES);
+    user->expires_ms = token->expires_ms;
+    user->expiring_from_ms = 0;
+    return true;
 }
 
-void gateway_users_build(const Norikv__Internal__V1__UserList *list, bool required,
-                         struct nk_buf *out)
-{
-    Norikv__V1__User *const *users = list->users;
-    size_t count = list->n_users;
-    size_t capacity = 1 + count;
-    for (size_t i = 0; i < count; i++) {
-        capacity += users[i]->n_previous_tokens;
-    }
-    size_t size = sizeof(struct table) + capacity * sizeof(struct gateway_user);
-    struct table *table = memset(nk_buf_extend(out, size), 0, size);
-    struct nk_buf grants = {0};
-    table->default_quota_bytes = find_quota_bytes(users, count, NK_DEFAULT_KEYSPACE);
-    table->has_had_certificates = nk_user_list_has_had_certificates(list);
-    table->users[table->count++] =
-        (struct gateway_user){.name = NK_USER_ANONYMOUS, .anonymous = true};
-    if (!required) {
-        Norikv__V1__User anonymous = nk_user_list_anonymous(list);
-        set_permissions(&table->users[0], &anonymous, &grants);
-    }
-    for (size_t i = 0; i < count; i++) {
-        const Norikv__V1__User *message = users[i];
-        if (message->name[0] != '\0' && strlen(message->name) <= NK_USER_NAME_BYTES_MAX &&
-            strcmp(message->name, NK_USER_ANONYMOUS) != 0 &&
-            (message->certificate || message->token_sha256.len == NK_TOKEN_HASH_BYTES)) {
-            struct gateway_user *user = &table->users[table->count++];
-            memcpy(user->name, message->name, strlen(message->name));
-            if (message->certificate) {
-                hash_certificate(message->name, user->credential);
-            } else {
-                set_token(user, message);
-            }
-            set_permissions(user, message, &grants);
-            user->quota_bytes = find_quota_bytes(users, count, user->keyspace);
-            add_previous_tokens(table, user, message);
-        }
-    }
-    select_anonymous_keyspace(&table->users[0], list);
-    qsort(table->users + 1, table->count - 1, sizeof *table->users, compare_credentials);
-    for (size_t i = 0; i < table->count; i++) {
-        struct gateway_user *user = &table->users[i];
-        user->grants_offset += (uint32_t)((capacity - i) * sizeof *user);
-        user->id =
-            user->anonymous ? NK_USER_ID_ANONYMOUS : gateway_user_id_of(user->name, user->admin);
-    }
-    nk_buf_append(out, nk_buf_bytes(&grants));
-    nk_buf_deinit(&grants);
-}
-
-static struct gateway_credential credential_of(const struct gateway_caller *caller)
+struct gateway_credential gateway_credential_of(const struct gateway_caller *caller)
 {
     struct gateway_credential credential = {.kind = GATEWAY_CREDENTIAL_HASHED};
     if (caller->credential.kind == GATEWAY_CREDENTIAL_HASHED) {
@@ -185,64 +129,13 @@ static struct gateway_credential credential_of(const struct gateway_caller *call
     return credential;
 }
 
-void gateway_users_hash_credential(struct gateway_caller *caller)
-{
-    caller->credential = credential_of(caller);
-}
-
-const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
-                                              const struct gateway_caller *caller)
-{
-    const struct table *table = (const void *)bytes.data;
-    struct gateway_credential credential = credential_of(caller);
-    const struct gateway_user *user = NULL;
-    if (credential.kind == GATEWAY_CREDENTIAL_HASHED) {
-        user = bsearch(credential.hash, table->users + 1, table->count - 1, sizeof *user,
-                       compare_credentials);
-    }
-
-    /* A certificate can lack a usable name, but it always has an expiration time. */
-    bool has_certificate =
-        caller->certificate_name[0] != '\0' || caller->certificate_expires_ms != 0;
-    bool must_match = caller->token[0] != '\0' || (has_certificate && table->has_had_certificates);
-    return user != NULL || must_match ? user : &table->users[0];
-}
-
-struct gateway_token_counts gateway_users_count_tokens(struct nk_bytes bytes, uint64_t now_ms)
-{
-    const struct table *table = (const void *)bytes.data;
-    struct gateway_token_counts counts = {0};
-    for (size_t i = 0; i < table->count; i++) {
-        const struct gateway_user *user = &table->users[i];
-        if (user->expiring_from_ms != 0 && now_ms >= user->expiring_from_ms) {
-            counts.expiring += now_ms < user->expires_ms;
-            counts.expired += now_ms >= user->expires_ms;
-        }
-    }
-    return counts;
-}
-
-uint64_t gateway_users_quota_bytes(struct nk_bytes bytes, const char *keyspace)
-{
-    const struct table *table = (const void *)bytes.data;
-    if (strcmp(keyspace, NK_DEFAULT_KEYSPACE) == 0) {
-        return table->default_quota_bytes;
-    }
-    for (size_t i = 0; i < table->count; i++) {
-        if (strcmp(table->users[i].keyspace, keyspace) == 0) {
-            return table->users[i].quota_bytes;
-        }
-    }
-    return 0;
-}
-
 /* Finds the first grant of a permission at or after the offset `*at`, and advances the offset past
- * that grant. The returned prefix points into the table. */
+ * that grant. The returned prefix points into the grants. */
 static bool next_grant(const struct gateway_user *user, enum gateway_permission permission,
                        size_t *at, struct nk_bytes *out_prefix)
 {
-    while (*at < user->grants_bytes) {
-        const uint8_t *grant = (const uint8_t *)user + user->grants_offset + *at;
+    while (*at < user->grants.size) {
+        const uint8_t *grant = user->grants.data + *at;
         struct nk_bytes prefix = nk_bytes_of(grant + 3, nk_get_u16(grant + 1));
         *at += 3 + prefix.size;
         if (grant[0] == permission) {
@@ -276,7 +169,7 @@ bool gateway_user_has_permission(const struct gateway_user *user,
     }
     switch (permission) {
     case GATEWAY_PERMISSION_VIEW:
-        return !user->anonymous || user->admin || user->is_operator || user->grants_bytes > 0;
+        return !user->anonymous || user->admin || user->is_operator || user->grants.size > 0;
     case GATEWAY_PERMISSION_READ:
     case GATEWAY_PERMISSION_WRITE:
     case GATEWAY_PERMISSION_KEYSPACE_READ:

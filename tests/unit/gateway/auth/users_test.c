@@ -1,10 +1,12 @@
 /* Tests the authorization of key ranges against the authorization of single keys, the counting of
- * expiring tokens, and the access of anonymous clients. */
+ * expiring tokens, the access of anonymous clients, the records of keyspaces, and updates of the
+ * table. */
 
 #include <criterion/criterion.h>
 
 #include "common/base/prng.h"
-#include "services/gateway/auth/users.h"
+#include "proto/frame.h"
+#include "services/gateway/auth/user_table.h"
 
 TestSuite(gateway_users, .timeout = 20);
 
@@ -14,12 +16,40 @@ static const uint8_t alphabet[] = {0x00, 'a', 'b', 0xFF, 0x01, 'c'};
 #define SYMBOLS   4
 #define KEY_BYTES 2
 
-static void build_table(Norikv__V1__User *user, struct nk_buf *out)
+typedef Norikv__Internal__V1__UserList user_list;
+
+/* Updates the table from a head, and from the contents of its pages. A page whose element of
+ * `contents` is NULL must already be in the table. Returns whether the update only added. */
+static bool update_table(struct gateway_user_table *table, const user_list *head,
+                         const user_list *const *contents)
 {
-    Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    struct nk_buf packed = {0};
+    nk_pack(&head->base, &packed);
+    struct nk_user_pages list;
+    nk_user_pages_init(&list);
+    bool is_valid = nk_user_pages_set_head(&list, nk_buf_bytes(&packed)) == NK_OK;
+    for (size_t i = 0; i < head->n_pages; i++) {
+        if (contents[i] != NULL) {
+            nk_buf_clear(&packed);
+            nk_pack(&contents[i]->base, &packed);
+            nk_user_pages_add(&list, head->pages[i]->stamp, nk_buf_bytes(&packed));
+        }
+    }
+    bool only_added = false;
+    if (!is_valid || gateway_user_table_update(table, &list, &only_added) != NK_OK) {
+        cr_assert_fail("the list was rejected");
+    }
+    nk_user_pages_deinit(&list);
+    nk_buf_deinit(&packed);
+    return only_added;
+}
+
+static void set_only_user(struct gateway_user_table *table, Norikv__V1__User *user)
+{
+    user_list list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
     list.users = &user;
     list.n_users = 1;
-    gateway_users_build(&list, true, out);
+    (void)update_table(table, &list, NULL);
 }
 
 static ProtobufCBinaryData random_key(struct nk_prng *prng, uint8_t *storage)
@@ -50,6 +80,7 @@ Test(gateway_users, a_range_is_allowed_if_and_only_if_each_of_its_keys_is)
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
     size_t allowed_count = 0;
+    struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_DENIED);
     for (size_t round = 0; round < 20000; round++) {
         uint8_t storage[8][KEY_BYTES];
         ProtobufCBinaryData keys[8];
@@ -63,17 +94,18 @@ Test(gateway_users, a_range_is_allowed_if_and_only_if_each_of_its_keys_is)
         message.n_write = 1;
         message.read = &keys[3];
         message.n_read = round % 6;
-        struct nk_buf table = {0};
-        build_table(&message, &table);
-        const struct gateway_user *user = gateway_users_find(
-            nk_buf_bytes(&table), &(struct gateway_caller){.certificate_name = "u"});
+        set_only_user(table, &message);
+        struct gateway_user_ref ref =
+            gateway_user_table_find(table, &(struct gateway_caller){.certificate_name = "u"});
+        const struct gateway_user *user = ref.user;
         struct nk_key_range range = {nk_bytes_of(keys[0].data, keys[0].len),
                                      nk_bytes_of(keys[1].data, keys[1].len)};
         bool allowed = gateway_user_may_access_range(user, GATEWAY_PERMISSION_READ, range);
         cr_assert_eq(allowed, may_read_each_key(user, range), "round %zu", round);
         allowed_count += allowed && !nk_key_range_is_empty(range);
-        nk_buf_deinit(&table);
+        gateway_user_ref_release(&ref);
     }
+    gateway_user_table_free(&table);
     cr_expect_gt(allowed_count, 1000);
 }
 
@@ -96,18 +128,18 @@ Test(gateway_users, a_token_is_expiring_for_a_quarter_of_its_lifetime_and_at_mos
         user.token_expires_ms = 1000 * day_ms;
         user.previous_tokens = (Norikv__V1__PreviousToken *[]){&previous};
         user.n_previous_tokens = 1;
-        struct nk_buf table = {0};
-        build_table(&user, &table);
+        struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_DENIED);
+        set_only_user(table, &user);
         uint64_t from_ms = user.token_expires_ms - cases[i].expiring_days * day_ms;
         const uint64_t times_ms[] = {from_ms - 1, from_ms, user.token_expires_ms - 1,
                                      user.token_expires_ms};
         for (size_t k = 0; k < NK_COUNT_OF(times_ms); k++) {
             struct gateway_token_counts counts =
-                gateway_users_count_tokens(nk_buf_bytes(&table), times_ms[k]);
+                gateway_user_table_count_tokens(table, times_ms[k]);
             cr_expect_eq(counts.expiring, (size_t)(k == 1 || k == 2), "case %zu, time %zu", i, k);
             cr_expect_eq(counts.expired, (size_t)(k == 3), "case %zu, time %zu", i, k);
         }
-        nk_buf_deinit(&table);
+        gateway_user_table_free(&table);
     }
 }
 
@@ -116,23 +148,24 @@ Test(gateway_users, a_token_is_expiring_for_a_quarter_of_its_lifetime_and_at_mos
 static struct gateway_user select_user(const Norikv__Internal__V1__UserList *list,
                                        struct gateway_caller caller)
 {
-    struct nk_buf table = {0};
-    gateway_users_build(list, false, &table);
-    const struct gateway_user *user = gateway_users_find(nk_buf_bytes(&table), &caller);
-    struct gateway_user copy = user != NULL ? *user : (struct gateway_user){0};
-    nk_buf_deinit(&table);
+    struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_LISTED);
+    (void)update_table(table, list, NULL);
+    struct gateway_user_ref ref = gateway_user_table_find(table, &caller);
+    struct gateway_user copy = ref.user != NULL ? *ref.user : (struct gateway_user){0};
+    gateway_user_ref_release(&ref);
+    gateway_user_table_free(&table);
     return copy;
 }
 
 static bool anonymous_may(const Norikv__Internal__V1__UserList *list,
                           enum gateway_permission permission)
 {
-    struct nk_buf table = {0};
-    gateway_users_build(list, false, &table);
-    bool may = gateway_user_has_permission(
-        gateway_users_find(nk_buf_bytes(&table), &(struct gateway_caller){0}), permission,
-        (struct nk_bytes){0});
-    nk_buf_deinit(&table);
+    struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_LISTED);
+    (void)update_table(table, list, NULL);
+    struct gateway_user_ref ref = gateway_user_table_find(table, &(struct gateway_caller){0});
+    bool may = gateway_user_has_permission(ref.user, permission, (struct nk_bytes){0});
+    gateway_user_ref_release(&ref);
+    gateway_user_table_free(&table);
     return may;
 }
 
@@ -202,4 +235,139 @@ Test(gateway_users, an_unknown_certificate_is_rejected_once_there_has_been_a_cer
         cr_expect_eq(select_user(&list, callers[i]).name[0], '\0');
         cr_expect(select_user(&list, (struct gateway_caller){0}).anonymous);
     }
+}
+
+/* ---- Keyspaces and updates ---- */
+
+/* A certificate user, and a record for the keyspace that the user names. */
+struct tenant {
+    Norikv__V1__User user;
+    Norikv__V1__KeyspaceAccess access;
+    Norikv__Internal__V1__KeyspaceRecord record;
+};
+
+static void init_tenant(struct tenant *tenant, const char *name, const char *keyspace, uint64_t id)
+{
+    *tenant = (struct tenant){NORIKV__V1__USER__INIT, NORIKV__V1__KEYSPACE_ACCESS__INIT,
+                              NORIKV__INTERNAL__V1__KEYSPACE_RECORD__INIT};
+    tenant->user.name = (char *)name;
+    tenant->user.certificate = true;
+    tenant->user.keyspace = &tenant->access;
+    tenant->access.name = tenant->record.name = (char *)keyspace;
+    tenant->access.id = tenant->record.id = id;
+}
+
+static struct gateway_user_ref find_tenant(struct gateway_user_table *table, const char *name)
+{
+    struct gateway_caller caller = {0};
+    memcpy(caller.certificate_name, name, strlen(name));
+    return gateway_user_table_find(table, &caller);
+}
+
+/* Returns the quota of a user's keyspace, -1 if the user is orphaned, or -2 if it is unknown. */
+static int64_t quota_of(struct gateway_user_table *table, const char *name)
+{
+    struct gateway_user_ref ref = find_tenant(table, name);
+    int64_t quota = ref.user == NULL  ? -2
+                    : ref.is_orphaned ? -1
+                                      : (int64_t)ref.keyspace.quota_bytes;
+    gateway_user_ref_release(&ref);
+    return quota;
+}
+
+Test(gateway_users, a_quota_comes_from_the_users_until_the_list_has_records)
+{
+    struct tenant tenants[4];
+    init_tenant(&tenants[0], "a0", "a", 0);
+    init_tenant(&tenants[1], "a1", "a", 0);
+    init_tenant(&tenants[2], "a2", "a", 0);
+    init_tenant(&tenants[3], "d", "default", 0);
+    tenants[0].access.quota_bytes = 30;
+    tenants[1].access.quota_bytes = 20;
+    tenants[3].access.quota_bytes = 10;
+    user_list list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = (Norikv__V1__User *[]){&tenants[0].user, &tenants[1].user, &tenants[2].user,
+                                        &tenants[3].user};
+    list.n_users = 4;
+    struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_LISTED);
+    (void)update_table(table, &list, NULL);
+    cr_expect_eq(quota_of(table, "a0"), 20);
+    cr_expect_eq(quota_of(table, "a2"), 20);
+    cr_expect_eq(quota_of(table, "d"), 10);
+
+    list.has_records = true;
+    cr_expect_not(update_table(table, &list, NULL));
+    cr_expect_eq(quota_of(table, "a0"), -1, "a keyspace without a record does not exist");
+    cr_expect_eq(quota_of(table, "d"), 0, "the default keyspace needs no record");
+    struct gateway_keyspace found;
+    cr_expect_not(gateway_user_table_find_keyspace(table, "a", &found));
+    cr_expect(gateway_user_table_find_keyspace(table, "default", &found));
+
+    tenants[0].record.quota_bytes = 50;
+    list.keyspaces = (Norikv__Internal__V1__KeyspaceRecord *[]){&tenants[0].record};
+    list.n_keyspaces = 1;
+    (void)update_table(table, &list, NULL);
+    cr_expect_eq(quota_of(table, "a1"), 50);
+
+    tenants[0].record.id = tenants[0].access.id = 7;
+    cr_expect_not(update_table(table, &list, NULL));
+    cr_expect_eq(quota_of(table, "a0"), 50);
+    cr_expect_eq(quota_of(table, "a1"), -1, "the name now belongs to another keyspace");
+    cr_expect(gateway_user_table_find_keyspace(table, "a", &found));
+    cr_expect(found.id == 7 && found.quota_bytes == 50);
+    gateway_user_table_free(&table);
+}
+
+Test(gateway_users, an_update_needs_only_the_new_pages_and_reports_whether_it_only_added)
+{
+    struct tenant a;
+    struct tenant b;
+    init_tenant(&a, "a", "a", 1);
+    init_tenant(&b, "b", "b", 2);
+    user_list head = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    head.serial = 1;
+    head.has_records = head.has_had_tenants = head.has_had_certificates = true;
+    user_list page = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    page.users = head.users = (Norikv__V1__User *[]){&a.user};
+    head.keyspaces = (Norikv__Internal__V1__KeyspaceRecord *[]){&a.record, &b.record};
+    page.n_users = head.n_users = head.n_keyspaces = 1;
+    struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_LISTED);
+    cr_expect_not(update_table(table, &head, NULL), "the first update");
+
+    Norikv__Internal__V1__UserPage link = NORIKV__INTERNAL__V1__USER_PAGE__INIT;
+    link.stamp = 1;
+    head.pages = (Norikv__Internal__V1__UserPage *[]){&link};
+    head.n_pages = 1;
+    head.n_users = 0;
+    const user_list *fetched[] = {&page};
+    const user_list *known[] = {NULL};
+    cr_expect(update_table(table, &head, fetched), "a user has moved to a page");
+    head.users = (Norikv__V1__User *[]){&b.user};
+    head.n_users = 1;
+    head.n_keyspaces = 2;
+    cr_expect(update_table(table, &head, known), "a tenant has been added");
+    cr_expect(quota_of(table, "a") == 0 && quota_of(table, "b") == 0);
+
+    a.access.read = &(ProtobufCBinaryData){0};
+    a.access.n_read = 1;
+    link.stamp = 2;
+    cr_expect_not(update_table(table, &head, fetched), "a permission has changed");
+    head.n_keyspaces = 1;
+    cr_expect_not(update_table(table, &head, known), "a record has been removed");
+
+    struct gateway_user_ref held = find_tenant(table, "a");
+    head.n_pages = 0;
+    cr_expect_not(update_table(table, &head, NULL), "a user has been removed");
+    cr_expect_eq(quota_of(table, "a"), -2);
+    cr_expect(gateway_user_has_permission(held.user, GATEWAY_PERMISSION_KEYSPACE_READ,
+                                          (struct nk_bytes){0}));
+    gateway_user_ref_release(&held);
+
+    Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
+    anonymous.name = (char *)"anonymous";
+    anonymous.operator_ = true;
+    head.users = (Norikv__V1__User *[]){&b.user, &anonymous};
+    head.n_users = 2;
+    cr_expect_not(update_table(table, &head, NULL), "anonymous has changed");
+    gateway_user_table_free(&table);
 }
