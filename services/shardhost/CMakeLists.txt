@@ -14,7 +14,7 @@ nk_library(shardhost LAYER 8
     housekeeping.c inspect.c release_gate.c shardhost.c shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/read.c api/health_report.c api/host_problems.c api/peer_messages.c
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
-      api/comparison_ops.c api/load.c api/release_data.c api/retry_window.c
+      api/comparison_ops.c api/load.c api/release_data.c api/renewals.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
       api/keyspace.c api/leases.c api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     salvage/salvage.c

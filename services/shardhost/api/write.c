@@ -16,6 +16,7 @@
 #include "common/base/round_trip.h"
 #include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/api/ownership.h"
+#include "services/shardhost/api/renewals.h"
 #include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/membership/cluster_version.h"
@@ -27,24 +28,15 @@
 
 /* How far writes may run ahead of the LSM rate limit. Throttled writes resume at half of this
  * distance, so that a group commit batches many of them. */
-#define WRITE_AHEAD_US           (20 * NK_US_PER_MS)
+#define WRITE_AHEAD_US     (20 * NK_US_PER_MS)
 
 /* New writes are rejected once a proposal has waited this long for a quorum or a disk. */
-#define COMMIT_TIMEOUT_US        (5 * NK_US_PER_SEC)
+#define COMMIT_TIMEOUT_US  (5 * NK_US_PER_SEC)
 
 /* COMMIT_TIMEOUT_US is extended by this many round trips, because the send window needs that long
  * to grow to the size of a large entry. Only the round-trip time in excess of a LAN's is
  * counted. */
-#define COMMIT_ROUND_TRIPS       16
-
-/* A full disk accepts the touches of a request if their values have at most this total size. Locks
- * and registrations are far smaller. */
-#define RENEWAL_BYTES_MAX        ((size_t)(16 * NK_KIB))
-
-/* Once half of the reserve is used, a touch must also have at most this size, and its keys must be
- * about to expire. A client therefore cannot fill the disk by touching every key. */
-#define URGENT_RENEWAL_BYTES_MAX ((size_t)NK_KIB)
-#define URGENT_RENEWAL_MS        ((uint64_t)60000)
+#define COMMIT_ROUND_TRIPS 16
 
 struct write {
     /* Whether writes are waiting for the log or the LSM engine, so that new writes wait too. */
@@ -58,6 +50,7 @@ struct write {
 
     /* The time at which the LSM trees accept the next write. It is in the past if it is unknown. */
     uint64_t throttled_until_us;
+    struct renewals renewals;
 };
 
 static enum nk_err check_write_admission(const struct request *write, const char **out_message);
@@ -434,18 +427,6 @@ static void reject_deferred_writes(struct host *host)
 
 /* ---- Proposing ---- */
 
-/* Returns how long before their expiry keys may be touched once half of the reserve is used. The
- * holder of a long lock gives up before the last minute, so half of the TTL applies as long as the
- * disk could flush its memtables into the third quarter of the reserve. */
-static uint64_t renewal_period_ms(const struct replica *replica, const struct kv_request *decoded)
-{
-    const struct host *host = replica->host;
-    const struct disk *disk = &host->disk;
-    bool has_space = disk->free_bytes >=
-                     disk->reserve_bytes / 4 + disk->usage.flush_bytes + host->totals.entry_bytes;
-    return nk_max_u64(URGENT_RENEWAL_MS, has_space ? decoded->touch_ttl_ms / 2 : 0);
-}
-
 /* Treats a request like a put unless its touches are renewals. The touched records are known once
  * they have been prefetched. Returns false if the request must wait or has been rejected. */
 static bool admit_touches(const struct request *write, const struct kv_request *decoded)
@@ -457,14 +438,8 @@ static bool admit_touches(const struct request *write, const struct kv_request *
     const char *message;
     enum nk_err err = disk_pressure_check_write(replica, true, &message);
     enum disk_state state = disk_pressure_state_after_flushes(replica);
-    if (err == NK_OK && state == DISK_AVAILABLE) {
-        return true;
-    }
-    bool is_critical = state == DISK_CRITICAL;
-    size_t bytes_max = is_critical ? URGENT_RENEWAL_BYTES_MAX : RENEWAL_BYTES_MAX;
-    uint64_t urgent_ms = replica_time_ms(replica) + renewal_period_ms(replica, decoded);
-    if (kv_rewrite_bytes(replica->kv, decoded) <= bytes_max &&
-        (!is_critical || kv_touched_keys_expire_before(replica->kv, decoded, urgent_ms))) {
+    if ((err == NK_OK && state == DISK_AVAILABLE) ||
+        renewals_admit(&replica->host->write->renewals, write, decoded, state)) {
         return true;
     }
     if (err == NK_BUSY) {

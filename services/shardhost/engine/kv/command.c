@@ -433,6 +433,7 @@ static void describe_request(const struct kv_command *command, struct kv_request
     out_request->adds_data = command->restore != NULL && command->restore->n_records > 0;
     out_request->has_touch = false;
     out_request->touch_ttl_ms = UINT64_MAX;
+    out_request->touches_name_versions = true;
     out_request->retry_until_ms = command->retry_until_ms;
     out_request->command = command;
     out_request->key_count = command->op_count;
@@ -443,6 +444,7 @@ static void describe_request(const struct kv_command *command, struct kv_request
         out_request->adds_data |= op->type == KV_KEY_PUT || op->type == KV_KEY_INCREMENT;
         if (op->type == KV_KEY_TOUCH) {
             out_request->has_touch = true;
+            out_request->touches_name_versions &= op->has_if_match;
             out_request->touch_ttl_ms = nk_min_u64(out_request->touch_ttl_ms, op->ttl_ms);
         }
     }

@@ -174,6 +174,9 @@ struct kv_request {
     /* The shortest TTL that a touch of the request sets. It is 0 if a touch removes a TTL. */
     uint64_t touch_ttl_ms;
 
+    /* Whether every touch of the request expects a version. */
+    bool touches_name_versions;
+
     /* Whether the request imports a chunk of a keyspace. */
     bool is_chunk;
 

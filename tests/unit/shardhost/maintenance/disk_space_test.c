@@ -230,6 +230,65 @@ Test(shardhost_disk_space, a_long_lock_is_renewed_after_half_of_its_ttl)
     }
 }
 
+/* Creates a key that is to be renewed with `ttl_ms`, and of whose TTL half has elapsed. */
+static Norikv__V1__Version create_lock(const char *name, uint64_t ttl_ms)
+{
+    uint64_t id = test_host_send_put_with_ttl(&node, name, ttl_ms / 2);
+    cr_assert_eq(await_result(id), NK_OK);
+    Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
+    version.term = replica_applied(replica()).term;
+    version.index = replica_applied(replica()).index;
+    return version;
+}
+
+static enum nk_err renew_lock(const char *name, Norikv__V1__Version *version, uint64_t ttl_ms)
+{
+    Norikv__V1__TouchRequest touch = NORIKV__V1__TOUCH_REQUEST__INIT;
+    touch.key = test_host_key(&node, name);
+    touch.ttl_ms = ttl_ms;
+    touch.if_match = version;
+    return await_result(test_host_send_message(&node, OP(TOUCH), &touch.base));
+}
+
+Test(shardhost_disk_space, locks_of_any_ttl_are_renewed_in_the_last_quarter_of_the_reserve)
+{
+    static const uint64_t ttls_ms[] = {100000, 300000, 3600000, 86400000};
+    Norikv__V1__Version versions[NK_COUNT_OF(ttls_ms)];
+    for (size_t i = 0; i < NK_COUNT_OF(ttls_ms); i++) {
+        versions[i] = create_lock(name_of(i), ttls_ms[i]);
+    }
+    leave_free(RESERVE_BYTES / 8);
+    for (size_t i = 0; i < NK_COUNT_OF(ttls_ms); i++) {
+        /* A client that touches every key does not know their versions. */
+        if (i > 0) {
+            cr_expect_eq(renew_lock(name_of(i), NULL, ttls_ms[i]), NK_NO_SPACE, "lock %zu", i);
+        }
+        cr_expect_eq(renew_lock(name_of(i), &versions[i], ttls_ms[i]), NK_OK, "lock %zu", i);
+        cr_expect_eq(renew_lock(name_of(i), &versions[i], ttls_ms[i]), NK_NO_SPACE, "lock %zu", i);
+    }
+}
+
+Test(shardhost_disk_space, renewals_do_not_fill_the_last_quarter_of_the_reserve)
+{
+    enum { TTL_MS = 86400000 };
+    static Norikv__V1__Version versions[2000];
+    for (size_t i = 0; i < NK_COUNT_OF(versions); i++) {
+        versions[i] = create_lock(name_of(i), TTL_MS);
+    }
+    leave_free(RESERVE_BYTES * 3 / 16);
+    lsm_hold_compactions(replica()->db, true);
+    size_t count = 0;
+    while (count < NK_COUNT_OF(versions) &&
+           renew_lock(name_of(count), &versions[count], TTL_MS) == NK_OK) {
+        count++;
+    }
+    cr_expect_geq(count, 100);
+    cr_assert_lt(count, NK_COUNT_OF(versions));
+    run_for(60000);
+    cr_expect_geq(replica()->host->disk.free_bytes, RESERVE_BYTES / 16);
+    cr_expect_eq(renew_lock(name_of(count), &versions[count], TTL_MS), NK_OK);
+}
+
 /* The free space holds one table, but not two. */
 Test(shardhost_disk_space, deletes_free_space_when_little_of_the_reserve_is_left)
 {
