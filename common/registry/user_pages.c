@@ -79,6 +79,13 @@ static void select_batch(const struct nk_user_pages *pages, struct batch *out_ba
     }
 }
 
+bool nk_user_pages_is_complete(const struct nk_user_pages *pages)
+{
+    struct batch batch;
+    select_batch(pages, &batch);
+    return batch.count == 0;
+}
+
 bool nk_user_pages_request(const struct nk_user_pages *pages, const char *consistency,
                            struct nk_buf *out_request)
 {

@@ -39,6 +39,9 @@ void nk_user_pages_deinit(struct nk_user_pages *pages);
  * and changes nothing, if `head` is malformed. */
 enum nk_err nk_user_pages_set_head(struct nk_user_pages *pages, struct nk_bytes head);
 
+/* Returns whether all pages of the head have been fetched. */
+bool nk_user_pages_is_complete(const struct nk_user_pages *pages);
+
 /* Appends a request for SHARD_OP_TXN_READ that fetches some of the missing pages. Returns false if
  * no page is missing. `consistency` is the field of GetRequest. */
 bool nk_user_pages_request(const struct nk_user_pages *pages, const char *consistency,

@@ -21,6 +21,9 @@ struct system_record_type {
 
     /* Returns whether a decoded value is usable. May be NULL. */
     bool (*is_valid)(const void *value);
+
+    /* Set for the user list, which is divided among several keys if it is long (user_pager.h). */
+    bool is_paged;
 };
 
 /* Creates a record that is not loaded yet. Borrows both arguments. Tickets may be requested only

@@ -35,6 +35,7 @@ const struct system_record_type users_record_type = {
     .key = NK_USERS_KEY,
     .descriptor = &norikv__internal__v1__user_list__descriptor,
     .stamp = stamp_user_list,
+    .is_paged = true,
 };
 
 user_list *users_stored(const struct admin *admin)

@@ -7,7 +7,10 @@ nk_unit_test(admin
     recovery/plan_test.c recovery/shard_plan_test.c state/identity_test.c
   DEPS admin admin_target sim_fs unit_fake_env)
 
-# This program replaces the RPC client with an in-memory system shard.
+# These programs replace the RPC client with an in-memory system shard.
+nk_unit_test(admin_user_pages SOURCES state/user_pager_test.c DEPS admin gateway unit_fake_env)
+target_link_options(unit_admin_user_pages PRIVATE
+  LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel)
 nk_unit_test(admin_users SOURCES state/users_test.c DEPS admin unit_fake_env)
 target_link_options(unit_admin_users PRIVATE
   LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel)

@@ -1,0 +1,709 @@
+/* Runs two admin processes and a gateway's user cache against an in-memory system shard, with a
+ * user list that has pages. A seeded scheduler delays and duplicates requests, loses responses,
+ * crashes the processes and rolls the shard back.
+ *
+ * Every version of the list contains a checksum of its users and records, so a mixture of two
+ * versions is detected wherever it occurs. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "common/base/hash.h"
+#include "common/base/prng.h"
+#include "common/registry/users.h"
+#include "proto/binary.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/admin/state/users.h"
+#include "services/gateway/auth/user_cache.h"
+#include "tests/unit/fake_env/fake_env.h"
+
+TestSuite(admin_user_pages, .timeout = 120);
+
+constexpr size_t MESSAGES_MAX = 256;
+constexpr size_t SLOTS_MAX = 2048;
+constexpr size_t NAME_SIZE = 32;
+
+/* The record whose quota is the checksum. */
+#define CHECKSUM_RECORD "checksum"
+
+typedef Norikv__Internal__V1__UserList user_list;
+typedef Norikv__Internal__V1__KeyspaceRecord keyspace_record;
+
+struct process {
+    struct admin admin;
+    struct nk_env env;
+
+    /* The write that is in progress, if `ticket` is not 0. */
+    uint64_t ticket;
+    uint64_t epoch;
+    uint64_t checksum;
+};
+
+/* A request in flight. It can still take effect after `call` has been cleared. */
+struct message {
+    struct nk_call *call;
+    Norikv__Internal__V1__ShardOp op;
+    struct nk_buf request;
+};
+
+struct key {
+    struct nk_buf value;
+    uint64_t version;
+};
+
+/* Element 0 is the head, and the others are the slots. */
+struct shard {
+    struct key keys[1 + SLOTS_MAX];
+};
+
+static struct {
+    struct fake_env fake;
+    struct nk_secret secret;
+    struct nk_prng prng;
+    struct process processes[2];
+    struct gateway_user_cache *cache;
+    struct message messages[MESSAGES_MAX];
+    size_t message_count;
+    struct shard shard;
+    struct shard survivor;
+    uint64_t last_version;
+
+    /* Tenants are numbered from 0, and no number is reused. */
+    uint32_t tenant_count;
+
+    bool has_checksums;
+
+    /* The checksums of all lists that have been stored. */
+    struct nk_map stored_checksums;
+    size_t pages_written;
+    size_t pages_read;
+    size_t acknowledged_count;
+} fixture;
+
+static bool one_in(uint64_t n)
+{
+    return nk_prng_below(&fixture.prng, n) == 0;
+}
+
+/* ---- Lists ---- */
+
+static uint64_t mix(uint64_t number, uint64_t value)
+{
+    return nk_xxh64(nk_map_key_u64(&number), value);
+}
+
+static const char *name_of(uint32_t number, char storage[static NAME_SIZE])
+{
+    (void)snprintf(storage, NAME_SIZE, "control-plane-%u", number);
+    return storage;
+}
+
+static uint64_t checksum_of(const user_list *list)
+{
+    uint64_t sum = 0;
+    for (size_t i = 0; i < list->n_users; i++) {
+        const Norikv__V1__User *user = list->users[i];
+        if (user->token_sha256.len > 0) {
+            sum += mix(nk_get_u32(user->token_sha256.data), user->token_expires_ms);
+        }
+    }
+    for (size_t i = 1; i < list->n_keyspaces; i++) {
+        sum += mix(list->keyspaces[i]->id, list->keyspaces[i]->quota_bytes);
+    }
+    return sum;
+}
+
+static void expect_consistent(const user_list *list)
+{
+    if (fixture.has_checksums && list->n_keyspaces > 0 &&
+        checksum_of(list) != list->keyspaces[0]->quota_bytes) {
+        cr_assert_fail("the list mixes several versions");
+    }
+}
+
+static void add_record(user_list *list, const char *name, uint64_t id)
+{
+    keyspace_record record = NORIKV__INTERNAL__V1__KEYSPACE_RECORD__INIT;
+    record.name = (char *)name;
+    record.id = id;
+    message_append(&list->keyspaces, &list->n_keyspaces, message_copy(&record.base));
+}
+
+/* Adds records and users. A prefix makes each user as large as one with an issuer. */
+static void add_tenants(user_list *list, size_t count)
+{
+    static uint8_t prefix[1000];
+    if (list->n_keyspaces == 0) {
+        add_record(list, CHECKSUM_RECORD, 0);
+    }
+    for (size_t i = 0; i < count; i++) {
+        uint32_t number = fixture.tenant_count++;
+        char name[NAME_SIZE];
+        uint8_t hash[NK_TOKEN_HASH_BYTES] = {0};
+        nk_put_u32(hash, number);
+        Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
+        access.name = (char *)name_of(number, name);
+        access.id = number;
+        access.read = &(ProtobufCBinaryData){sizeof prefix, prefix};
+        access.n_read = 1;
+        Norikv__V1__User user = NORIKV__V1__USER__INIT;
+        user.name = name;
+        user.token_sha256 = (ProtobufCBinaryData){sizeof hash, hash};
+        user.token_expires_ms = 1;
+        user.keyspace = &access;
+        message_append(&list->users, &list->n_users, message_copy(&user.base));
+        add_record(list, name, number);
+    }
+}
+
+static void change_randomly(user_list *list)
+{
+    size_t user = (size_t)nk_prng_below(&fixture.prng, list->n_users);
+    size_t record = (size_t)nk_prng_between(&fixture.prng, 1, list->n_keyspaces - 1);
+    uint64_t value = nk_prng_next(&fixture.prng);
+    switch (nk_prng_below(&fixture.prng, 5)) {
+    case 0:
+        add_tenants(list, 20);
+        break;
+    case 1:
+        message_remove(&list->users, &list->n_users, user);
+        message_remove(&list->keyspaces, &list->n_keyspaces, record);
+        break;
+    case 2:
+        list->users[user]->token_expires_ms = value;
+        list->keyspaces[record]->quota_bytes = value;
+        break;
+    default:
+        /* This change does not fit into one transaction. */
+        for (size_t i = 0; i < list->n_users; i++) {
+            list->users[i]->token_expires_ms = value;
+        }
+    }
+}
+
+/* ---- The system shard ---- */
+
+/* The linker redirects the RPCs to these two functions. */
+void __wrap_nk_call_begin(struct nk_calls *calls, struct nk_call *call);
+void __wrap_nk_call_cancel(struct nk_call *call);
+
+static void send_message(struct nk_call *call, Norikv__Internal__V1__ShardOp op,
+                         struct nk_bytes request)
+{
+    NK_ASSERT(fixture.message_count < MESSAGES_MAX && request.size <= NK_REQUEST_BYTES_MAX);
+    struct message *message = &fixture.messages[fixture.message_count++];
+    *message = (struct message){.call = call, .op = op};
+    nk_buf_append(&message->request, request);
+}
+
+void __wrap_nk_call_begin(struct nk_calls *, struct nk_call *call)
+{
+    send_message(call, call->op, call->request);
+}
+
+void __wrap_nk_call_cancel(struct nk_call *call)
+{
+    for (size_t i = 0; i < fixture.message_count; i++) {
+        if (fixture.messages[i].call == call) {
+            fixture.messages[i].call = NULL;
+        }
+    }
+}
+
+static struct key *find_key(ProtobufCBinaryData name)
+{
+    const struct nk_bytes tag = nk_bytes_of_string("{users}");
+    if (nk_bytes_equal(nk_bytes_of_binary(name), nk_bytes_of_string("users"))) {
+        return &fixture.shard.keys[0];
+    }
+    uint64_t slot = SLOTS_MAX;
+    NK_ASSERT(nk_bytes_starts_with(nk_bytes_of_binary(name), tag));
+    (void)nk_text_parse_u64(nk_bytes_of(name.data + tag.size, name.len - tag.size), &slot);
+    NK_ASSERT(slot < SLOTS_MAX);
+    return &fixture.shard.keys[1 + slot];
+}
+
+static user_list *decode_head(void)
+{
+    const struct nk_buf *head = &fixture.shard.keys[0].value;
+    return norikv__internal__v1__user_list__unpack(NULL, head->size, head->data);
+}
+
+/* Checks that the slots hold the pages of the head, without using the code under test. */
+static void check_stored_list(void)
+{
+    user_list *head = decode_head();
+    struct nk_buf packed = {0};
+    for (size_t i = 0; i < head->n_pages; i++) {
+        const struct nk_buf *page = &fixture.shard.keys[1 + head->pages[i]->slot].value;
+        if (page->size < 9 || nk_get_u64(page->data + 1) != head->pages[i]->stamp) {
+            cr_assert_fail("a page of the head has been overwritten");
+        }
+        nk_buf_append(&packed, nk_buf_bytes(page));
+    }
+    nk_buf_append(&packed, nk_buf_bytes(&fixture.shard.keys[0].value));
+    user_list *list = norikv__internal__v1__user_list__unpack(NULL, packed.size, packed.data);
+    expect_consistent(list);
+    uint64_t checksum = checksum_of(list);
+    (void)nk_map_put(&fixture.stored_checksums, nk_map_key_u64(&checksum), &fixture);
+    message_free(list);
+    message_free(head);
+    nk_buf_deinit(&packed);
+}
+
+/* Applies all puts, or none if a condition fails. */
+static bool apply_puts(Norikv__V1__PutRequest *const *puts, size_t count)
+{
+    for (size_t i = 0; i < count; i++) {
+        NK_ASSERT(puts[i]->value.len <= NK_VALUE_BYTES_MAX);
+        if (puts[i]->if_match != NULL &&
+            puts[i]->if_match->index != find_key(puts[i]->key)->version) {
+            return false;
+        }
+    }
+    fixture.last_version++;
+    for (size_t i = 0; i < count; i++) {
+        struct key *key = find_key(puts[i]->key);
+        nk_buf_clear(&key->value);
+        nk_buf_append(&key->value, nk_bytes_of_binary(puts[i]->value));
+        key->version = fixture.last_version;
+        fixture.pages_written += key != &fixture.shard.keys[0];
+    }
+    check_stored_list();
+    return true;
+}
+
+static Norikv__V1__GetResponse read_key(ProtobufCBinaryData name, Norikv__V1__Version *version)
+{
+    const struct key *key = find_key(name);
+    Norikv__V1__GetResponse get = NORIKV__V1__GET_RESPONSE__INIT;
+    version->index = key->version;
+    get.version = version;
+    get.value = nk_binary_of(nk_buf_bytes(&key->value));
+    return get;
+}
+
+static void execute_txn(const Norikv__V1__TxnRequest *txn, bool writes, struct nk_buf *response)
+{
+    NK_ASSERT(txn->n_ops <= NK_TXN_OPS_MAX);
+    Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
+    Norikv__V1__TxnResponse outcome = NORIKV__V1__TXN_RESPONSE__INIT;
+    Norikv__V1__PutRequest *puts[NK_TXN_OPS_MAX];
+    for (size_t i = 0; i < txn->n_ops; i++) {
+        if (writes) {
+            puts[i] = txn->ops[i]->put;
+            continue;
+        }
+        Norikv__V1__GetResponse get = read_key(txn->ops[i]->get->key, &version);
+        Norikv__V1__OpResult result = NORIKV__V1__OP_RESULT__INIT;
+        result.result_case = NORIKV__V1__OP_RESULT__RESULT_GET;
+        result.get = &get;
+        Norikv__V1__TxnResponse part = NORIKV__V1__TXN_RESPONSE__INIT;
+        part.results = (Norikv__V1__OpResult *[]){&result};
+        part.n_results = 1;
+        nk_pack(&part.base, response);
+        fixture.pages_read++;
+    }
+    outcome.succeeded = !writes || apply_puts(puts, txn->n_ops);
+    version.index = fixture.last_version;
+    outcome.version = writes && outcome.succeeded ? &version : NULL;
+    nk_pack(&outcome.base, response);
+}
+
+static enum nk_err execute_request(const struct message *message, struct nk_buf *response)
+{
+    const struct nk_buf *bytes = &message->request;
+    Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
+    enum nk_err err = NK_OK;
+    if (message->op == SHARD_OP(GET)) {
+        Norikv__V1__GetRequest *get =
+            norikv__v1__get_request__unpack(NULL, bytes->size, bytes->data);
+        Norikv__V1__GetResponse found = read_key(get->key, &version);
+        nk_pack(&found.base, response);
+        message_free(get);
+    } else if (message->op == SHARD_OP(PUT)) {
+        Norikv__V1__PutRequest *put =
+            norikv__v1__put_request__unpack(NULL, bytes->size, bytes->data);
+        err = apply_puts(&put, 1) ? NK_OK : NK_CONFLICT;
+        Norikv__V1__PutResponse stored = NORIKV__V1__PUT_RESPONSE__INIT;
+        version.index = fixture.last_version;
+        stored.version = &version;
+        nk_pack(&stored.base, response);
+        message_free(put);
+    } else {
+        Norikv__V1__TxnRequest *txn =
+            norikv__v1__txn_request__unpack(NULL, bytes->size, bytes->data);
+        execute_txn(txn, message->op == SHARD_OP(TXN), response);
+        message_free(txn);
+    }
+    return err;
+}
+
+static void deliver_message(size_t index, bool loses_response)
+{
+    struct message message = fixture.messages[index];
+    fixture.messages[index] = fixture.messages[--fixture.message_count];
+    struct nk_buf response = {0};
+    enum nk_err err = execute_request(&message, &response);
+    NK_ASSERT(response.size <= NK_RESPONSE_BYTES_MAX);
+    if (message.call != NULL) {
+        message.call->done(message.call, loses_response ? NK_UNAVAILABLE : err, "",
+                           nk_buf_bytes(&response));
+    }
+    nk_buf_deinit(&response);
+    nk_buf_deinit(&message.request);
+}
+
+static void copy_shard(const struct shard *source, struct shard *target)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(source->keys); i++) {
+        nk_buf_clear(&target->keys[i].value);
+        nk_buf_append(&target->keys[i].value, nk_buf_bytes(&source->keys[i].value));
+        target->keys[i].version = source->keys[i].version;
+    }
+}
+
+/* Restarts the shard from an earlier state, and prepends an entry to the head as a recovery does. */
+static void recover_shard(void)
+{
+    copy_shard(&fixture.survivor, &fixture.shard);
+    Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
+    anonymous.name = (char *)NK_USER_ANONYMOUS;
+    user_list denial = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    denial.users = (Norikv__V1__User *[]){&anonymous};
+    denial.n_users = 1;
+    struct key *head = &fixture.shard.keys[0];
+    nk_buf_clear(&head->value);
+    nk_pack(&denial.base, &head->value);
+    nk_buf_append(&head->value, nk_buf_bytes(&fixture.survivor.keys[0].value));
+    head->version = ++fixture.last_version;
+}
+
+/* ---- Processes ---- */
+
+static void start_process(struct process *process)
+{
+    *process = (struct process){.env = fixture.fake.env};
+    process->env.random_seed = nk_prng_next(&fixture.prng);
+    process->admin = (struct admin){.context = &fixture.fake.context, .env = &process->env};
+    process->admin.users = system_record_new(&process->admin, &users_record_type);
+    (void)system_record_refresh(process->admin.users);
+}
+
+static user_list *list_of(struct process *process)
+{
+    return users_stored(&process->admin);
+}
+
+static void save_list(struct process *process)
+{
+    user_list *list = list_of(process);
+    process->checksum = list->keyspaces[0]->quota_bytes = checksum_of(list);
+    process->ticket = system_record_save(process->admin.users);
+    process->epoch = system_record_epoch(process->admin.users);
+}
+
+static void tick_process(struct process *process)
+{
+    struct system_record *record = process->admin.users;
+    if (process->ticket != 0 && system_record_is_complete(record, process->ticket)) {
+        bool is_acknowledged = process->epoch == system_record_epoch(record);
+        if (is_acknowledged &&
+            nk_map_get(&fixture.stored_checksums, nk_map_key_u64(&process->checksum)) == NULL) {
+            cr_assert_fail("a write was acknowledged, but not stored");
+        }
+        fixture.acknowledged_count += is_acknowledged;
+        process->ticket = 0;
+    }
+    if (list_of(process) != NULL) {
+        expect_consistent(list_of(process));
+    }
+    (void)system_record_tick(record);
+}
+
+/* Checks that the gateway's table is one version of the list, and returns its checksum. */
+static uint64_t check_gateway(void)
+{
+    struct gateway_user_table *table = gateway_user_cache_table(fixture.cache);
+    uint64_t sum = 0;
+    struct gateway_keyspace keyspace;
+    for (uint32_t number = 0; number < fixture.tenant_count; number++) {
+        struct gateway_caller caller = {.token = "t", .credential.kind = GATEWAY_CREDENTIAL_HASHED};
+        nk_put_u32(caller.credential.hash, number);
+        struct gateway_user_ref ref = gateway_user_table_find(table, &caller);
+        sum += ref.user != NULL ? mix(number, ref.user->expires_ms) : 0;
+        gateway_user_ref_release(&ref);
+        char name[NAME_SIZE];
+        if (gateway_user_table_find_keyspace(table, name_of(number, name), &keyspace)) {
+            sum += mix(keyspace.id, keyspace.quota_bytes);
+        }
+    }
+    bool is_loaded = gateway_user_table_find_keyspace(table, CHECKSUM_RECORD, &keyspace);
+    if (sum != (is_loaded ? keyspace.quota_bytes : 0)) {
+        cr_assert_fail("the gateway's table mixes several versions");
+    }
+    return sum;
+}
+
+/* Runs a process without faults until its tickets are complete. */
+static void settle_process(struct process *process)
+{
+    struct system_record *record = process->admin.users;
+    while (!system_record_is_complete(record, system_record_last_ticket(record))) {
+        fixture.fake.now_us += NK_US_PER_SEC;
+        tick_process(process);
+        while (fixture.message_count > 0) {
+            deliver_message(0, false);
+        }
+    }
+    tick_process(process);
+}
+
+static void poll_gateway(void)
+{
+    fixture.fake.now_us += NK_US_PER_SEC;
+    (void)gateway_user_cache_tick(fixture.cache, fixture.fake.now_us);
+    while (fixture.message_count > 0) {
+        deliver_message(0, false);
+    }
+}
+
+/* Stores a list with `tenant_count` tenants through the first process, which is returned. */
+static struct process *open_fixture(uint64_t seed, size_t tenant_count, bool has_records)
+{
+    memset(&fixture, 0, sizeof fixture);
+    fake_env_open(&fixture.fake);
+    fixture.fake.context.secret = &fixture.secret;
+    nk_prng_init(&fixture.prng, seed);
+    fixture.has_checksums = true;
+    nk_map_init(&fixture.stored_checksums);
+    fixture.cache = gateway_user_cache_new(&fixture.fake.context, NULL);
+    start_process(&fixture.processes[0]);
+    start_process(&fixture.processes[1]);
+    struct process *process = &fixture.processes[0];
+    settle_process(process);
+    list_of(process)->has_records = has_records;
+    add_tenants(list_of(process), tenant_count);
+    save_list(process);
+    settle_process(process);
+    return process;
+}
+
+static void close_fixture(void)
+{
+    system_record_free(&fixture.processes[0].admin.users);
+    system_record_free(&fixture.processes[1].admin.users);
+    gateway_user_cache_free(&fixture.cache);
+    for (size_t i = 0; i < NK_COUNT_OF(fixture.shard.keys); i++) {
+        nk_buf_deinit(&fixture.shard.keys[i].value);
+        nk_buf_deinit(&fixture.survivor.keys[i].value);
+    }
+    nk_map_deinit(&fixture.stored_checksums);
+    fake_env_close(&fixture.fake);
+}
+
+/* ---- Tests ---- */
+
+static void run_faulty_step(void)
+{
+    fixture.fake.now_us += NK_US_PER_SEC;
+    struct process *process = &fixture.processes[one_in(2)];
+    if (one_in(60)) {
+        system_record_free(&process->admin.users);
+        start_process(process);
+    } else if (one_in(60)) {
+        copy_shard(&fixture.shard, &fixture.survivor);
+    } else if (one_in(60)) {
+        recover_shard();
+    } else if (list_of(process) != NULL && process->ticket == 0 && one_in(2)) {
+        change_randomly(list_of(process));
+        save_list(process);
+    } else if (one_in(4)) {
+        (void)system_record_refresh(process->admin.users);
+    }
+    tick_process(process);
+    if (one_in(4)) {
+        (void)gateway_user_cache_tick(fixture.cache, fixture.fake.now_us);
+    }
+    if (fixture.message_count > 0) {
+        size_t index = (size_t)nk_prng_below(&fixture.prng, fixture.message_count);
+        const struct message *message = &fixture.messages[index];
+        if (one_in(10)) {
+            send_message(NULL, message->op, nk_buf_bytes(&message->request));
+        }
+        deliver_message(index, one_in(8));
+    }
+    (void)check_gateway();
+}
+
+Test(admin_user_pages, every_change_is_atomic_despite_faults_and_a_concurrent_admin)
+{
+    size_t acknowledged_count = 0;
+    for (uint64_t seed = 1; seed <= 12; seed++) {
+        struct process *process = open_fixture(seed, 600, true);
+        copy_shard(&fixture.shard, &fixture.survivor);
+        for (size_t step = 0; step < 300; step++) {
+            run_faulty_step();
+        }
+        acknowledged_count += fixture.acknowledged_count;
+        settle_process(&fixture.processes[1]);
+        settle_process(process);
+        (void)system_record_refresh(process->admin.users);
+        settle_process(process);
+        poll_gateway();
+        poll_gateway();
+        cr_assert_eq(check_gateway(), checksum_of(list_of(process)), "seed %d", (int)seed);
+        close_fixture();
+    }
+    cr_expect_gt(acknowledged_count, 50);
+}
+
+Test(admin_user_pages, a_write_of_several_steps_succeeds_although_each_response_is_lost)
+{
+    struct process *process = open_fixture(1, 1, true);
+    add_tenants(list_of(process), 2000);
+    save_list(process);
+    size_t lost_count = 0;
+    while (process->ticket != 0) {
+        fixture.fake.now_us += 10 * NK_US_PER_SEC;
+        tick_process(process);
+        if (fixture.message_count > 0) {
+            uint64_t version = fixture.last_version;
+            struct nk_buf ignored = {0};
+
+            /* The RPC client repeats the request, which then fails its condition. */
+            (void)execute_request(&fixture.messages[0], &ignored);
+            nk_buf_deinit(&ignored);
+            lost_count += fixture.last_version != version;
+            deliver_message(0, false);
+        }
+    }
+    cr_expect_gt(lost_count, 2);
+    cr_expect_eq(fixture.acknowledged_count, 2);
+    close_fixture();
+}
+
+Test(admin_user_pages, a_reader_whose_pages_are_overwritten_reads_the_head_again)
+{
+    struct process *writer = open_fixture(1, 100, true);
+    struct process *reader = &fixture.processes[1];
+    tick_process(reader);
+    deliver_message(0, false);
+    tick_process(reader);
+    (void)gateway_user_cache_tick(fixture.cache, fixture.fake.now_us);
+    deliver_message(1, false);
+    cr_assert_eq(fixture.message_count, 2, "both readers are fetching pages");
+    struct message delayed[] = {fixture.messages[0], fixture.messages[1]};
+    fixture.message_count = 0;
+
+    for (uint64_t round = 2; round < 40; round++) {
+        for (size_t i = 0; i < list_of(writer)->n_users; i++) {
+            list_of(writer)->users[i]->token_expires_ms = round;
+        }
+        save_list(writer);
+        settle_process(writer);
+    }
+    memcpy(fixture.messages, delayed, sizeof delayed);
+    for (fixture.message_count = 2; fixture.message_count > 0;) {
+        deliver_message(0, false);
+    }
+    cr_expect_null(list_of(reader));
+    cr_expect_eq(gateway_user_cache_fresh_until_us(fixture.cache), 0);
+
+    settle_process(reader);
+    poll_gateway();
+    cr_expect_eq(checksum_of(list_of(reader)), writer->checksum);
+    cr_expect_eq(check_gateway(), writer->checksum);
+    close_fixture();
+}
+
+Test(admin_user_pages, a_change_transfers_only_a_few_pages)
+{
+    struct process *process = open_fixture(1, 4000, true);
+    poll_gateway();
+    poll_gateway();
+    cr_assert_gt(fixture.pages_read, 200);
+    fixture.pages_written = fixture.pages_read = 0;
+    const size_t change_count = 40;
+    for (size_t i = 0; i < change_count; i++) {
+        add_tenants(list_of(process), 1);
+        save_list(process);
+        settle_process(process);
+        poll_gateway();
+    }
+    cr_expect_eq(check_gateway(), process->checksum);
+
+    /* Each change rewrites the page of the checksum. */
+    cr_expect_leq(fixture.pages_written, change_count + 10);
+    for (size_t i = 0; i < change_count; i++) {
+        message_remove(&list_of(process)->users, &list_of(process)->n_users, i * 97);
+        save_list(process);
+        settle_process(process);
+        poll_gateway();
+    }
+    cr_expect_eq(check_gateway(), process->checksum);
+    cr_expect_leq(fixture.pages_written, 4 * change_count);
+    cr_expect_eq(fixture.pages_read, fixture.pages_written);
+    close_fixture();
+}
+
+Test(admin_user_pages, only_a_removal_makes_the_gateway_authorize_its_streams_again)
+{
+    struct process *process = open_fixture(1, 100, true);
+    user_list *list = list_of(process);
+
+    /* A change of the checksum would not be an addition. */
+    fixture.has_checksums = false;
+    poll_gateway();
+    poll_gateway();
+    uint64_t generation = gateway_user_cache_generation(fixture.cache);
+    fixture.pages_read = 0;
+    for (size_t i = 0; i < 100; i++) {
+        add_tenants(list, 1);
+        (void)system_record_save(process->admin.users);
+        settle_process(process);
+        poll_gateway();
+    }
+    cr_expect_gt(fixture.pages_read, 0);
+    cr_expect_eq(gateway_user_cache_generation(fixture.cache), generation);
+    message_remove(&list->users, &list->n_users, 0);
+    (void)system_record_save(process->admin.users);
+    settle_process(process);
+    poll_gateway();
+    cr_expect_gt(gateway_user_cache_generation(fixture.cache), generation);
+    close_fixture();
+}
+
+Test(admin_user_pages, a_list_without_records_is_stored_as_one_value)
+{
+    struct process *process = open_fixture(1, 200, false);
+    struct nk_buf packed = {0};
+    nk_pack(&list_of(process)->base, &packed);
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&packed), nk_buf_bytes(&fixture.shard.keys[0].value)));
+    cr_expect_eq(fixture.pages_written, 0);
+    nk_buf_deinit(&packed);
+    close_fixture();
+}
+
+Test(admin_user_pages, the_head_restricts_anonymous_as_the_whole_list_does)
+{
+    struct process *process = open_fixture(1, 200, true);
+    user_list *list = list_of(process);
+    list->users[0]->certificate = true;
+    Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
+    anonymous.name = (char *)NK_USER_ANONYMOUS;
+    anonymous.keyspace = list->users[0]->keyspace;
+    message_append(&list->users, &list->n_users, message_copy(&anonymous.base));
+    save_list(process);
+    settle_process(process);
+    user_list *head = decode_head();
+    cr_assert_gt(head->n_pages, 0);
+    cr_expect(head->has_had_tenants && head->has_had_certificates);
+    cr_expect_str_eq(head->users[0]->name, NK_USER_ANONYMOUS);
+    cr_expect_null(head->users[0]->keyspace, "a user in a page has that keyspace");
+    message_free(head);
+    close_fixture();
+}
