@@ -11,7 +11,7 @@ static bool is_anonymous(const Norikv__V1__User *user)
 
 bool nk_user_list_is_new(const Norikv__Internal__V1__UserList *list)
 {
-    return list->n_users == 0 && list->serial == 0;
+    return list->n_users == 0 && (list->serial == 0 || list->has_records);
 }
 
 bool nk_user_list_has_users(const Norikv__Internal__V1__UserList *list)

@@ -7,7 +7,7 @@
 
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 
-/* Returns whether the list has never been changed. Only then is anonymous an administrator without
+/* Returns whether no user has ever been changed. Only then is anonymous an administrator without
  * a grant. */
 bool nk_user_list_is_new(const Norikv__Internal__V1__UserList *list);
 

@@ -33,3 +33,12 @@ constexpr size_t NK_USERS_MAX = 10000;
 /* The error message for an invalid keyspace name. Such a name has the syntax of a node ID. */
 #define NK_KEYSPACE_NAME_TEXT                                                                      \
     "a keyspace name must consist of 1 to 64 letters, digits, dots, underscores or hyphens"
+
+/* The error messages of the commands that create or change a keyspace. */
+#define NK_KEYSPACE_EXISTS_TEXT                                                                    \
+    "the keyspace already exists or has data; use \"keyspace set\" to change it"
+#define NK_KEYSPACE_VERSION_TEXT                                                                   \
+    "this command needs cluster version 0.13.0; until the upgrade is complete, \"user add\" "      \
+    "creates keyspaces and sets quotas"
+
+constexpr size_t NK_KEYSPACES_MAX = 10000;

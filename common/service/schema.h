@@ -17,6 +17,9 @@ enum nk_schema_change {
 
     /* The put of a Lock or Campaign call has a fence. */
     NK_SCHEMA_LOCK_FENCES,
+
+    /* Keyspaces have records in the user list, and instances in their shards. */
+    NK_SCHEMA_KEYSPACE_RECORDS,
 };
 
 /* Returns whether `change` applies at a cluster version, which it never does at an unknown one. */

@@ -22,6 +22,7 @@
 #include "services/admin/backup/schedules.h"
 #include "services/admin/placement/loop.h"
 #include "services/admin/recovery/round.h"
+#include "services/admin/state/keyspaces.h"
 #include "services/admin/state/users.h"
 #include "services/admin/backup/manager.h"
 
@@ -480,6 +481,7 @@ static enum nk_err list_schedules(struct request *request)
 
 static enum nk_err change_user(struct request *request, users_method *method)
 {
+    keyspaces_migrate(request->admin);
     return method(request->admin, (const Norikv__V1__User *)request->message, &request->response,
                   &request->text);
 }
@@ -504,8 +506,15 @@ static enum nk_err remove_user(struct request *request)
     return change_user(request, users_remove);
 }
 
+static enum nk_err change_keyspace(struct request *request)
+{
+    return keyspaces_change(request->admin, (const void *)request->message, &request->response,
+                            &request->text);
+}
+
 static enum nk_err list_users(struct request *request)
 {
+    keyspaces_migrate(request->admin);
     users_list(request->admin, &request->response);
     return NK_OK;
 }
@@ -789,6 +798,7 @@ static const struct method methods[] = {
     {"RotateUser", &norikv__v1__user__descriptor, rotate_user, false},
     {"RemoveUser", &norikv__v1__user__descriptor, remove_user, false},
     {"ListUsers", &norikv__v1__list_users_request__descriptor, list_users, false},
+    {"ChangeKeyspace", &norikv__internal__v1__keyspace_change__descriptor, change_keyspace, false},
 };
 
 /* ---- Request life cycle ---- */
@@ -913,7 +923,8 @@ bool api_uses_worker(const struct admin *admin)
 
 static bool accesses_users(const struct method *method)
 {
-    return method->type == &norikv__v1__user__descriptor || method->run == list_users;
+    return method->type == &norikv__v1__user__descriptor || method->run == list_users ||
+           method->run == change_keyspace;
 }
 
 static void receive_recovery_counter(struct nk_call *call, enum nk_err err, const char *text,

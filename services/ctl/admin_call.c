@@ -7,6 +7,7 @@
 
 #include "common/base/backoff.h"
 #include "common/base/units.h"
+#include "common/registry/users.h"
 
 #define TEXT_BYTES_MAX       2048
 
@@ -177,4 +178,13 @@ void ctl_admin_operate(struct ctl_admin *command, const char *method,
 {
     ctl_admin_follow(command,
                      ctl_admin_call(command, method, request, &norikv__v1__operation__descriptor));
+}
+
+/* On a slow network, a reload takes about as long as the change did. */
+void ctl_admin_await_gateways(uint64_t call_us)
+{
+    (void)fflush(stdout);
+    uint64_t wait_us =
+        3 * NK_USERS_POLL_INTERVAL_US / 2 + nk_min_u64(call_us, NK_USERS_PROPAGATION_US);
+    (void)poll(NULL, 0, (int)(wait_us / NK_US_PER_MS));
 }

@@ -73,3 +73,7 @@ void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *op
 /* Calls a method that returns an operation, and passes the operation to ctl_admin_follow. */
 void ctl_admin_operate(struct ctl_admin *command, const char *method,
                        const ProtobufCMessage *request);
+
+/* Waits until the gateways have loaded a change of users or keyspaces, because the next command in
+ * a script may depend on it. `call_us` is the time that the change took. */
+void ctl_admin_await_gateways(uint64_t call_us);

@@ -61,7 +61,7 @@ static const struct command {
     {"restore", "BACKUP", "restore a backup, or a part of it", ctl_restore},
     {"operations", "[ID]", "list, wait for or cancel operations", ctl_operations},
     {"user", "add|set|list|rotate|remove", "manage users and permissions", ctl_user},
-    {"keyspace", "list|delete", "manage the keyspaces of the etcd API", ctl_keyspace},
+    {"keyspace", "COMMAND", "manage the keyspaces of the etcd API", ctl_keyspace},
     {"bench", "WORKLOAD...", "measure throughput and latency", ctl_bench},
     {"debug-bundle", "", "collect diagnostics from all nodes", ctl_debug_bundle},
     {"inspect", "sst|manifest|shard|log PATH", "print the contents of storage files", ctl_inspect},

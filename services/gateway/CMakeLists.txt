@@ -3,6 +3,7 @@ nk_library(gateway LAYER 8
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     api/load.c api/problem_queries.c api/scan_merge.c api/scans.c
     etcd/calls.c etcd/elections.c etcd/errors.c etcd/feed.c etcd/keyspace_client.c
+    etcd/keyspace_change.c etcd/keyspace_states.c
     etcd/keyspaces.c etcd/members.c etcd/txn.c etcd/txn_response.c etcd/watches.c
     locks/lock_queue.c locks/lock_waits.c
     watch/backfill.c watch/catch_up.c watch/event_queue.c watch/feed.c
@@ -22,4 +23,4 @@ nk_library(gateway LAYER 8
 add_subdirectory(grpc)
 add_subdirectory(http)
 add_subdirectory(node_metrics)
-nk_layers(gateway grpc,http,node_metrics . api,etcd locks watch health routing auth request)
+nk_layers(gateway grpc,http,node_metrics . etcd api locks watch health routing auth request)

@@ -8,6 +8,7 @@
 #include "common/bus/bus.h"
 #include "common/service/cluster_id.h"
 #include "services/gateway/api/admin_proxy.h"
+#include "services/gateway/etcd/keyspace_change.h"
 #include "services/gateway/api/batch.h"
 #include "services/gateway/api/load.h"
 #include "services/gateway/api/problem_queries.h"
@@ -286,9 +287,12 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     };
     admin_proxy_open(&proxy, &gateway->admin);
 
-    /* The two proxies must not generate the same tokens. */
+    /* The proxies must not generate the same tokens. */
     proxy.random_seed++;
     problem_queries_open(&proxy, gateway->monitor, &context->env->clock, &gateway->problem_queries);
+    proxy.random_seed++;
+    proxy.completed = keyspace_change_handle_record;
+    admin_proxy_open(&proxy, &gateway->etcd_calls.admin);
 
     *out_role = gateway;
     return NK_OK;
@@ -407,7 +411,6 @@ static uint64_t gateway_tick(void *role)
                                          gateway_authorizer_is_current(gateway->authorizer));
         loop_reauthorize_watches(gateway);
     }
-    next_us = nk_min_u64(next_us, nk_calls_tick(gateway->calls));
     if (stopping && now >= gateway->drain_deadline_us) {
         gateway_dispatcher_abort_all(gateway->dispatcher);
     } else if (!stopping && health_poller_probe(&gateway->poller, now)) {
@@ -416,6 +419,7 @@ static uint64_t gateway_tick(void *role)
     gateway_scans_tick(gateway->scans, now);
     key_watches_tick(gateway->key_watches, now);
     keyspace_client_tick(&gateway->keyspace_client);
+    next_us = nk_min_u64(next_us, nk_calls_tick(gateway->calls));
     next_us = nk_min_u64(next_us, etcd_calls_tick(&gateway->etcd_calls));
     etcd_elections_tick(&gateway->etcd_elections);
     etcd_watches_tick(gateway->etcd_watches, now);
@@ -536,6 +540,7 @@ static void gateway_deinit(void **role)
     health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->calls);
     admin_proxy_close(&gateway->admin);
+    admin_proxy_close(&gateway->etcd_calls.admin);
     gateway_authorizer_close(&gateway->authorizer);
     nk_heap_deinit(&gateway->waiting_requests);
     nk_heap_deinit(&gateway->waiting_watches);

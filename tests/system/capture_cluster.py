@@ -214,8 +214,9 @@ class Capture(unittest.TestCase):
         tokens["overlapping"] = self.ctl("user", "add", "rotated", "--operator", "--read", "app/",
                                          "--lifetime", "36500d")["token"]
         tokens["rotated"] = self.ctl("user", "rotate", "rotated", "--overlap", "36000d")["token"]
+        self.ctl("keyspace", "create", "tenant", "--quota", "1GiB")
         self.tenant_token = tokens["tenant"] = self.ctl(
-            "user", "add", "tenant", "--keyspace", "tenant", "--quota", "1GiB")["token"]
+            "user", "add", "tenant", "--keyspace", "tenant")["token"]
         return tokens
 
     def create_encrypted_backup(self):

@@ -947,6 +947,9 @@ static void encode_manifest(struct task *task)
     manifest.anonymous = &anonymous;
     manifest.has_had_tenants = users_stored(admin)->has_had_tenants;
     manifest.has_had_certificates = users_stored(admin)->has_had_certificates;
+    manifest.keyspaces = users_stored(admin)->keyspaces;
+    manifest.n_keyspaces = users_stored(admin)->n_keyspaces;
+    manifest.has_records = users_stored(admin)->has_records;
     manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
     manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
     for (size_t i = 0; i < backup->source_count; i++) {

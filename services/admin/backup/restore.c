@@ -30,6 +30,7 @@
 #include "common/service/cluster_id.h"
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/admin/backup/exposure.h"
+#include "services/admin/backup/restore_keyspaces.h"
 #include "services/admin/backup/restore_space.h"
 #include "services/admin/backup/verify.h"
 #include "services/admin/backup/schedules.h"
@@ -550,8 +551,13 @@ static bool exposes_keyspaces(const struct job *job)
     if (name != NULL && strcmp(target_keyspace(job), target.keyspace->name) != 0) {
         return false;
     }
-    return source.keyspace == NULL ||
-           !message_equal(&source.keyspace->base, &target.keyspace->base) ||
+    if (source.keyspace == NULL) {
+        return true;
+    }
+    Norikv__V1__KeyspaceAccess access = *source.keyspace;
+    access.quota_bytes = target.keyspace->quota_bytes;
+    access.id = target.keyspace->id;
+    return !message_equal(&access.base, &target.keyspace->base) ||
            (name != NULL && strcmp(name, target.keyspace->name) != 0);
 }
 
@@ -574,9 +580,25 @@ static bool merges_tenants(const struct job *job)
            source_permissions(job).keyspace == NULL && !users_stored(job->admin)->has_had_tenants;
 }
 
+/* Fails the job if it would give one tenant's keys to a later tenant with the same name. */
+static bool check_name_is_not_reused(struct job *job)
+{
+    const struct restore *restore = job->state;
+    if (job->record->restore->new_keyspace[0] != '\0' ||
+        !restore_keyspaces_is_reused(job->admin, restore->manifest, source_keyspace(job))) {
+        return true;
+    }
+    job_fail(job,
+             "the keyspace %s in %s is not the current one, which was created separately; choose a "
+             "name with --as, which may be the same name",
+             source_keyspace(job), job->operation->backup_id);
+    return false;
+}
+
 static void reject_exposure(struct task *task)
 {
     struct job *job = task->job;
+    const Norikv__Internal__V1__Manifest *manifest = ((struct restore *)job->state)->manifest;
     if (source_keyspace(job) == NULL && exposes_keys(job)) {
         report_exposure(job);
     } else if (merges_tenants(job)) {
@@ -584,6 +606,12 @@ static void reject_exposure(struct task *task)
                  "%s has tenants, which would all share the keyspace default in a cluster without "
                  "a secret; set cluster.secret_file on all nodes, and repeat the restore",
                  job->operation->backup_id);
+    } else if (closes_shards(job) && manifest->has_records && !keyspaces_are_enabled(job->admin)) {
+        job_fail(job,
+                 "%s has keyspaces that need cluster version 0.13.0; complete the upgrade first",
+                 job->operation->backup_id);
+    } else if (source_keyspace(job) != NULL) {
+        (void)check_name_is_not_reused(job);
     }
 }
 
@@ -852,15 +880,21 @@ static void check_copy_response(struct task *task, struct nk_bytes packed)
     }
 }
 
+/* The ID of an operation is not sufficient, because a recovery can cause it to be reused. */
+static uint64_t copy_id_of(const struct job *job)
+{
+    return nk_xxh64(nk_bytes_of_string(target_keyspace(job)),
+                    job->operation->id << 44 ^ job->operation->created_ms) |
+           1;
+}
+
 /* The command that publishes the copy has no timeout, because its outcome would be unknown. */
 static void send_to_copy(struct task *task, keyspace_write *write, task_function *next)
 {
     const struct job *job = task->job;
     struct nk_bytes name = nk_bytes_of_string(target_keyspace(job));
     write->keyspace = nk_binary_of(name);
-
-    /* The ID of an operation is not sufficient, because a recovery can cause it to be reused. */
-    write->copy_id = nk_xxh64(name, job->operation->id << 44 ^ job->operation->created_ms) | 1;
+    write->copy_id = copy_id_of(job);
     struct nk_call call = {
         .callee = NK_CALLEE_LEADER,
         .shard = nk_shard_of_key(name, job->admin->identity.total_shards),
@@ -885,6 +919,9 @@ static void send_copy_step(struct task *task,
         write.start_copy = &options;
     } else if (command == COMMAND(FINISH_COPY)) {
         write.finish_copy = &options;
+        const keyspace_record *record =
+            keyspaces_find(task->job->admin, target_keyspace(task->job));
+        write.new_instance = record != NULL ? record->id : 0;
     }
     send_to_copy(task, &write, task_finish);
 }
@@ -894,9 +931,21 @@ static void start_copy(struct task *task)
     send_copy_step(task, COMMAND(START_COPY));
 }
 
+/* If the keyspace has been deleted in the meantime, its clients must not see the copy. */
+static void finish_copy(struct task *task)
+{
+    const char *name = target_keyspace(task->job);
+    if (users_stored(task->job->admin)->has_records && strcmp(name, NK_DEFAULT_KEYSPACE) != 0 &&
+        keyspaces_find(task->job->admin, name) == NULL) {
+        job_fail(task->job, "the keyspace %s was deleted during the restore", name);
+    } else {
+        send_copy_step(task, COMMAND(FINISH_COPY));
+    }
+}
+
 static void publish_copy(struct task *task)
 {
-    send_copy_step(task, COMMAND(FINISH_COPY));
+    task_load_users(task, finish_copy);
 }
 
 static void discard_copy(struct task *task)
@@ -1071,6 +1120,7 @@ static void send_chunk(struct task *task)
         norikv__internal__v1__keyspace_write__unpack(NULL, packed.len, packed.data);
     NK_ASSERT(write != NULL);
     keyspace_write renamed = *write;
+    renamed.new_instance = 0;
     send_to_copy(task, &renamed, send_batch);
     message_free(write);
 }
@@ -1244,6 +1294,58 @@ static void append_warning(struct job *job, const char *warning, const char *com
     }
 }
 
+static void restore_records(struct task *task);
+
+/* Until a gateway has loaded a record, it lists the keyspace as having none. */
+static void await_new_records(struct task *task)
+{
+    task_pause(task, NK_USERS_POLL_INTERVAL_US, restore_records);
+}
+
+/* Adds the missing records of the restored keyspaces. A write conflict discards the changes, so this
+ * function runs again after the save. */
+static void add_restored_keyspaces(struct task *task)
+{
+    struct job *job = task->job;
+    struct admin *admin = job->admin;
+    const struct restore *restore = job->state;
+    const Norikv__Internal__V1__RestoreShardsRequest *selection = selection_of(job);
+    keyspaces_migrate(admin);
+    size_t count = users_stored(admin)->n_keyspaces;
+    if (source_keyspace(job) != NULL) {
+        if (check_name_is_not_reused(job) &&
+            !restore_keyspaces_add_copy(admin, restore->manifest, source_keyspace(job),
+                                        target_keyspace(job), copy_id_of(job))) {
+            job_fail(job, "a cluster can have at most %zu keyspaces", NK_KEYSPACES_MAX);
+        }
+    } else if (restore_keyspaces_add_records(admin, restore->manifest,
+                                             selection != NULL ? selection->shards : NULL,
+                                             selection != NULL ? selection->n_shards : 0) > 0) {
+        append_warning(job,
+                       "some restored keyspaces are not served, because their names belong to "
+                       "other keyspaces; to find them, run",
+                       "norikvctl keyspace list");
+    }
+    if (users_stored(admin)->n_keyspaces > count) {
+        task_await_record(task, admin->users, system_record_save(admin->users), await_new_records);
+    }
+}
+
+static size_t count_records_of_shards(struct job *job)
+{
+    return closes_shards(job) && keyspaces_are_enabled(job->admin);
+}
+
+static size_t count_records_of_copy(struct job *job)
+{
+    return source_keyspace(job) != NULL && keyspaces_are_enabled(job->admin);
+}
+
+static void restore_records(struct task *task)
+{
+    task_load_users(task, add_restored_keyspaces);
+}
+
 /* Replaces the default permissions of anonymous clients, and adds the other users from the backup
  * exactly once if they can be trusted. The list is saved together with the ID of this operation, so
  * that a repeated attempt can be detected. */
@@ -1282,6 +1384,7 @@ static void add_restored_users(struct task *task)
     if (list->restored_through >= job->operation->id) {
         return;
     }
+    keyspaces_migrate(job->admin);
     bool has_default_permissions = nk_user_list_is_new(list);
     for (size_t i = 0; i < restore->manifest->n_users && trusts_users(job); i++) {
         if (strcmp(restore->manifest->users[i]->name, NK_USER_ANONYMOUS) != 0) {
@@ -1443,11 +1546,13 @@ static const struct step steps[] = {
     {"creating a copy of the keyspace", STAGE_IMPORT, count_copies, 1, start_copy, NULL},
     {"deleting existing keys", STAGE_IMPORT, count_shards_to_clear, SHARDS_PARALLEL, clear_shard,
      NULL},
+    {"recording keyspaces", STAGE_IMPORT, count_records_of_shards, 1, restore_records, NULL},
     {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, NULL},
     {"waiting for gateways", STAGE_IMPORT, count_waits_before_import, 1, wait_for_gateways,
      finish_wait},
     {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard,
      restore_schedules},
+    {"recording the keyspace", STAGE_IMPORT, count_records_of_copy, 1, restore_records, NULL},
     {"publishing the keyspace", STAGE_OPEN, count_copies, 1, publish_copy, NULL},
     {"fencing imports", STAGE_OPEN, count_fences, SHARDS_PARALLEL, fence_shard, clear_fences},
     {"waiting for gateways", STAGE_OPEN, count_waits_before_opening, 1, wait_for_gateways, NULL},

@@ -2,9 +2,12 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/codec.h"
+#include "common/base/hash.h"
 #include "common/secret/secret.h"
 #include "common/registry/user_list.h"
 #include "common/registry/users.h"
+#include "services/admin/state/keyspaces.h"
 
 /* The list is limited because every gateway reads it twice a second. */
 #define USERS_MAX           ((size_t)1024)
@@ -109,9 +112,30 @@ static user_message anonymous(bool is_admin)
     return user;
 }
 
+/* Returns User.permissions_hash, which is never 0. */
+static uint64_t hash_permissions(const user_message *user)
+{
+    user_message permissions = NORIKV__V1__USER__INIT;
+    permissions.admin = user->admin;
+    permissions.operator_ = user->operator_;
+    permissions.read = user->read;
+    permissions.n_read = user->n_read;
+    permissions.write = user->write;
+    permissions.n_write = user->n_write;
+    permissions.keyspace = user->keyspace;
+    struct nk_buf packed = {0};
+    nk_pack(&permissions.base, &packed);
+    uint64_t hash = nk_xxh64(nk_buf_bytes(&packed), 0) | 1;
+    nk_buf_deinit(&packed);
+    return hash;
+}
+
 user_message *users_copy_without_tokens(const user_message *user)
 {
     user_message *copy = message_copy(&user->base);
+    copy->permissions_hash = hash_permissions(user);
+    copy->token_fingerprint =
+        user->token_sha256.len == NK_TOKEN_HASH_BYTES ? nk_get_u64(user->token_sha256.data) : 0;
     copy->token_sha256.len = 0;
     for (size_t i = 0; i < copy->n_previous_tokens; i++) {
         copy->previous_tokens[i]->token_sha256.len = 0;
@@ -119,9 +143,11 @@ user_message *users_copy_without_tokens(const user_message *user)
     return copy;
 }
 
-static enum nk_err encode_user(const user_message *user, struct nk_buf *response)
+static enum nk_err encode_user(const struct admin *admin, const user_message *user,
+                               struct nk_buf *response)
 {
     user_message *copy = users_copy_without_tokens(user);
+    keyspaces_show_quotas(admin, &copy, 1);
     nk_pack(&copy->base, response);
     message_free(copy);
     return NK_OK;
@@ -251,6 +277,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
 {
     user_list *list = users_stored(admin);
     user.base.n_unknown_fields = 0;
+    user.permissions_hash = user.token_fingerprint = 0;
     enum nk_err err = validate_user(&user, reason);
     err = err == NK_OK && user.keyspace != NULL ? validate_keyspace(&user, reason) : err;
     size_t at = find_user_index(list, user.name);
@@ -280,7 +307,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     put_entry(list, copy);
     record_restrictions(list);
     (void)system_record_save(admin->users);
-    err = encode_user(copy, response);
+    err = encode_user(admin, copy, response);
     message_free(copy);
     return err;
 }
@@ -304,22 +331,26 @@ static void start_token_lifetime(const struct admin *admin, user_message *user,
         user->token_lifetime_ms != 0 ? nk_wall_ms(&admin->env->clock) + lifetime_ms : 0;
 }
 
-/* Sets the keyspace of `user` to a copy in `storage` of the requested one. A request without a
- * quota retains that of `existing`, which may be NULL, unless the keyspace changes. */
-static void set_keyspace(user_message *user, const user_message *parameters,
-                         const user_message *existing, Norikv__V1__KeyspaceAccess *storage)
+/* Sets the keyspace of `user` to a copy in `storage` of the requested one. If the user stores a
+ * quota, a request without one retains that of `existing`, which may be NULL. */
+static enum nk_err set_keyspace(const struct admin *admin, user_message *user,
+                                const user_message *parameters, const user_message *existing,
+                                Norikv__V1__KeyspaceAccess *storage, struct nk_text *reason)
 {
+    user->keyspace = NULL;
     if (parameters->keyspace == NULL) {
-        return;
+        return NK_OK;
     }
     *storage = *parameters->keyspace;
-    if (storage->quota_bytes == 0 && existing != NULL && existing->keyspace != NULL &&
-        strcmp(existing->keyspace->name, storage->name) == 0) {
-        storage->quota_bytes = existing->keyspace->quota_bytes;
-    } else if (storage->quota_bytes == QUOTA_UNLIMITED) {
-        storage->quota_bytes = 0;
+    enum nk_err err = keyspaces_bind_access(admin, storage, reason);
+    if (existing != NULL && existing->keyspace != NULL) {
+        storage->id = existing->keyspace->id;
+        storage->quota_bytes =
+            storage->quota_bytes != 0 ? storage->quota_bytes : existing->keyspace->quota_bytes;
     }
+    storage->quota_bytes = storage->quota_bytes != QUOTA_UNLIMITED ? storage->quota_bytes : 0;
     user->keyspace = storage;
+    return err == NK_OK ? check_keyspace_is_private(users_stored(admin), user, reason) : err;
 }
 
 enum nk_err users_add(struct admin *admin, const user_message *parameters, struct nk_buf *response,
@@ -328,7 +359,11 @@ enum nk_err users_add(struct admin *admin, const user_message *parameters, struc
     const user_message *existing = find_user(admin, parameters->name);
     user_message user = *parameters;
     Norikv__V1__KeyspaceAccess access;
-    set_keyspace(&user, parameters, NULL, &access);
+    enum nk_err err = set_keyspace(admin, &user, parameters, NULL, &access, reason);
+    if (err != NK_OK) {
+        return err;
+    }
+    user.permissions_hash = user.token_fingerprint = 0;
     user.overlap_ms = 0;
     user.n_previous_tokens = 0;
     start_token_lifetime(admin, &user, parameters->token_lifetime_ms);
@@ -342,8 +377,7 @@ enum nk_err users_add(struct admin *admin, const user_message *parameters, struc
                               "user already exists; use \"user set\" to change its permissions or "
                               "\"user rotate\" to replace its token");
     }
-    enum nk_err err = check_keyspace_is_private(users_stored(admin), &user, reason);
-    return err == NK_OK ? store_user(admin, user, response, reason) : err;
+    return store_user(admin, user, response, reason);
 }
 
 enum nk_err users_set(struct admin *admin, const user_message *parameters, struct nk_buf *response,
@@ -357,11 +391,17 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     if (existing == NULL && !is_anonymous(parameters)) {
         return no_such_user(parameters->name, reason);
     }
-    if (existing != NULL && !is_anonymous(existing) && existing->keyspace != NULL &&
-        parameters->keyspace == NULL) {
-        return reject_request(reason, NK_CONFLICT,
-                              "the user has a keyspace; repeat --keyspace, or remove the user "
-                              "and add it again for the native API");
+
+    /* The clients of a user that moved would take another store for their own. */
+    if (existing != NULL && existing->keyspace != NULL &&
+        (parameters->keyspace != NULL
+             ? strcmp(parameters->keyspace->name, existing->keyspace->name) != 0
+             : !is_anonymous(existing))) {
+        nk_text_printf(reason,
+                       "the user has the keyspace %s, and cannot be moved; remove the user and "
+                       "add it again",
+                       existing->keyspace->name);
+        return NK_CONFLICT;
     }
     user_message user = existing != NULL ? *existing : anonymous(false);
     user.admin = parameters->admin;
@@ -370,10 +410,19 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     user.n_read = parameters->n_read;
     user.write = parameters->write;
     user.n_write = parameters->n_write;
-    user.keyspace = NULL;
     Norikv__V1__KeyspaceAccess access;
-    set_keyspace(&user, parameters, existing, &access);
-    enum nk_err err = check_keyspace_is_private(users_stored(admin), &user, reason);
+    enum nk_err err = set_keyspace(admin, &user, parameters, existing, &access, reason);
+
+    /* A repeated call finds the permissions that it has set. */
+    user_message before =
+        is_anonymous(parameters) ? nk_user_list_anonymous(users_stored(admin)) : *existing;
+    if (err == NK_OK && parameters->permissions_hash != 0 &&
+        hash_permissions(&before) != parameters->permissions_hash &&
+        hash_permissions(&before) != hash_permissions(&user)) {
+        return reject_request(reason, NK_CONFLICT,
+                              "another command has changed the user's permissions at the same "
+                              "time; nothing was changed");
+    }
     return err == NK_OK ? store_user(admin, user, response, reason) : err;
 }
 
@@ -454,7 +503,7 @@ enum nk_err users_remove(struct admin *admin, const user_message *parameters,
     if (at == list->n_users) {
         return no_such_user(parameters->name, reason);
     }
-    (void)encode_user(list->users[at], response);
+    (void)encode_user(admin, list->users[at], response);
     record_restrictions(list);
     message_remove(&list->users, &list->n_users, at);
     (void)system_record_save(admin->users);
@@ -475,6 +524,11 @@ void users_list(const struct admin *admin, struct nk_buf *response)
                            users_copy_without_tokens(list->users[i]));
         }
     }
+    if (nk_user_list_is_new(list)) {
+        listing->users[0]->permissions_hash = 0;
+    }
+    listing->has_keyspace_records = list->has_records;
+    keyspaces_show_quotas(admin, listing->users, listing->n_users);
     nk_pack(&listing->base, response);
     message_free(listing);
 }
@@ -552,6 +606,16 @@ void users_restore(struct admin *admin, const user_message *user)
      * credential to a genuine user. */
     user_message restored = *user;
     restored.n_previous_tokens = 0;
+    Norikv__V1__KeyspaceAccess access;
+    if (user->keyspace != NULL && users_stored(admin)->has_records) {
+        access = *user->keyspace;
+        access.quota_bytes = 0;
+        restored.keyspace = &access;
+        if (keyspaces_bind_access(admin, &access, &ignored) != NK_OK ||
+            access.id != user->keyspace->id) {
+            return;
+        }
+    }
     if (is_anonymous(user) || find_user(admin, user->name) == NULL) {
         (void)store_user(admin, restored, &response, &ignored);
     }

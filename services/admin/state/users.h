@@ -42,8 +42,8 @@ Norikv__V1__User users_anonymous_to_restore(const Norikv__Internal__V1__Manifest
 /* Returns whether any user of the cluster that made a backup has had a keyspace. */
 bool users_backup_has_had_tenants(const Norikv__Internal__V1__Manifest *manifest);
 
-/* Adds a user from a backup, without its previous tokens, unless it is invalid or a user with the
- * same name or token exists. The entry for anonymous replaces the existing entry. */
+/* Adds a user from a backup, without its previous tokens, unless it is invalid, a user with the
+ * same name or token exists, or its keyspace has no record with the same instance. The entry for anonymous replaces the existing entry. */
 void users_restore(struct admin *admin, const Norikv__V1__User *user);
 
 /* Records whether the cluster that made a backup has had tenants or certificate users. The caller

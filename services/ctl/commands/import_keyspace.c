@@ -157,7 +157,7 @@ static bool check_completeness(struct import *import)
 
 /* ---- Checking the cluster ---- */
 
-/* Fails like the first step of the import if the keyspace exists. A dry run cannot use that step,
+/* Fails like the first step of the import if the keyspace has data. A dry run cannot use that step,
  * because it would cancel any other import or restore of the keyspace. */
 static bool check_keyspace_is_new(struct import *import)
 {
@@ -169,7 +169,10 @@ static bool check_keyspace_is_new(struct import *import)
         return false;
     }
     for (size_t i = 0; i < response->n_keyspaces; i++) {
-        if (strcmp(response->keyspaces[i]->name, import->options->keyspace) == 0) {
+        /* A shardhost of version 0.12.0 does not set `written`. */
+        const Norikv__V1__Keyspace *keyspace = response->keyspaces[i];
+        if (strcmp(keyspace->name, import->options->keyspace) == 0 &&
+            (keyspace->written || keyspace->bytes > 0)) {
             (void)ctl_fail("import", "the keyspace already exists; use --replace to replace it");
             import->command.exit = CTL_BAD;
             return false;
@@ -447,6 +450,9 @@ enum ctl_exit ctl_import_keyspace(const struct ctl_common *common,
     if (check_file(&import, fd) && check_completeness(&import) && check_cluster(&import) &&
         (options->dry_run || run_import(&import))) {
         print_result(&import);
+        if (!options->dry_run) {
+            ctl_admin_await_gateways(0);
+        }
     } else if (import.reason.size > 0) {
         nk_text_add(&import.reason, "; nothing was imported");
         import.command.exit = ctl_fail("import", reason);

@@ -1,6 +1,5 @@
 /* Implements "norikvctl user". */
 
-#include <poll.h>
 #include <stdio.h>
 
 #include "common/base/limits.h"
@@ -10,16 +9,15 @@
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/client/clock.h"
+#include "services/ctl/user_permissions.h"
 #include "services/ctl/user_table.h"
-
-#define QUOTA_NOT_GIVEN UINT64_MAX
 
 static const char help[] =
     "Usage: norikvctl user COMMAND [OPTION...]\n"
     "\n"
     "  list          list the users\n"
     "  add NAME      add a user and print its token, which cannot be shown again\n"
-    "  set NAME      replace the user's permissions with the given options\n"
+    "  set NAME      change the permissions that the options name, and keep the others\n"
     "  rotate NAME   replace the user's token and print the new one\n"
     "  remove NAME   remove the user\n"
     "\n"
@@ -33,14 +31,18 @@ static const char help[] =
     "                    matches all keys; may be repeated\n"
     "  --write PREFIX    allow the user to write and delete keys that start with PREFIX; may\n"
     "                    be repeated\n"
-    "  --keyspace NAME   give the user the etcd API in this keyspace instead of the native API;\n"
-    "                    the user may access all of its keys unless --read or --write is given\n"
-    "  --quota SIZE      with --keyspace, reject puts while the keyspace and its history exceed\n"
-    "                    SIZE, such as 8GiB; the smallest quota of its users applies; set keeps\n"
-    "                    the quota by default, and 0 removes it\n"
+    "  --keyspace NAME   give the user the etcd API in this existing keyspace instead of the\n"
+    "                    native API; a new user may access all of its keys unless --read or\n"
+    "                    --write is given; a user cannot be moved to another keyspace\n"
+    "  --quota SIZE      with --keyspace, set the quota while the cluster version is below\n"
+    "                    0.13.0; afterward, use keyspace set\n"
     "  --operator        allow the user to manage nodes and create backups; this grants no\n"
     "                    access to keys, restores, recoveries or users\n"
     "  --admin           grant all permissions\n"
+    "  --no-read         with set, remove all read prefixes; --read replaces them\n"
+    "  --no-write        with set, remove all write prefixes; --write replaces them\n"
+    "  --no-operator     with set, revoke the role of an operator\n"
+    "  --no-admin        with set, revoke the role of an administrator\n"
     "  --lifetime TIME   make the new token expire after TIME, such as 90d; by default, add\n"
     "                    creates a token that does not expire, and rotate reuses the lifetime\n"
     "                    of the old token\n"
@@ -51,8 +53,8 @@ static const char help[] =
     "                    of its token\n"
     "  --certificate     authenticate the user by a client certificate whose common name is\n"
     "                    NAME\n" CTL_ADMIN_HELP "\n"
-    "Exit status: 0 on success; 1 if the user does not exist, or if the user to be added\n"
-    "already exists; 2 on any other error.\n"
+    "Exit status: 0 on success; 1 if the user or its keyspace does not exist, if the user to be\n"
+    "added already exists, or if the user would move to another keyspace; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl user add alice --admin --secret-file cluster.secret\n"
@@ -323,59 +325,21 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
         (void)fprintf(stderr, "warning: %s cannot log in until the nodes set tls.client_ca_file\n",
                       user->name);
     }
-
-    /* The next command in a script may depend on this change, so wait until the gateways have
-     * reloaded the user list. On a slow network, a reload takes about as long as this call did. */
-    (void)fflush(stdout);
-    uint64_t wait_us =
-        3 * NK_USERS_POLL_INTERVAL_US / 2 + nk_min_u64(call_us, NK_USERS_PROPAGATION_US);
-    (void)poll(NULL, 0, (int)(wait_us / NK_US_PER_MS));
-}
-
-static void set_prefixes(const struct ctl_texts *texts, ProtobufCBinaryData *out_prefixes)
-{
-    for (size_t i = 0; i < texts->count; i++) {
-        out_prefixes[i] =
-            (ProtobufCBinaryData){strlen(texts->items[i]), (uint8_t *)texts->items[i]};
-    }
-}
-
-/* Applies the prefixes of a user to a keyspace instead of the native keys. */
-static void bind_to_keyspace(Norikv__V1__User *user, Norikv__V1__KeyspaceAccess *access)
-{
-    static ProtobufCBinaryData all_keys;
-    bool has_prefixes = user->n_read + user->n_write > 0;
-    access->read = has_prefixes ? user->read : &all_keys;
-    access->n_read = has_prefixes ? user->n_read : 1;
-    access->write = has_prefixes ? user->write : &all_keys;
-    access->n_write = has_prefixes ? user->n_write : 1;
-    user->n_read = 0;
-    user->n_write = 0;
-    user->keyspace = access;
+    ctl_admin_await_gateways(call_us);
 }
 
 enum ctl_exit ctl_user(int argc, char **argv)
 {
     struct ctl_admin command = {.name = "user"};
     const char *backup_id = NULL;
-    struct ctl_texts read = {0};
-    struct ctl_texts write = {0};
-    const char *keyspace = NULL;
-    uint64_t quota_bytes = QUOTA_NOT_GIVEN;
-    bool admin = false;
-    bool is_operator = false;
+    struct ctl_permissions permissions = {.quota_bytes = CTL_QUOTA_NOT_GIVEN};
     bool certificate = false;
     bool no_expiry = false;
     uint64_t lifetime_ms = 0;
     uint64_t overlap_ms = 0;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
-        {"--read", CTL_OPTION_TEXTS, &read},
-        {"--write", CTL_OPTION_TEXTS, &write},
-        {"--keyspace", CTL_OPTION_TEXT, &keyspace},
-        {"--quota", CTL_OPTION_SIZE, &quota_bytes},
-        {"--admin", CTL_OPTION_FLAG, &admin},
-        {"--operator", CTL_OPTION_FLAG, &is_operator},
+        CTL_PERMISSION_OPTIONS(&permissions),
         {"--certificate", CTL_OPTION_FLAG, &certificate},
         {"--lifetime", CTL_OPTION_DURATION, &lifetime_ms},
         {"--no-expiry", CTL_OPTION_FLAG, &no_expiry},
@@ -397,13 +361,8 @@ enum ctl_exit ctl_user(int argc, char **argv)
     } else if (verb == NULL && (command.argument_count > 1 || strcmp(word, "list") != 0)) {
         ctl_admin_usage_error(&command,
                               "expected list, add NAME, set NAME, rotate NAME or remove NAME");
-    } else if ((admin || is_operator || keyspace != NULL || read.count + write.count > 0) &&
-               (verb == NULL || !verb->has_permissions)) {
-        ctl_admin_usage_error(
-            &command,
-            "--read, --write, --keyspace, --operator and --admin apply only to add and set");
-    } else if (quota_bytes != QUOTA_NOT_GIVEN && keyspace == NULL) {
-        ctl_admin_usage_error(&command, "--quota requires --keyspace");
+    } else if (ctl_permissions_check(&permissions, word) != NULL) {
+        ctl_admin_usage_error(&command, ctl_permissions_check(&permissions, word));
     } else if (credential_options > 0 && (verb == NULL || !verb->has_credentials)) {
         ctl_admin_usage_error(
             &command, "--certificate, --lifetime and --no-expiry apply only to add and rotate");
@@ -417,30 +376,17 @@ enum ctl_exit ctl_user(int argc, char **argv)
     } else if (verb == NULL) {
         list_users(&command, backup_id);
     } else {
-        ProtobufCBinaryData reads[NK_COUNT_OF(read.items)];
-        ProtobufCBinaryData writes[NK_COUNT_OF(write.items)];
-        set_prefixes(&read, reads);
-        set_prefixes(&write, writes);
         Norikv__V1__User request = NORIKV__V1__USER__INIT;
         request.name = argv[1];
-        request.admin = admin;
-        request.operator_ = is_operator;
         request.certificate = certificate;
         request.token_lifetime_ms = no_expiry ? UINT64_MAX : lifetime_ms;
         request.overlap_ms = overlap_ms;
-        request.read = reads;
-        request.n_read = read.count;
-        request.write = writes;
-        request.n_write = write.count;
-        Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
-        access.name = (char *)keyspace;
-        access.quota_bytes = quota_bytes == QUOTA_NOT_GIVEN ? 0
-                             : quota_bytes == 0             ? UINT64_MAX
-                                                            : quota_bytes;
-        if (keyspace != NULL) {
-            bind_to_keyspace(&request, &access);
+        if (strcmp(word, "set") != 0) {
+            ctl_permissions_apply(&permissions, &request);
+            change_user(&command, verb, request);
+        } else if (ctl_permissions_change(&permissions, &command, &request)) {
+            change_user(&command, verb, request);
         }
-        change_user(&command, verb, request);
     }
     return ctl_admin_end(&command);
 }

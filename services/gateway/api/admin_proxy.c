@@ -145,17 +145,24 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
         return;
     }
     bool is_converted = converted.size > 0;
+    admin_proxy_forward(proxy, request,
+                        is_converted ? "RestoreShards" : gateway_operation_of(request->op)->name,
+                        is_converted ? nk_buf_bytes(&converted) : request->message, now_us);
+    nk_buf_deinit(&converted);
+}
+
+void admin_proxy_forward(struct admin_proxy *proxy, struct gateway_request *request,
+                         const char *method, struct nk_bytes parameters, uint64_t now_us)
+{
     Norikv__Internal__V1__AdminCall message = NORIKV__INTERNAL__V1__ADMIN_CALL__INIT;
-    message.method =
-        (char *)(is_converted ? "RestoreShards" : gateway_operation_of(request->op)->name);
-    message.request = nk_binary_of(is_converted ? nk_buf_bytes(&converted) : request->message);
+    message.method = (char *)method;
+    message.request = nk_binary_of(parameters);
     message.user = request->user;
     message.token = nk_prng_next(&proxy->prng);
     struct admin_call *call = nk_alloc_zero(1, sizeof *call);
     call->proxy = proxy;
     call->request = request;
     nk_pack(&message.base, &call->message);
-    nk_buf_deinit(&converted);
     call->call = (struct nk_call){
         .callee = NK_CALLEE_ACTIVE_ADMIN,
         .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN,

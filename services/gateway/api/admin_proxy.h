@@ -34,6 +34,11 @@ void admin_proxy_close(struct admin_proxy **proxy);
 void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *request,
                         uint64_t now_us);
 
+/* Calls a method of the admin process on behalf of a request that has been authorized. The
+ * parameters are copied. */
+void admin_proxy_forward(struct admin_proxy *proxy, struct gateway_request *request,
+                         const char *method, struct nk_bytes parameters, uint64_t now_us);
+
 /* Drops a canceled request, unless it has already completed. An operation that the request started
  * continues to run. */
 void admin_proxy_cancel(struct gateway_request *request);

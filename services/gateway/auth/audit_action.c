@@ -187,12 +187,27 @@ static bool append_import(struct nk_bytes message, struct nk_buf *out)
     return true;
 }
 
+static bool append_keyspace(struct nk_bytes message, struct nk_buf *out)
+{
+    Norikv__V1__KeyspaceSettings *settings =
+        norikv__v1__keyspace_settings__unpack(NULL, message.size, message.data);
+    if (settings == NULL) {
+        return false;
+    }
+    append_number(out, " quota_bytes=", settings->quota_bytes);
+    append_number(out, " adopt_data=", settings->adopt_data != 0);
+    norikv__v1__keyspace_settings__free_unpacked(settings, NULL);
+    return true;
+}
+
 bool audit_action_format(enum gateway_op op, struct nk_bytes message, struct nk_buf *out)
 {
     const struct gateway_operation *operation = gateway_operation_of(op);
     nk_buf_append_string(out, operation->name);
     bool well_formed = append_subject(operation, message, out);
-    if (well_formed && operation->permission == GATEWAY_PERMISSION_MANAGE_USERS) {
+    if (well_formed && (op == GATEWAY_OP_CREATE_KEYSPACE || op == GATEWAY_OP_SET_KEYSPACE)) {
+        well_formed = append_keyspace(message, out);
+    } else if (well_formed && operation->permission == GATEWAY_PERMISSION_MANAGE_USERS) {
         well_formed = append_user(message, out);
     } else if (well_formed && op == GATEWAY_OP_RECOVER) {
         well_formed = append_recovery(message, out);

@@ -533,6 +533,11 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
 
 /* ---- Keyspaces ---- */
 
+struct gateway_user_table *gateway_authorizer_table(const struct gateway_authorizer *authorizer)
+{
+    return authorizer->table;
+}
+
 bool gateway_authorizer_find_keyspace(struct gateway_authorizer *authorizer, const char *name,
                                       struct gateway_keyspace *out_keyspace)
 {

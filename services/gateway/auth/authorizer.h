@@ -107,6 +107,9 @@ enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authori
                                               enum gateway_permission permission,
                                               struct nk_key_range range, struct nk_text *text);
 
+/* Returns the table of users and records, which has the lifetime of the authorizer. */
+struct gateway_user_table *gateway_authorizer_table(const struct gateway_authorizer *authorizer);
+
 /* Finds the record of a keyspace, as gateway_user_table_find_keyspace does. Until the user list has
  * been loaded, only the default keyspace is found. Thread-safe. */
 bool gateway_authorizer_find_keyspace(struct gateway_authorizer *authorizer, const char *name,

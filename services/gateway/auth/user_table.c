@@ -484,6 +484,24 @@ bool gateway_user_table_find_keyspace(struct gateway_user_table *table, const ch
     return found;
 }
 
+bool gateway_user_table_has_records(const struct gateway_user_table *table)
+{
+    return table->rules.has_records;
+}
+
+void gateway_user_table_visit_keyspaces(const struct gateway_user_table *table,
+                                        void (*visit)(void *ctx, const char *name,
+                                                      const struct gateway_keyspace *keyspace),
+                                        void *ctx)
+{
+    for (size_t i = 0; i < BUCKET_COUNT; i++) {
+        for (struct node *node = table->keyspaces[i]; node != NULL; node = node->next) {
+            const struct keyspace_entry *entry = NK_CONTAINER_OF(node, struct keyspace_entry, node);
+            visit(ctx, entry->name, &entry->keyspace);
+        }
+    }
+}
+
 static void count_tokens(const struct gateway_user_page *page, uint64_t now_ms,
                          struct gateway_token_counts *counts)
 {

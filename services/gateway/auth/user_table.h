@@ -67,6 +67,15 @@ void gateway_user_ref_release(struct gateway_user_ref *ref);
 bool gateway_user_table_find_keyspace(struct gateway_user_table *table, const char *name,
                                       struct gateway_keyspace *out_keyspace);
 
+/* These functions return whether the list has records, and call `visit` for each keyspace that
+ * gateway_user_table_find_keyspace finds in the list. They must be called on the thread that updates
+ * the table. */
+bool gateway_user_table_has_records(const struct gateway_user_table *table);
+void gateway_user_table_visit_keyspaces(const struct gateway_user_table *table,
+                                        void (*visit)(void *ctx, const char *name,
+                                                      const struct gateway_keyspace *keyspace),
+                                        void *ctx);
+
 /* The numbers of users whose current token needs to be rotated. */
 struct gateway_token_counts {
     /* The token is in the last quarter of its lifetime, and expires within 14 days. */

@@ -810,6 +810,7 @@ static void start_call(struct etcd_calls *calls, struct gateway_request *request
         fail_call(call, ETCD_ERROR(err, reason));
         return;
     }
+    call->shard.instance = call->tenant.keyspace_id;
     if (request->message.size > NK_ETCD_REQUEST_BYTES_MAX) {
         fail_call(call, ETCD_TOO_LARGE);
         return;

@@ -19,6 +19,9 @@ struct etcd_calls {
     struct keyspace_client *client;
     struct gateway_authorizer *authorizer;
     struct nk_gossip_client *gossip_client;
+
+    /* Sends the changes of records (keyspace_change.h). */
+    struct admin_proxy *admin;
     uint32_t total_shards;
     bool has_users;
 

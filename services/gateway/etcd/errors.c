@@ -29,7 +29,7 @@ struct etcd_error etcd_error_of_response(const keyspace_response *response)
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_TOO_MANY_LEASES):
         return ETCD_ERROR(NK_RESPONSE_FULL, NO_SPACE.text);
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_NOT_FOUND):
-        return ETCD_ERROR(NK_NOT_FOUND, "no such keyspace");
+        return ETCD_NO_SUCH_KEYSPACE;
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_EXISTS):
         return ETCD_ERROR(NK_EXISTS, "the keyspace already exists; use --replace to replace it");
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COPY_LOST):
@@ -39,6 +39,9 @@ struct etcd_error etcd_error_of_response(const keyspace_response *response)
                           "recovery; nothing was changed");
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_FENCED):
         return ETCD_ERROR(NK_CONFLICT, "the key has changed since it was read");
+    case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_OTHER_INSTANCE):
+        return ETCD_ERROR(NK_CONFLICT, "the keyspace of this user has been deleted or has lost its "
+                                       "data; an operator can check it with \"keyspace list\"");
     default:
         return ETCD_ERROR(NK_UNSUPPORTED, "the shardhost returned an error of a newer version");
     }

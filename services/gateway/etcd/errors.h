@@ -24,6 +24,7 @@ struct etcd_error {
 #define ETCD_KEY_NOT_FOUND      ETCD_ERROR(NK_INVALID, "etcdserver: key not found")
 #define ETCD_TOO_LARGE          ETCD_ERROR(NK_TOO_LARGE, "etcdserver: request is too large")
 #define ETCD_OVERLOADED         ETCD_ERROR(NK_BUSY, "etcdserver: too many requests")
+#define ETCD_NO_SUCH_KEYSPACE   ETCD_ERROR(NK_NOT_FOUND, "no such keyspace")
 
 #define ETCD_TOO_MANY_OPS_TEXT  "etcdserver: too many operations in txn request"
 #define ETCD_DUPLICATE_KEY_TEXT "etcdserver: duplicate key given in txn request"

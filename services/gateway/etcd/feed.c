@@ -348,11 +348,16 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
 
 /* ---- Feeds ---- */
 
-void etcd_feed_init(struct etcd_feed *feed, const char *keyspace, uint64_t random_seed,
+void etcd_feed_init(struct etcd_feed *feed, const struct etcd_keyspace_key *keyspace,
+                    uint64_t random_seed,
                     void (*done)(struct keyspace_call *call, const keyspace_response *response))
 {
     *feed = (struct etcd_feed){
-        .call = {.done = done, .keyspace = keyspace, .arena = &feed->arena, .is_persistent = true},
+        .call = {.done = done,
+                 .keyspace = keyspace->name,
+                 .instance = keyspace->instance,
+                 .arena = &feed->arena,
+                 .is_persistent = true},
         .cursor = KEYSPACE_PB(POSITION__INIT),
     };
     nk_arena_init(&feed->arena, ARENA_CHUNK_BYTES, 0);

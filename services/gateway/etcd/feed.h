@@ -38,7 +38,13 @@ struct etcd_feed {
 /* A keyspace that has Watch streams at this gateway. */
 struct etcd_keyspace {
     struct etcd_watches *owner;
-    char name[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+
+    /* The key in the owner's map. The streams of an earlier instance must not share a feed with
+     * those of its successor. The struct has no padding. */
+    struct etcd_keyspace_key {
+        uint64_t instance;
+        char name[NK_KEYSPACE_NAME_BYTES_MAX + 8];
+    } key;
     struct nk_list streams;
 
     /* Follows the current revision, for all keys, while it has watches. */
@@ -157,7 +163,8 @@ static inline bool etcd_feed_has_passed(const struct etcd_feed *feed, int64_t re
 }
 
 /* `keyspace` is borrowed. */
-void etcd_feed_init(struct etcd_feed *feed, const char *keyspace, uint64_t random_seed,
+void etcd_feed_init(struct etcd_feed *feed, const struct etcd_keyspace_key *keyspace,
+                    uint64_t random_seed,
                     void (*done)(struct keyspace_call *call, const keyspace_response *response));
 
 /* Releases a feed that has no watches. */

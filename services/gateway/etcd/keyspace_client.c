@@ -74,6 +74,7 @@ void keyspace_client_read(struct keyspace_client *client, struct keyspace_call *
 {
     bool is_poll = read->query_case == KEYSPACE_PB(READ__QUERY_EVENTS);
     read->keyspace = nk_binary_of(nk_bytes_of_string(call->keyspace));
+    read->instance = call->instance;
     call->wait_us = is_poll ? read->events->wait_ms * NK_US_PER_MS : 0;
     bool is_listing = read->query_case == KEYSPACE_PB(READ__QUERY_LIST_KEYSPACES);
     start_call(client, call,
@@ -85,6 +86,7 @@ void keyspace_client_write(struct keyspace_client *client, struct keyspace_call 
                            keyspace_write *write)
 {
     write->keyspace = nk_binary_of(nk_bytes_of_string(call->keyspace));
+    write->instance = call->instance;
 
     /* Only a renewal and the commands of a copy may be applied twice. */
     call->internal.has_idempotency_key =

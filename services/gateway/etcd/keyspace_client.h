@@ -34,6 +34,9 @@ struct keyspace_call {
      * `internal.shard`. */
     const char *keyspace;
 
+    /* The instance that the keyspace must have (common/base/keyspace_instance.h). */
+    uint64_t instance;
+
     /* Holds the decoded response. It must not have a limit. */
     struct nk_arena *arena;
 

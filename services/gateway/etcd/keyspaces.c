@@ -3,9 +3,12 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
+#include "common/base/keyspace_instance.h"
 #include "common/registry/cluster_registry.h"
 #include "common/registry/users.h"
 #include "common/service/copy_string.h"
+#include "services/gateway/etcd/keyspace_change.h"
+#include "services/gateway/etcd/keyspace_states.h"
 #include "services/gateway/request/status.h"
 
 #define STEP(name) NORIKV__V1__IMPORT_KEYSPACE_REQUEST__STEP__##name
@@ -25,11 +28,13 @@ struct call {
     /* Holds the decoded request and the responses of the shardhosts. */
     struct nk_arena arena;
 
-    /* A write uses only the first part. */
+    /* The steps of an import use only the first part, except for the last step. */
     struct part parts[PARTS_MAX];
+    struct keyspace_change change;
 
     /* For a listing, the next shard to read, and arrays for the fields of the response. */
     uint32_t next_shard;
+    bool waits_for_shards;
     struct nk_buf keyspaces;
     struct nk_buf unavailable_shards;
 };
@@ -39,6 +44,7 @@ static void free_call(struct call *call)
     for (size_t i = 0; i < PARTS_MAX; i++) {
         keyspace_call_cancel(&call->parts[i].shard);
     }
+    keyspace_change_cancel(&call->change);
     nk_arena_deinit(&call->arena);
     nk_buf_deinit(&call->keyspaces);
     nk_buf_deinit(&call->unavailable_shards);
@@ -89,22 +95,24 @@ static void finish_listing(struct call *call)
 {
     NK_ASSERT(call->next_shard == call->calls->total_shards);
     Norikv__V1__ListKeyspacesResponse response = NORIKV__V1__LIST_KEYSPACES_RESPONSE__INIT;
-    response.keyspaces = (void *)call->keyspaces.data;
-    response.n_keyspaces = call->keyspaces.size / sizeof(void *);
     response.unavailable_shards = (void *)call->unavailable_shards.data;
     response.n_unavailable_shards = call->unavailable_shards.size / sizeof(uint32_t);
-    if (response.n_keyspaces > 0) {
-        qsort(response.keyspaces, response.n_keyspaces, sizeof(void *), compare_names);
-    }
     if (response.n_unavailable_shards > 0) {
         qsort(response.unavailable_shards, response.n_unavailable_shards, sizeof(uint32_t),
               nk_compare_u32);
+    }
+    keyspace_states_merge(call->calls, response.unavailable_shards, response.n_unavailable_shards,
+                          &call->arena, &call->keyspaces);
+    response.keyspaces = (void *)call->keyspaces.data;
+    response.n_keyspaces = call->keyspaces.size / sizeof(void *);
+    if (response.n_keyspaces > 0) {
+        qsort(response.keyspaces, response.n_keyspaces, sizeof(void *), compare_names);
     }
     complete_call(call, ETCD_OK, &response.base);
 }
 
 /* Gives a shard to each idle part, and responds once all parts remain idle. A shard without a
- * leader is skipped, because waiting for it could fail the whole call. */
+ * leader is normally skipped, because waiting for it could fail the whole call. */
 static void continue_listing(struct call *call)
 {
     struct keyspace_client *client = call->calls->client;
@@ -113,7 +121,7 @@ static void continue_listing(struct call *call)
     for (struct part *part = call->parts; part < call->parts + PARTS_MAX; part++) {
         while (!part->shard.is_running && call->next_shard < call->calls->total_shards) {
             uint32_t shard = call->next_shard++;
-            if (gateway_router_has_leader(router, shard)) {
+            if (call->waits_for_shards || gateway_router_has_leader(router, shard)) {
                 keyspace_read read = KEYSPACE_PB(READ__INIT);
                 read.query_case = KEYSPACE_PB(READ__QUERY_LIST_KEYSPACES);
                 part->shard.internal.shard = shard;
@@ -140,14 +148,135 @@ static void handle_shard_listed(struct keyspace_call *shard, const keyspace_resp
     for (size_t i = 0; response != NULL && i < response->n_keyspaces; i++) {
         Norikv__V1__Keyspace *keyspace = response->keyspaces[i];
         keyspace->shard = shard->internal.shard;
-        keyspace->quota_bytes =
-            gateway_authorizer_quota_bytes(call->calls->authorizer, keyspace->name);
         nk_buf_append(&call->keyspaces, nk_bytes_of(&keyspace, sizeof(void *)));
     }
     continue_listing(call);
 }
 
-/* ---- Deletions and imports ---- */
+/* ---- Reads ---- */
+
+static bool has_record(const struct call *call, const char *name)
+{
+    return gateway_authorizer_find_keyspace(call->calls->authorizer, name,
+                                            &(struct gateway_keyspace){0});
+}
+
+static void handle_page_read(struct keyspace_call *shard, const keyspace_response *result)
+{
+    struct part *part = NK_CONTAINER_OF(shard, struct part, shard);
+    struct call *call = part->call;
+    if (result != NULL && etcd_error_of_response(result).err != NK_OK) {
+        complete_call(call, etcd_error_of_response(result), NULL);
+        return;
+    }
+    if (result != NULL && (result->n_results != 1 || result->results[0]->page == NULL ||
+                           result->results[0]->position == NULL)) {
+        keyspace_call_reject_response(shard);
+        result = NULL;
+    }
+    if (result == NULL) {
+        fail_with_shard_error(part);
+        return;
+    }
+
+    /* A mistyped name must not look like an empty keyspace. */
+    if (result->status != NULL && !result->status->has_data &&
+        !nk_keyspace_is_bound(result->status->instance) && !has_record(call, shard->keyspace)) {
+        complete_call(call, ETCD_NO_SUCH_KEYSPACE, NULL);
+        return;
+    }
+    const keyspace_page *page = result->results[0]->page;
+    Norikv__V1__ReadKeyspaceResponse response = NORIKV__V1__READ_KEYSPACE_RESPONSE__INIT;
+    response.revision = result->results[0]->position->revision - 1;
+    response.next_key = page->next_key;
+    response.keys = nk_arena_alloc(&call->arena, (page->n_kvs + 1) * sizeof *response.keys);
+    for (size_t i = 0; i < page->n_kvs; i++) {
+        const etcd_key_value *kv = page->kvs[i];
+        Norikv__V1__ImportedKey *key = nk_arena_alloc(&call->arena, sizeof *key);
+        norikv__v1__imported_key__init(key);
+        key->key = kv->key;
+        key->value = kv->value;
+        key->create_revision = kv->create_revision;
+        key->mod_revision = kv->mod_revision;
+        key->version = kv->version;
+        key->lease = kv->lease;
+        response.keys[response.n_keys++] = key;
+    }
+    complete_call(call, ETCD_OK, &response.base);
+}
+
+static void read_page(struct call *call, const Norikv__V1__ReadKeyspaceRequest *request)
+{
+    if (!nk_cluster_node_id_valid(request->name) || request->key.len == 0) {
+        complete_call(call,
+                      ETCD_ERROR(NK_INVALID, request->key.len == 0 ? "the key must not be empty"
+                                                                   : NK_KEYSPACE_NAME_TEXT),
+                      NULL);
+        return;
+    }
+    etcd_range_request range = ETCD_PB(RANGE_REQUEST__INIT);
+    range.key = request->key;
+    range.range_end = request->range_end;
+    range.revision = request->revision;
+    range.keys_only = request->keys_only;
+    Norikv__Internal__V1__KeyspaceOp op = KEYSPACE_PB(OP__INIT);
+    op.op_case = KEYSPACE_PB(OP__OP_RANGE);
+    op.range = &range;
+    op.skip_count = true;
+    Norikv__Internal__V1__KeyspaceTxn txn = KEYSPACE_PB(TXN__INIT);
+    txn.ops = (Norikv__Internal__V1__KeyspaceOp *[]){&op};
+    txn.n_ops = 1;
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.query_case = KEYSPACE_PB(READ__QUERY_TXN);
+    read.txn = &txn;
+    read.is_administrative = true;
+    struct keyspace_call *shard = &call->parts[0].shard;
+    shard->keyspace = request->name;
+    shard->done = handle_page_read;
+    keyspace_client_read(call->calls->client, shard, &read);
+}
+
+/* ---- Changes ---- */
+
+static void handle_change_done(struct keyspace_change *change, struct etcd_error error)
+{
+    struct call *call = NK_CONTAINER_OF(change, struct call, change);
+    Norikv__V1__ImportKeyspaceResponse imported = NORIKV__V1__IMPORT_KEYSPACE_RESPONSE__INIT;
+    Norikv__V1__DeleteKeyspaceResponse deleted = NORIKV__V1__DELETE_KEYSPACE_RESPONSE__INIT;
+    imported.revision = change->revision;
+    complete_call(call, error,
+                  change->kind == KEYSPACE_CHANGE_PUBLISH  ? &imported.base
+                  : change->kind == KEYSPACE_CHANGE_DELETE ? &deleted.base
+                                                           : &change->settings.base);
+}
+
+/* The caller sets any other parameters of call->change first. */
+static void start_change(struct call *call, enum keyspace_change_kind kind, char *name)
+{
+    struct keyspace_change *change = &call->change;
+    change->calls = call->calls;
+    change->request = call->request;
+    change->arena = &call->arena;
+    change->kind = kind;
+    change->settings.name = name;
+    change->done = handle_change_done;
+    if (nk_cluster_node_id_valid(name)) {
+        keyspace_change_start(change);
+    } else {
+        complete_call(call, ETCD_ERROR(NK_INVALID, NK_KEYSPACE_NAME_TEXT), NULL);
+    }
+}
+
+static void change_settings(struct call *call, const Norikv__V1__KeyspaceSettings *request)
+{
+    bool is_creation = call->request->op == GATEWAY_OP_CREATE_KEYSPACE;
+    call->change.settings.quota_bytes = request->quota_bytes;
+    call->change.settings.id = request->id;
+    call->change.settings.adopt_data = request->adopt_data && !is_creation;
+    start_change(call, is_creation ? KEYSPACE_CHANGE_CREATE : KEYSPACE_CHANGE_SET, request->name);
+}
+
+/* ---- Imports ---- */
 
 static void handle_write_done(struct keyspace_call *shard, const keyspace_response *result)
 {
@@ -156,11 +285,8 @@ static void handle_write_done(struct keyspace_call *shard, const keyspace_respon
         fail_with_shard_error(part);
         return;
     }
-
-    /* A deletion uses the same message without a revision, because its response has no fields. */
     Norikv__V1__ImportKeyspaceResponse response = NORIKV__V1__IMPORT_KEYSPACE_RESPONSE__INIT;
-    response.revision =
-        part->call->request->op == GATEWAY_OP_IMPORT_KEYSPACE ? result->revision : 0;
+    response.revision = result->revision;
     complete_call(part->call, etcd_error_of_response(result), &response.base);
 }
 
@@ -172,13 +298,6 @@ static void send_write(struct call *call, const char *name, keyspace_write *writ
     } else {
         complete_call(call, ETCD_ERROR(NK_INVALID, NK_KEYSPACE_NAME_TEXT), NULL);
     }
-}
-
-static void delete_keyspace(struct call *call, const Norikv__V1__DeleteKeyspaceRequest *request)
-{
-    keyspace_write write = KEYSPACE_PB(WRITE__INIT);
-    write.command_case = KEYSPACE_PB(WRITE__COMMAND_DROP);
-    send_write(call, request->name, &write);
 }
 
 static void add_lease(Norikv__Internal__V1__KeyspaceChunk *chunk, int64_t id, int64_t ttl_s)
@@ -274,12 +393,15 @@ static void import_keyspace(struct call *call, const Norikv__V1__ImportKeyspaceR
         send_chunk(call, request);
         return;
     }
+    if (request->step == STEP(FINISH)) {
+        call->change.copy_id = request->import_id;
+        call->change.copy = options;
+        start_change(call, KEYSPACE_CHANGE_PUBLISH, request->name);
+        return;
+    }
     if (request->step == STEP(START)) {
         write.command_case = KEYSPACE_PB(WRITE__COMMAND_START_COPY);
         write.start_copy = &options;
-    } else if (request->step == STEP(FINISH)) {
-        write.command_case = KEYSPACE_PB(WRITE__COMMAND_FINISH_COPY);
-        write.finish_copy = &options;
     } else {
         write.command_case = KEYSPACE_PB(WRITE__COMMAND_DISCARD_COPY);
     }
@@ -288,19 +410,42 @@ static void import_keyspace(struct call *call, const Norikv__V1__ImportKeyspaceR
 
 /* ---- Requests ---- */
 
-static void start_write(struct call *call)
+static const ProtobufCMessageDescriptor *request_type_of(enum gateway_op op)
 {
-    const struct gateway_request *request = call->request;
-    bool is_import = request->op == GATEWAY_OP_IMPORT_KEYSPACE;
-    const void *message = nk_unpack(is_import ? &norikv__v1__import_keyspace_request__descriptor
-                                              : &norikv__v1__delete_keyspace_request__descriptor,
-                                    request->message, &call->arena);
+    switch (op) {
+    case GATEWAY_OP_LIST_KEYSPACES:
+        return &norikv__v1__list_keyspaces_request__descriptor;
+    case GATEWAY_OP_READ_KEYSPACE:
+        return &norikv__v1__read_keyspace_request__descriptor;
+    case GATEWAY_OP_IMPORT_KEYSPACE:
+        return &norikv__v1__import_keyspace_request__descriptor;
+    case GATEWAY_OP_DELETE_KEYSPACE:
+        return &norikv__v1__delete_keyspace_request__descriptor;
+    default:
+        return &norikv__v1__keyspace_settings__descriptor;
+    }
+}
+
+static void start_call(struct call *call)
+{
+    enum gateway_op op = call->request->op;
+    const void *message = nk_unpack(request_type_of(op), call->request->message, &call->arena);
+    norikv__v1__keyspace_settings__init(&call->change.settings);
     if (message == NULL) {
         complete_call(call, ETCD_ERROR(NK_INVALID, "the request is malformed"), NULL);
-    } else if (is_import) {
+    } else if (op == GATEWAY_OP_LIST_KEYSPACES) {
+        call->waits_for_shards =
+            ((const Norikv__V1__ListKeyspacesRequest *)message)->waits_for_shards;
+        continue_listing(call);
+    } else if (op == GATEWAY_OP_READ_KEYSPACE) {
+        read_page(call, message);
+    } else if (op == GATEWAY_OP_IMPORT_KEYSPACE) {
         import_keyspace(call, message);
+    } else if (op == GATEWAY_OP_DELETE_KEYSPACE) {
+        start_change(call, KEYSPACE_CHANGE_DELETE,
+                     ((const Norikv__V1__DeleteKeyspaceRequest *)message)->name);
     } else {
-        delete_keyspace(call, message);
+        change_settings(call, message);
     }
 }
 
@@ -329,10 +474,8 @@ void etcd_keyspaces_accept(struct etcd_calls *calls, struct gateway_request *req
         complete_call(call, ETCD_ERROR(NK_TOO_LARGE, "the request exceeds 1.75 MiB"), NULL);
     } else if (!nk_charge_grow(request->charge, sizeof *call)) {
         complete_call(call, ETCD_ERROR(NK_BUSY, GATEWAY_REJECTED_TEXT), NULL);
-    } else if (is_listing) {
-        continue_listing(call);
     } else {
-        start_write(call);
+        start_call(call);
     }
 }
 

@@ -1,8 +1,7 @@
 #pragma once
 
-/* Implements Admin.ListKeyspaces, Admin.DeleteKeyspace and Admin.ImportKeyspace. They do not
- * involve the admin process, because all state of a keyspace is in its shard. All functions must be
- * called on the event loop thread. */
+/* Implements the methods of Admin that list, create, change, delete and import keyspaces. All
+ * functions must be called on the event loop thread. */
 
 #include "services/gateway/etcd/calls.h"
 

@@ -5,6 +5,7 @@
 #include "common/base/assert.h"
 #include "common/service/copy_string.h"
 #include "services/gateway/etcd/feed.h"
+#include "services/gateway/request/status.h"
 
 /* The ID in a response that concerns no single watch. */
 #define NO_WATCH_ID               (-1)
@@ -97,7 +98,7 @@ static enum nk_err authorize_range(const struct etcd_stream *stream, struct nk_k
     struct nk_text text;
     nk_text_init(&text, out_reason, GATEWAY_TEXT_BYTES_MAX);
     return gateway_authorizer_check_keyspace(stream->owner->options.authorizer,
-                                             &stream->base->caller, stream->keyspace->name,
+                                             &stream->base->caller, stream->keyspace->key.name,
                                              GATEWAY_PERMISSION_KEYSPACE_READ, range, &text);
 }
 
@@ -218,6 +219,10 @@ static bool process_read(struct etcd_keyspace *keyspace, struct etcd_feed *feed,
     keyspace->raft_term = response->raft_term;
     if (response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COMPACTED)) {
         end_compacted_watches(feed, response->compacted_revision);
+    } else if (response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_OTHER_INSTANCE)) {
+        struct etcd_error error = etcd_error_of_response(response);
+        gateway_request_set_error(&feed->call.internal.request, error.err, error.text);
+        is_valid = false;
     } else if (has_valid_events(response)) {
         etcd_feed_deliver(feed, response->events, header_at(keyspace, 0), handle_fell_behind);
     } else {
@@ -375,19 +380,22 @@ static void continue_stream(struct etcd_stream *stream)
 
 /* ---- Keyspaces ---- */
 
-static struct etcd_keyspace *find_or_add_keyspace(struct etcd_watches *watches, const char *name)
+static struct etcd_keyspace *find_or_add_keyspace(struct etcd_watches *watches,
+                                                  const struct gateway_tenant *tenant)
 {
-    struct etcd_keyspace *keyspace = nk_map_get(&watches->keyspaces, nk_bytes_of_string(name));
+    struct etcd_keyspace_key key = {.instance = tenant->keyspace_id};
+    nk_copy_string(key.name, sizeof key.name, tenant->keyspace);
+    struct etcd_keyspace *keyspace = nk_map_get(&watches->keyspaces, nk_bytes_of(&key, sizeof key));
     if (keyspace == NULL) {
         keyspace = nk_alloc_zero(1, sizeof *keyspace);
         keyspace->owner = watches;
-        nk_copy_string(keyspace->name, sizeof keyspace->name, name);
+        keyspace->key = key;
         nk_list_init(&keyspace->streams);
         nk_list_init(&keyspace->changed_link);
-        etcd_feed_init(&keyspace->live, keyspace->name, watches->options.random_seed,
+        etcd_feed_init(&keyspace->live, &keyspace->key, watches->options.random_seed,
                        handle_live_read);
         keyspace->leader_seen_us = nk_mono_us(&watches->options.client->clock);
-        (void)nk_map_put(&watches->keyspaces, nk_bytes_of_string(name), keyspace);
+        (void)nk_map_put(&watches->keyspaces, nk_bytes_of(&key, sizeof key), keyspace);
     }
     return keyspace;
 }
@@ -406,7 +414,8 @@ static void update_keyspaces(struct etcd_watches *watches, uint64_t now_us)
         nk_list_remove(&keyspace->changed_link);
         continue_live_feed(keyspace, now_us);
         if (nk_list_empty(&keyspace->streams)) {
-            (void)nk_map_remove(&watches->keyspaces, nk_bytes_of_string(keyspace->name));
+            (void)nk_map_remove(&watches->keyspaces,
+                                nk_bytes_of(&keyspace->key, sizeof keyspace->key));
             etcd_feed_deinit(&keyspace->live);
             nk_free(keyspace);
         }
@@ -415,7 +424,7 @@ static void update_keyspaces(struct etcd_watches *watches, uint64_t now_us)
 
 static void check_leader(struct etcd_keyspace *keyspace, uint64_t now_us)
 {
-    if (keyspace_client_has_leader(keyspace->owner->options.client, keyspace->name)) {
+    if (keyspace_client_has_leader(keyspace->owner->options.client, keyspace->key.name)) {
         keyspace->leader_seen_us = now_us;
     } else if (now_us >= keyspace->leader_seen_us + NO_LEADER_TIMEOUT_US) {
         keyspace->leader_seen_us = now_us;
@@ -595,14 +604,14 @@ enum nk_err etcd_watches_add(struct etcd_watches *watches, struct gateway_watch 
     }
     struct etcd_stream *stream = nk_alloc_zero(1, sizeof *stream);
     stream->owner = watches;
-    stream->keyspace = find_or_add_keyspace(watches, tenant.keyspace);
+    stream->keyspace = find_or_add_keyspace(watches, &tenant);
     stream->base = base;
     stream->charge = base->caller.account != NULL ? &base->charge : NULL;
     stream->revision_bytes_max = watches->options.revision_bytes_max;
     nk_list_init(&stream->pending_link);
     nk_list_init(&stream->waiting);
     nk_map_init(&stream->by_id);
-    etcd_feed_init(&stream->catch_up, stream->keyspace->name, watches->options.random_seed,
+    etcd_feed_init(&stream->catch_up, &stream->keyspace->key, watches->options.random_seed,
                    handle_catch_up_read);
     stream->catch_up.call.charge = stream->charge;
     nk_list_append(&stream->keyspace->streams, &stream->link);

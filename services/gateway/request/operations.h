@@ -89,7 +89,7 @@ enum gateway_handler {
     /* etcd/elections.h builds a lock or an election from requests of the etcd API. */
     GATEWAY_HANDLER_ELECTIONS,
 
-    /* etcd/keyspaces.h lists, deletes or imports keyspaces. */
+    /* etcd/keyspaces.h lists, changes or imports keyspaces. */
     GATEWAY_HANDLER_KEYSPACES,
 
     /* auth/authorizer.h checks the permission, and the response is empty. */
@@ -266,6 +266,12 @@ struct gateway_operation {
     ROW(ETCD_OBSERVE, KEYSPACE, IDEMPOTENT, ELECTIONS, .routing = GATEWAY_ROUTE_NONE) \
     \
     ROW(LIST_KEYSPACES, OPERATE, IDEMPOTENT, KEYSPACES, GATEWAY_METHOD(Admin, ListKeyspaces)) \
+    ROW(READ_KEYSPACE, ALL_KEYSPACES, IDEMPOTENT, KEYSPACES, \
+        GATEWAY_METHOD(Admin, ReadKeyspace), .audit_field = 1) \
+    ROW(CREATE_KEYSPACE, ALL_KEYSPACES, NEEDS_KEY, KEYSPACES, \
+        GATEWAY_METHOD(Admin, CreateKeyspace), .audit_field = 1) \
+    ROW(SET_KEYSPACE, ALL_KEYSPACES, NEEDS_KEY, KEYSPACES, \
+        GATEWAY_METHOD(Admin, SetKeyspace), .audit_field = 1) \
     ROW(DELETE_KEYSPACE, ALL_KEYSPACES, NEEDS_KEY, KEYSPACES, \
         GATEWAY_METHOD(Admin, DeleteKeyspace), .audit_field = 1) \
     ROW(IMPORT_KEYSPACE, ALL_KEYSPACES, IDEMPOTENT, KEYSPACES, \

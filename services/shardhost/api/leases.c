@@ -17,14 +17,16 @@
 #define COMMAND(name)  NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_##name
 #define QUERY(name)    NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_##name
 
-/* The field number of KeyspaceWrite.keyspace. That of a command is its case in the oneof. */
+/* Field numbers of KeyspaceWrite. That of a command is its case in the oneof. */
 #define KEYSPACE_FIELD 1
+#define INSTANCE_FIELD 23
 
 typedef Norikv__Internal__V1__KeyspaceResponse response_message;
 
 /* The fields of a KeyspaceWrite that grants or renews a lease. */
 struct lease_write {
     struct nk_bytes keyspace;
+    uint64_t instance;
     bool is_grant;
     bool is_renewal;
     int64_t renewed_id;
@@ -38,6 +40,8 @@ static struct lease_write parse_write(const struct request *write)
     for (size_t position = 0; wire_next(write->bytes, &position, &field) == NK_OK;) {
         if (field.number == KEYSPACE_FIELD && field.type == WIRE_BYTES) {
             parsed.keyspace = field.bytes;
+        } else if (field.number == INSTANCE_FIELD) {
+            parsed.instance = field.value;
         } else if (field.number == COMMAND(RENEW_LEASE) && field.type == WIRE_VARINT) {
             parsed.is_renewal = true;
             parsed.renewed_id = (int64_t)field.value;
@@ -106,6 +110,7 @@ static void serve_renewal(struct request renewal, const struct lease_write *pars
         !find_keyspace(&renewal, parsed->keyspace, &keyspace)) {
         return;
     }
+    keyspace = keyspace != NULL && keyspace->state.instance == parsed->instance ? keyspace : NULL;
     struct lease *lease =
         keyspace != NULL ? lease_table_find_lease(keyspace, parsed->renewed_id) : NULL;
     raft_index applied = replica_applied(replica).index;
@@ -125,7 +130,7 @@ static void serve_renewal(struct request renewal, const struct lease_write *pars
         lease_table_renew(replica, lease);
     }
 
-    /* The table does not know the revision of a keyspace that does not exist. */
+    /* The state machine responds for a keyspace that has no data or is another instance. */
     if (keyspace == NULL) {
         renewal.is_memory_renewal = false;
         renewal.read_index_applied = false;

@@ -51,6 +51,7 @@ class Program:
         self.urls = [f"https://{address}" for address in cluster.addresses()]
         self.ca = cluster.credentials.ca
         self.cert, self.key = cluster.credentials.issue("client", self.name)
+        cluster.json("keyspace", "create", self.name)
         result = cluster.ctl("user", "add", self.name, "--keyspace", self.name, "--certificate")
         assert result.returncode == 0, result
         for node in cluster.nodes:

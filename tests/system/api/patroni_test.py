@@ -56,6 +56,7 @@ def run(*command, **variables):
 
 def add_user(cluster):
     """Creates Patroni's user, and returns its token."""
+    cluster.json("keyspace", "create", "postgres")
     result = cluster.ctl("user", "add", "patroni", "--keyspace", "postgres")
     assert result.returncode == 0, result
     return result.stdout.strip()

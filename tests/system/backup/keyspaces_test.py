@@ -37,6 +37,7 @@ class KeyspaceTest(backups.Test, clients.Assertions):
         self.cluster.start()
 
     def tenant(self, name):
+        self.cluster.json("keyspace", "create", name)
         token = self.cluster.json("user", "add", name, "--keyspace", name)["token"]
         client = etcd.Client(self, self.cluster.nodes[-1].endpoint, [("token", token)],
                              self.keys.channel)
@@ -89,14 +90,15 @@ class Administration(KeyspaceTest):
         harness.wait_for(lambda: node.metric("kv_leader_keyspaces") == 3, "the metrics")
         self.assertGreater(node.metric("kv_leader_keyspace_bytes"), 150_000)
 
-        stream = self.watch(first)
+        self.expect_error(self.cluster.ctl("keyspace", "delete", "b", "--yes"), 1,
+                          "has the user b")
+        self.cluster.json("user", "remove", "b")
         self.assertEqual(self.cluster.ctl("keyspace", "delete", "b", "--yes").stdout,
                          "deleted keyspace b\n")
-        self.assertGreater(stream.receive().compact_revision, 2)
         self.expect_error(self.cluster.ctl("keyspace", "delete", "b", "--yes"), 1,
                           "no such keyspace")
         self.assertEqual(list(self.listed()), ["a", "c"])
-        self.assertGreater(first.call("Put", key=b"k").header.revision, 3)
+        self.assertGreater(self.tenant("b").call("Put", key=b"k").header.revision, 3)
         self.assertEqual(self.listed()["b"], 1)
 
     def test_a_list_names_the_shards_that_it_lacks(self):
@@ -122,9 +124,9 @@ class Restores(KeyspaceTest):
 
         self.expect_error(self.cluster.ctl("restore", backup, "--keyspace", "a"), 1,
                           "keyspace a already exists")
-        self.expect_error(self.cluster.ctl("restore", backup, "--keyspace", "copy"), 1,
-                          "does not contain the keyspace copy")
-        self.assertEqual(self.listed(), {"a": 0})
+        self.expect_error(self.cluster.ctl("restore", backup, "--keyspace", "none"), 1,
+                          "does not contain the keyspace none")
+        self.assertEqual(self.listed(), {"a": 0, "copy": 0})
         self.cluster.json("restore", backup, "--keyspace", "a", "--as", "copy")
         self.assertEqual((contents(other), contents(client)), (saved, []))
 
@@ -292,8 +294,8 @@ class Imports(KeyspaceTest):
         self.expect_error(self.cluster.ctl("import", self.target / "input"), 2,
                           "import it with --keyspace")
 
-        # The keyspace "b" has a quota, but does not exist.
-        self.cluster.json("user", "add", "b", "--keyspace", "b", "--quota", "512KiB")
+        # The keyspace "b" has a quota, but has no data.
+        self.cluster.json("keyspace", "create", "b", "--quota", "512KiB")
         check = ("import", "--keyspace", "b", self.target / "input")
         harness.wait_for(lambda: self.cluster.ctl(*check, "--dry-run").returncode == 2,
                          "the gateway to apply the quota")
@@ -309,7 +311,7 @@ class Imports(KeyspaceTest):
         expect_rejection(snapshot, "node n0 has 0 B below its high watermark")
         after = clients.retry(lambda: client.call("Range", **ALL_KEYS))
         self.assertEqual((after.kvs, after.header.revision), (before.kvs, before.header.revision))
-        self.assertEqual(self.listed(), {"a": 1})
+        self.assertEqual(self.listed(), {"a": 1, "b": 0})
 
 
 @harness.long_only("etcd-import")

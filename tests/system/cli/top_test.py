@@ -144,7 +144,7 @@ class Top(unittest.TestCase):
 
         # Pause the command, so that the permission changes between two reports.
         top.send_signal(signal.SIGSTOP)
-        keys.user(node, "set", "alice", "--operator")
+        keys.user(node, "set", "alice", "--operator", "--no-admin")
         harness.wait_for(lambda: "hot_keys" not in node.ctl(*command).stdout, "the revocation")
         top.send_signal(signal.SIGCONT)
         harness.wait_for(lambda: "hot_keys" not in json.loads(top.stdout.readline()),

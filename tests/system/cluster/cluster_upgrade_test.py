@@ -262,8 +262,12 @@ class RecordedReleases(Fixture):
         clients.retry(lambda: anonymous.call("Put", key=b"key"),
                       (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED,
                        grpc.StatusCode.INVALID_ARGUMENT))
-        self.assertIn("default", [each["name"]
-                                  for each in self.ctl(cluster, "keyspace", "list")["keyspaces"]])
+        listed = {each["name"]: (each["state"], each["quota_bytes"])
+                  for each in self.ctl(cluster, "keyspace", "list")["keyspaces"]}
+        self.assertEqual(listed["default"], ("ready", 0))
+        if self.version != "0.10.0":
+            self.assertEqual(listed["tenant"], ("ready", 1 << 30))
+            self.ctl(cluster, "user", "add", "second", "--keyspace", "tenant")
 
         # The cluster still owns its backup.
         self.ctl(cluster, "backup", "delete", self.manifest["backup_id"])

@@ -83,9 +83,10 @@ class Tenant:
 class ManyKeyspaces(clients.Assertions):
     def add_user(self, name, quota_bytes):
         token = os.urandom(16).hex()
+        self.cluster.admin("CreateKeyspace", name=name, quota_bytes=quota_bytes)
         self.cluster.admin(
             "AddUser", name=name, token_sha256=hashlib.sha256(token.encode()).digest(),
-            keyspace={"name": name, "read": [b""], "write": [b""], "quota_bytes": quota_bytes})
+            keyspace={"name": name, "read": [b""], "write": [b""]})
         return token
 
     def connect(self, token):

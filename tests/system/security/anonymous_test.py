@@ -27,7 +27,7 @@ class AnonymousTest(UsersTest, clients.Assertions):
 class Grants(AnonymousTest):
     def add_tenant(self, node, name):
         """Returns a client of a new tenant that has one key."""
-        token = self.keys.user(node, "add", name, "--keyspace", name)
+        token = self.keys.tenant(node, name)
         client = etcd.Client(self, node.rpc_address, [("token", token)])
         clients.retry(lambda: client.call("Put", key=b"k"), (grpc.StatusCode.UNAUTHENTICATED,))
         return client
@@ -62,11 +62,10 @@ class Grants(AnonymousTest):
         node = self.start(*self.keys.secret)
         self.keys.user(node, *ADMIN, "--keyspace", "default")
         shop = self.add_tenant(node, "shop")
-        self.expect_error(self.keys.ctl(node, "user", "set", "anonymous", "--keyspace", "shop"),
-                          "cannot share the keyspace shop")
-        for words in (("add", "app"), ("set", "shop")):
-            self.expect_error(self.keys.ctl(node, "user", *words, "--keyspace", "default"),
-                              "anonymous has the keyspace default")
+        self.expect_error(self.keys.ctl(node, "user", "add", "app", "--keyspace", "default"),
+                          "anonymous has the keyspace default")
+        for words in (("create", "other"), ("set", "shop", "--quota", "1"), ("scan", "shop")):
+            self.expect_error(node.ctl("keyspace", *words), "--secret-file")
 
         etcd.Client(self, node.rpc_address).call("Put", key=b"k")
         self.assertEqual(node.ctl("keyspace", "delete", "default", "--yes").returncode, 0)
@@ -77,6 +76,11 @@ class Grants(AnonymousTest):
         self.expect_status("UNAUTHENTICATED", "anonymous may not", delete,
                            request=b"\x0a\7default\x0a\4shop", timeout=60)
         self.assertEqual(shop.call("Range", key=b"k").count, 1)
+
+        self.keys.user(node, "remove", "anonymous")
+        self.expect_error(self.keys.ctl(node, "user", "set", "anonymous", "--keyspace", "shop"),
+                          "cannot share the keyspace shop")
+        self.keys.user(node, *ADMIN)
 
         # The keyspace outlasts its user.
         self.keys.user(node, "remove", "shop")

@@ -25,7 +25,7 @@ class FailedLogins(UsersTest, clients.Assertions):
         return [each.value for each in self.connect(node, token).call("Range", key=b"k").kvs]
 
     def add_tenant(self, node):
-        token = self.keys.user(node, "add", "shop", "--keyspace", "shop")
+        token = self.keys.tenant(node, "shop")
         clients.retry(lambda: self.connect(node, token).call("Put", key=b"k", value=b"shop"),
                       (grpc.StatusCode.UNAUTHENTICATED,))
         return token
@@ -61,7 +61,7 @@ class FailedLogins(UsersTest, clients.Assertions):
         self.wait_until_anonymous_has_no_keyspace(node)
 
         self.restart(node, *self.keys.secret)
-        self.keys.user(node, "set", "anonymous", "--keyspace", "shop")
+        self.keys.user(node, "set", "anonymous", "--no-admin", "--keyspace", "shop")
         self.wait_for_status(node, None, 401)
         self.assertEqual(self.read(node), [b"shop"])
 

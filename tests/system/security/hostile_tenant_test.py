@@ -200,7 +200,7 @@ class HostileTenant(unittest.TestCase):
 
     def add_tenant(self, keyspace, *flags):
         """Returns the token of a new user, which every gateway accepts."""
-        token = self.keys.user(self.nodes[0], "add", keyspace, "--keyspace", keyspace, *flags)
+        token = self.keys.tenant(self.nodes[0], keyspace, *flags)
         for node in self.nodes:
             client = self.connect(node, token)
             clients.retry(lambda client=client: client.call("Status"),

@@ -6,7 +6,7 @@ import grpc
 from support import clients, etcd, harness
 from support.cluster import Cluster
 from support.etcd import ALL_KEYS, prefix
-from support.keys import Keys
+from support.keys import Keys, audit
 
 DENIED = ("PERMISSION_DENIED", "etcdserver: permission denied")
 
@@ -37,6 +37,8 @@ class Tenants(clients.Assertions):
         return etcd.Client(self, self.node.endpoint, [("token", token)], self.keys.channel)
 
     def add_tenant(self, name, *flags, keyspace=None):
+        if keyspace is None:
+            self.cluster.json("keyspace", "create", name)
         token = self.cluster.json("user", "add", name, "--keyspace", keyspace or name, *flags)
         client = self.connect(token["token"])
         clients.retry(lambda: client.call("Status"), (grpc.StatusCode.UNAUTHENTICATED,))
@@ -126,21 +128,50 @@ class Tenants(clients.Assertions):
         self.assertEqual([each.kv.key for each in stream.receive_events(2)], [b"a/1"] * 2)
 
         # A stream ends when one of its watches is no longer permitted.
-        self.cluster.json("user", "set", "limited", "--keyspace", "shared", "--read", "r/")
+        self.cluster.json("user", "set", "limited", "--read", "r/", "--no-write")
         self.expect_status(*DENIED, stream.receive)
         self.expect_status(*DENIED, client.call, method="LeaseGrant", TTL=600)
 
-    def test_the_streams_of_a_user_end_when_it_gets_another_keyspace(self):
-        client = self.add_tenant("moved")
+    def test_a_mistyped_name_changes_nothing(self):
+        client = self.add_tenant("prod")
         client.call("Put", key=b"k")
-        stream, _ = self.watch(client, key=b"k")
-        self.cluster.json("user", "set", "moved", "--keyspace", "elsewhere")
-        self.expect_status(*DENIED, stream.receive)
-        self.assertEqual(client.call("Range", key=b"k").count, 0)
+        self.cluster.json("keyspace", "create", "staging")
+        for words, text in (
+                (("user", "set", "prod", "--keyspace", "prd"), "cannot be moved"),
+                (("user", "set", "prod", "--keyspace", "staging"), "cannot be moved"),
+                (("user", "add", "new", "--keyspace", "prd"), "no keyspace prd"),
+                (("keyspace", "set", "prd", "--quota", "1"), "no keyspace prd"),
+                (("keyspace", "scan", "prd"), "no such keyspace"),
+                (("keyspace", "create", "prod"), "already exists"),
+                (("keyspace", "create", "staging"), "already exists"),
+                (("keyspace", "create", "default"), "already exists"),
+                (("keyspace", "delete", "prod", "--yes"), "has the user prod")):
+            result = self.cluster.ctl(*words)
+            self.assertEqual((result.returncode, text in result.stderr), (1, True), result)
+        self.assertEqual(client.call("Range", key=b"k").count, 1)
+        self.assertNotIn("prd", self.cluster.ctl("keyspace", "list").stdout)
 
-    def test_the_smallest_quota_applies_to_all_users_of_a_keyspace(self):
-        client = self.add_tenant("unlimited", keyspace="small")
-        self.add_tenant("small", "--quota", "1MiB")
+    def test_an_administrator_reads_the_keys_of_a_tenant(self):
+        client = self.add_tenant("read")
+        values = {b"a/%02d" % number: b"%d" % number * 100_000 for number in range(12)}
+        for key, value in {**values, b"a0": b"\x1b\xff"}.items():
+            client.call("Put", key=key, value=value)
+        self.assertEqual(self.cluster.ctl("keyspace", "scan", "read", "a/").stdout,
+                         "".join(f"{key.decode()}\t{value.decode()}\n"
+                                 for key, value in values.items()))
+        self.assertEqual(self.cluster.ctl("keyspace", "scan", "read", "--keys-only").stdout.split(),
+                         [*map(bytes.decode, values), "a0"])
+        self.assertEqual(self.cluster.json("keyspace", "get", "read", "a0")["value_base64"], "G/8=")
+        self.assertEqual(self.cluster.ctl("keyspace", "get", "read", "a").returncode, 1)
+        harness.wait_for(lambda: ("root", "ReadKeyspace read") in
+                         [(line.get("user"), line.get("action")) for line in audit(self.node)],
+                         "the audit record")
+
+    def test_the_quota_belongs_to_the_keyspace(self):
+        self.add_tenant("small")
+        self.cluster.json("keyspace", "set", "small", "--quota", "1MiB")
+        client = self.add_tenant("second", keyspace="small")
+        self.cluster.json("user", "remove", "small")
         for number in range(11):
             client.call("Put", key=b"%d" % number, value=bytes(100_000))
         self.assertEqual(client.call("Status").dbSizeQuota, 1 << 20)
@@ -154,7 +185,7 @@ class Tenants(clients.Assertions):
         self.assertFalse(any(self.node.series("kv_requests_total", "gateway", status="disk_full")))
         self.assertRegex(self.cluster.ctl("keyspace", "list").stdout,
                          r"small +0 +13 +10 +0 +1.0 MiB +1.0 MiB +104%")
-        self.assertRegex(self.cluster.ctl("user", "list").stdout, r"small .* small +1.0 MiB")
+        self.assertRegex(self.cluster.ctl("user", "list").stdout, r"second .* small +1.0 MiB")
         self.assertEqual(self.cluster.wait_for_success("status")["keyspaces_over_quota"], ["small"])
         self.assertIn("quota   keyspace small exceeds its quota of 1.0 MiB",
                       self.cluster.ctl("status").stdout)
@@ -169,25 +200,27 @@ class Tenants(clients.Assertions):
         self.assertEqual((status.returncode, status.stderr), (0, ""))
         self.assertNotIn("quota", status.stdout)
 
-        # Changing the permissions neither drops the keyspace nor the quota by accident.
-        self.assertIn("repeat --keyspace", self.cluster.ctl("user", "set", "small").stderr)
+        # A command changes only what it names.
+        self.cluster.json("user", "set", "second", "--read", "k")
+        result = self.cluster.ctl("user", "set", "second", "--keyspace", "small", "--quota", "2MiB")
+        self.assertIn("keyspace set small --quota", result.stderr)
         for flags, mib in (((), 1), (("--quota", "0"), 0), (("--quota", "2MiB"), 2)):
-            user = self.cluster.json("user", "set", "small", "--keyspace", "small", *flags)
-            self.assertEqual(user["keyspace"]["quota_bytes"], mib << 20)
+            self.assertEqual(self.cluster.json("keyspace", "set", "small", *flags)["quota_bytes"],
+                             mib << 20)
+        self.assertEqual(self.cluster.json("user", "set", "second", "--keyspace", "small")
+                         ["keyspace"],
+                         {"name": "small", "read": ["k"], "write": [""], "quota_bytes": 2 << 20})
         harness.wait_for(lambda: not isinstance(outcome(client, "Put", {"key": b"k"}), tuple),
                          "puts to resume")
         self.assertEqual(self.cluster.json("status")["keyspaces_over_quota"], [])
 
-        # The quota would otherwise limit the users of the other keyspace.
-        user = self.cluster.json("user", "set", "small", "--keyspace", "large")
-        self.assertEqual(user["keyspace"]["quota_bytes"], 0)
-
     def test_adding_a_certificate_user_without_a_client_ca_prints_a_warning(self):
-        result = self.cluster.ctl("user", "add", "certified", "--keyspace", "c", "--certificate")
+        result = self.cluster.ctl("user", "add", "certified", "--certificate")
         self.assertEqual(result.returncode, 0)
         self.assertIn("cannot log in until the nodes set tls.client_ca_file", result.stderr)
 
     def test_a_tenant_has_no_other_role(self):
+        self.cluster.json("keyspace", "create", "x")
         for words in (("add", "x", "--keyspace", "x", "--admin"), ("add", "x", "--keyspace", "a/b"),
                       ("add", "x", "--keyspace", "x", "--operator"), ("add", "x", "--quota", "1"),
                       ("add", "x", "--keyspace", "x", "--quota", "1GB")):

@@ -163,13 +163,15 @@ class Commands(UsersTest):
         for words, code, text in (
                 (("add", "shop"), 1, "already"), (("add", "anonymous"), 1, "already"),
                 (("add", "root"), 2, "not be root"), (("add", "a b"), 2, "name must"),
-                (("set", "none"), 1, "no such user"), (("rotate", "none"), 1, "no such user"),
+                (("set", "none", "--admin"), 1, "no such user"), (("set", "shop"), 2, "--no-read"),
+                (("set", "shop", "--read", "a", "--no-read"), 2, "cannot be combined"),
+                (("rotate", "none"), 1, "no such user"),
                 (("remove", "none"), 1, "no such user"), (("rotate", "anonymous"), 2, "has no"),
                 (("rotate", "root"), 2, "auth.admin_token_file"),
-                (("set", "root"), 2, "auth.admin_token_file"),
+                (("set", "root", "--admin"), 2, "auth.admin_token_file"),
                 (("remove", "root"), 2, "auth.admin_token_file"),
                 (("list", "--admin"), 2, "apply only"), (("grant", "shop"), 2, "expected"),
-                (("set", "shop", "--lifetime", "1d"), 2, "apply only"),
+                (("set", "shop", "--admin", "--lifetime", "1d"), 2, "apply only"),
                 (("add", "a", "--overlap", "1d"), 2, "applies only"),
                 (("add", "a", "--lifetime", "1d", "--certificate"), 2, "mutually exclusive"),
                 (("add", "a", "--lifetime", "36501d"), 2, "must not exceed")):
@@ -192,7 +194,7 @@ class Commands(UsersTest):
                              headers={"Authorization": f"Bearer {token}"})
         self.assertIn(b"unknown token", response.body)
         self.assertEqual(self.get(node, rotated["token"]), 404)
-        self.keys.user(node, "set", "shop", "--read", "b")
+        self.keys.user(node, "set", "shop", "--read", "b", "--no-write")
         self.wait_for_status(node, rotated["token"], 403)
         self.assertEqual(json.loads(self.keys.user(node, "list", "--json"))["users"][1], {
             "name": "shop", "admin": False, "read": ["b"], "write": [], "certificate": False,
@@ -213,7 +215,7 @@ class Commands(UsersTest):
 
     def test_a_tenant_is_directed_to_the_etcd_api(self):
         node = self.start(*self.keys.secret)
-        token = self.keys.user(node, "add", "shop", "--keyspace", "shop")
+        token = self.keys.tenant(node, "shop")
         self.wait_for_status(node, token, 403)
         self.assertIn(b"bound to a keyspace and must use an etcd client",
                       node.http("gateway", "GET", "/kv/a", headers=bearer(token)).body)

@@ -132,6 +132,12 @@ class Keys:
                         *(("--ca-file", self.ca) if node.run_file("gateway").get("tls") else ()),
                         *(("--secret-file", self.secret_file) if use_secret else ()))
 
+    def tenant(self, node, name, *flags):
+        """Creates a keyspace with the flags, and returns the token of a user of the same name."""
+        result = self.ctl(node, "keyspace", "create", name, *flags)
+        assert result.returncode == 0, result
+        return self.user(node, "add", name, "--keyspace", name)
+
     def user(self, node, *words):
         """Runs `norikvctl user`, checks that it succeeds, and returns its output."""
         result = self.ctl(node, "user", *words)

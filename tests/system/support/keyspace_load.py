@@ -20,7 +20,7 @@ class KeyspaceLoad:
 
     def __init__(self, case, driver, name):
         self.case = case
-        token = driver.credentials.user(driver.nodes[0], "add", name, "--keyspace", name)
+        token = driver.credentials.tenant(driver.nodes[0], name)
         self.clients = [etcd.Client(case, node.endpoint, [("token", token)],
                                     driver.credentials.channel) for node in driver.nodes]
         for client in self.clients:

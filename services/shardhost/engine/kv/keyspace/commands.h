@@ -68,15 +68,22 @@ enum nk_err keyspace_plan_copy(struct keyspace_plan *plan, const write_message *
 
 /* Adds the missing keys and leases of a valid chunk to a closed shard, unless the keyspace predates
  * the restore. */
-enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_message *chunk);
+enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_message *chunk,
+                                  uint64_t instance);
 
 /* ---- Discarded keyspaces (discard.c) ---- */
 
 /* Marks the records of a keyspace or a copy for removal. Does nothing if `id` is 0. */
 void keyspace_plan_discard(struct keyspace_plan *plan, uint64_t id);
 
-/* Deletes the keyspace. */
-enum nk_err keyspace_plan_drop(struct keyspace_plan *plan);
+/* Discards the copy of the keyspace, if it has one. */
+enum nk_err keyspace_plan_discard_copy(struct keyspace_plan *plan);
+
+/* Deletes the keyspace, and gives its name another instance. */
+enum nk_err keyspace_plan_drop(struct keyspace_plan *plan, uint64_t new_instance);
+
+/* Gives the name another instance, and keeps any data. */
+void keyspace_plan_bind(struct keyspace_plan *plan, uint64_t new_instance);
 
 /* Removes the next records of `id`, if it has been discarded. */
 enum nk_err keyspace_plan_purge(struct keyspace_plan *plan, uint64_t id);

@@ -13,19 +13,28 @@ void keyspace_plan_discard(struct keyspace_plan *plan, uint64_t id)
     }
 }
 
+void keyspace_plan_bind(struct keyspace_plan *plan, uint64_t new_instance)
+{
+    plan->view.meta.instance = new_instance;
+    plan->changes_meta = true;
+
+    /* The state image counts the records of keyspaces only once an ID has been used. */
+    plan->outcome.shard.last_id = nk_max_u64(plan->outcome.shard.last_id, 1);
+}
+
 /* The record remains, so that a successor of the same name continues at a higher revision. One
  * revision is skipped, because the watches that wait for it must fail as compacted. */
-enum nk_err keyspace_plan_drop(struct keyspace_plan *plan)
+enum nk_err keyspace_plan_drop(struct keyspace_plan *plan, uint64_t new_instance)
 {
     struct keyspace_meta *meta = &plan->view.meta;
-    if (meta->id == 0) {
+    if (meta->id == 0 && meta->instance == new_instance) {
         return keyspace_reject(plan, KEYSPACE_ERROR(NOT_FOUND));
     }
     keyspace_plan_discard(plan, meta->id);
     int64_t revision = meta->revision + 2;
     *meta = (struct keyspace_meta){0};
     keyspace_restart_history(meta, revision);
-    plan->changes_meta = true;
+    keyspace_plan_bind(plan, new_instance);
     plan->outcome.raises_revision = true;
     return NK_OK;
 }

@@ -49,7 +49,7 @@ static enum nk_err plan_update(struct keyspace_plan *plan, const write_message *
                                         request->expire_leases->n_ids);
     default:
         NK_ASSERT(request->command_case == KEYSPACE_COMMAND(CHUNK));
-        return keyspace_plan_restore(plan, request->chunk);
+        return keyspace_plan_restore(plan, request->chunk, request->new_instance);
     }
 }
 
@@ -63,9 +63,20 @@ static bool may_overtake_deletion(const write_message *request)
            request->command_case == KEYSPACE_COMMAND(DISCARD_COPY);
 }
 
+/* Returns whether a command applies to whichever instance the name has. */
+static bool ignores_instance(const write_message *request)
+{
+    return request->copy_id != 0 || may_overtake_deletion(request) ||
+           request->command_case == KEYSPACE_COMMAND(COLLECT) ||
+           request->command_case == KEYSPACE_COMMAND(EXPIRE_LEASES);
+}
+
 static enum nk_err plan_command(struct keyspace_plan *plan, const write_message *request)
 {
     struct keyspace_meta *meta = &plan->view.meta;
+    if (request->instance != meta->instance && !ignores_instance(request)) {
+        return keyspace_reject(plan, KEYSPACE_ERROR(OTHER_INSTANCE));
+    }
     if (keyspace_is_deleting(meta) && !may_overtake_deletion(request)) {
         plan->outcome.progress = KV_KEYSPACE_POSTPONED;
         return NK_OK;
@@ -74,13 +85,19 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
         return keyspace_plan_copy(plan, request);
     }
     if (request->command_case == KEYSPACE_COMMAND(DROP)) {
-        return keyspace_plan_drop(plan);
+        /* A copy must not be published to a successor of the same name. */
+        enum nk_err err = keyspace_plan_drop(plan, request->new_instance);
+        return err == NK_OK && request->new_instance != 0 ? keyspace_plan_discard_copy(plan) : err;
+    }
+    if (request->command_case == KEYSPACE_COMMAND(BIND)) {
+        keyspace_plan_bind(plan, request->new_instance);
+        return NK_OK;
     }
     if (request->command_case == KEYSPACE_COMMAND(PURGE)) {
         return keyspace_plan_purge(plan, request->purge);
     }
 
-    /* Any other command that changes something creates the keyspace. */
+    /* Any other command that changes something gives the keyspace an ID for its data. */
     meta->id = meta->id != 0 ? meta->id : plan->outcome.shard.last_id + 1;
     plan->is_full = request->disk_full || keyspace_exceeds_quota(meta, request->quota_bytes);
     plan->step_keys = request->step_keys;

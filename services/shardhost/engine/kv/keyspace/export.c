@@ -154,7 +154,7 @@ static enum nk_err start_keyspace(struct keyspace_export *export)
     NK_ASSERT(export->records.iter == NULL);
     enum nk_err err;
     do {
-        err = keyspace_select_next(&export->names, &export->name);
+        err = keyspace_select_next_created(&export->names, &export->name);
     } while (err == NK_OK && export->selected_name.size > 0 &&
              !nk_bytes_equal(export->name, export->selected_name));
     if (err == NK_OK) {
@@ -185,6 +185,7 @@ enum nk_err keyspace_export_next(struct keyspace_export *export, struct kv_expor
         request.keyspace = nk_binary_of(export->name);
         request.command_case = KEYSPACE_COMMAND(CHUNK);
         request.chunk = chunk;
+        request.new_instance = export->view.meta.instance;
         nk_buf_clear(&export->packed);
         nk_pack(&request.base, &export->packed);
         NK_ASSERT(export->packed.size <= NK_KEYSPACE_PACKED_BYTES_MAX + KEYSPACE_CHUNK_BYTES);

@@ -74,7 +74,8 @@ static enum nk_err import_chunk(struct keyspace_plan *plan, const chunk_message 
     return err;
 }
 
-enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_message *chunk)
+enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_message *chunk,
+                                  uint64_t instance)
 {
     struct kv_keyspaces *shard = &plan->outcome.shard;
     struct keyspace_meta *meta = &plan->view.meta;
@@ -88,7 +89,7 @@ enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_messag
         return NK_OK;
     }
     keyspace_restart_history(meta, meta->revision);
-    plan->changes_meta = true;
+    keyspace_plan_bind(plan, instance);
     return import_chunk(plan, chunk);
 }
 
@@ -122,6 +123,17 @@ static void remove_copy(struct keyspace_plan *plan)
     struct kv_key key;
     kv_key_make(&key, KV_SPACE_KEYSPACE_COPY, plan->name);
     keyspace_plan_remove(plan, &key, 0);
+}
+
+enum nk_err keyspace_plan_discard_copy(struct keyspace_plan *plan)
+{
+    struct keyspace_meta copy;
+    enum nk_err err = keyspace_get_meta(&plan->view, KV_SPACE_KEYSPACE_COPY, plan->name, &copy);
+    if (err == NK_OK) {
+        keyspace_plan_discard(plan, copy.id);
+        remove_copy(plan);
+    }
+    return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
 /* Replaces the keyspace with its copy, at an unused revision. Clients may have seen the revisions
@@ -176,13 +188,10 @@ enum nk_err keyspace_plan_copy(struct keyspace_plan *plan, const write_message *
             return keyspace_reject(plan, KEYSPACE_ERROR(EXISTS));
         }
         publish_copy(plan, &copy);
+        keyspace_plan_bind(plan, request->new_instance);
         return NK_OK;
     default:
         NK_ASSERT(request->command_case == KEYSPACE_COMMAND(DISCARD_COPY));
-        if (is_current) {
-            keyspace_plan_discard(plan, copy.id);
-            remove_copy(plan);
-        }
-        return NK_OK;
+        return is_current ? keyspace_plan_discard_copy(plan) : NK_OK;
     }
 }

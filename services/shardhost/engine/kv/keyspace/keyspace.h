@@ -184,6 +184,7 @@ struct kv_lease_report {
      * command has published a copy, whose leases are not reported. */
     uint64_t keyspace_id;
     bool is_replaced;
+    uint64_t instance;
 
     /* These are the fields of a KeyspaceResponse. */
     int64_t revision;

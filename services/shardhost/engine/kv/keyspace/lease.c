@@ -123,6 +123,7 @@ static struct kv_lease_report describe_keyspace(struct nk_bytes name,
 {
     struct kv_lease_report report = {.name_size = name.size,
                                      .keyspace_id = meta->id,
+                                     .instance = meta->instance,
                                      .revision = meta->revision,
                                      .compacted_revision = meta->compacted,
                                      .bytes = meta->bytes,

@@ -57,6 +57,7 @@ static enum nk_err review_compaction(struct kv_keyspace_review *review, struct k
     NK_ASSERT(low <= view->meta.revision);
     write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
     command.command_case = KEYSPACE_COMMAND(COMPACT);
+    command.instance = view->meta.instance;
     command.compact = low;
     add_command(review, name, &command);
     return NK_OK;

@@ -346,6 +346,8 @@ static void describe_status(struct kv_query *query)
     status->keys = keyspace_published_key_count(&view->meta);
     status->leases = view->meta.lease_count;
     status->applied_index = lsm_snapshot_index(view->reader->snapshot);
+    status->instance = view->meta.instance;
+    status->has_data = view->meta.id != 0;
     query->response.status = status;
 }
 
@@ -357,7 +359,7 @@ static enum nk_err list_keyspaces(struct kv_query *query)
     keyspace_open_space(&cursor, &query->plan.view, KV_SPACE_KEYSPACE_NAME);
     struct nk_bytes name;
     enum nk_err err;
-    while ((err = keyspace_select_next(&cursor, &name)) == NK_OK) {
+    while ((err = keyspace_select_next_created(&cursor, &name)) == NK_OK) {
         Norikv__V1__Keyspace *item = keyspace_output_new(output, &norikv__v1__keyspace__descriptor);
         item->name = memcpy(nk_arena_alloc(&output->arena, name.size + 1), name.data, name.size);
         item->name[name.size] = '\0';
@@ -365,6 +367,8 @@ static enum nk_err list_keyspaces(struct kv_query *query)
         item->keys = keyspace_published_key_count(meta);
         item->leases = meta->lease_count;
         item->bytes = meta->bytes;
+        item->id = meta->instance;
+        item->written = meta->id != 0;
         keyspace_output_append(output, item);
     }
     query->response.keyspaces =
@@ -392,8 +396,14 @@ static enum nk_err evaluate_request(struct kv_query *query)
         return err;
     }
 
-    /* Once the floor has passed a deletion, no readable revision precedes it. */
     const struct keyspace_meta *meta = &query->plan.view.meta;
+    if (request->is_administrative) {
+        describe_status(query);
+    } else if (request->instance != meta->instance) {
+        return keyspace_reject(&query->plan, KEYSPACE_ERROR(OTHER_INSTANCE));
+    }
+
+    /* Once the floor has passed a deletion, no readable revision precedes it. */
     if (keyspace_is_deleting(meta) && meta->deletion.position.revision <= meta->revision) {
         return keyspace_reject(&query->plan, KEYSPACE_ERROR(DELETING));
     }

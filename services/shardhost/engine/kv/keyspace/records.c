@@ -1,8 +1,7 @@
 #include "records.h"
 
-/* The second version is used only during a deletion. */
-#define META_VERSION          1
-#define META_VERSION_DELETING 2
+/* The version of a keyspace record is 1 plus the flags of its optional parts. */
+enum { META_HAS_DELETION = 1, META_HAS_INSTANCE = 2, META_VERSION_MAX = 4 };
 
 static_assert(KEYSPACE_PREFIX_BYTES + 8 + NK_KEYSPACE_KEY_BYTES_MAX + 1 <= NK_TREE_KEY_BYTES_MAX,
               "an attachment must fit in a tree key");
@@ -113,7 +112,8 @@ void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
     if (meta->collecting != 0) {
         NK_ASSERT(meta->collecting <= meta->compacted);
     }
-    nk_buf_append_varint(out, keyspace_is_deleting(meta) ? META_VERSION_DELETING : META_VERSION);
+    nk_buf_append_varint(out, 1 + (keyspace_is_deleting(meta) ? META_HAS_DELETION : 0u) +
+                                  (meta->instance != 0 ? META_HAS_INSTANCE : 0u));
     nk_buf_append_varint(out, meta->id);
     nk_buf_append_varint(out, (uint64_t)meta->revision);
     nk_buf_append_varint(out, (uint64_t)(meta->compacted + 1));
@@ -132,6 +132,9 @@ void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
         nk_buf_append_varint(out, (uint64_t)meta->deletion.lease);
         nk_buf_append_varint(out, meta->deletion.key_count);
         nk_buf_append_varint(out, meta->deletion.bytes);
+    }
+    if (meta->instance != 0) {
+        nk_put_u64(nk_buf_extend(out, 8), meta->instance);
     }
 }
 
@@ -152,9 +155,10 @@ enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *ou
 {
     struct nk_reader reader = nk_reader_of(value);
     uint64_t version = nk_read_varint(&reader);
-    if (version != META_VERSION && version != META_VERSION_DELETING) {
-        return version > META_VERSION_DELETING ? NK_FORMAT_TOO_NEW : NK_CORRUPT;
+    if (version == 0 || version > META_VERSION_MAX) {
+        return version == 0 ? NK_CORRUPT : NK_FORMAT_TOO_NEW;
     }
+    uint64_t parts = version - 1;
     out->id = nk_read_varint(&reader);
     out->revision = read_bounded(&reader, KEYSPACE_REVISION_MAX);
     out->compacted = read_bounded(&reader, out->revision + 1) - 1;
@@ -168,8 +172,9 @@ enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *ou
     out->bytes = nk_read_varint(&reader);
     out->copy_id = nk_read_varint(&reader);
     out->copied_ms = nk_read_varint(&reader);
-    out->deletion = version == META_VERSION_DELETING ? read_deletion(&reader, out->revision)
+    out->deletion = (parts & META_HAS_DELETION) != 0 ? read_deletion(&reader, out->revision)
                                                      : (struct keyspace_deletion){0};
+    out->instance = (parts & META_HAS_INSTANCE) != 0 ? nk_read_u64(&reader) : 0;
     return finish_reading(&reader);
 }
 

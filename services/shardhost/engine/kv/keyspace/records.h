@@ -54,8 +54,11 @@ struct keyspace_deletion {
 
 /* The record of a keyspace or of its copy. */
 struct keyspace_meta {
-    /* 0 if the keyspace does not exist. A deleted keyspace retains a record with its revision. */
+    /* 0 if the keyspace has no data. A deleted keyspace retains a record with its revision. */
     uint64_t id;
+
+    /* See common/base/keyspace_instance.h. */
+    uint64_t instance;
     int64_t revision;
 
     /* The oldest revision that a new request may name, or -1. */

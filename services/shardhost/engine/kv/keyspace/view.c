@@ -1,5 +1,7 @@
 #include "view.h"
 
+#include "common/base/keyspace_instance.h"
+
 #include "services/shardhost/engine/kv/expire.h"
 
 /* The work that a view may do on the event loop, which takes about half a millisecond. */
@@ -343,13 +345,23 @@ enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor, struct keyspace_
     return err == NK_OK ? decode_lease(cursor->view, suffix, value, out_lease) : err;
 }
 
-enum nk_err keyspace_select_next(struct keyspace_cursor *cursor, struct nk_bytes *out_name)
+enum nk_err keyspace_select_next_created(struct keyspace_cursor *cursor, struct nk_bytes *out_name)
 {
     NK_ASSERT(cursor->start.bytes[0] == KV_SPACE_KEYSPACE_NAME);
     enum nk_err err;
     do {
         err = keyspace_next_key(cursor, out_name);
         err = err == NK_OK ? keyspace_view_select(cursor->view, *out_name) : err;
+    } while (err == NK_OK && cursor->view->meta.id == 0 &&
+             !nk_keyspace_is_bound(cursor->view->meta.instance));
+    return err;
+}
+
+enum nk_err keyspace_select_next(struct keyspace_cursor *cursor, struct nk_bytes *out_name)
+{
+    enum nk_err err;
+    do {
+        err = keyspace_select_next_created(cursor, out_name);
     } while (err == NK_OK && cursor->view->meta.id == 0);
     return err;
 }

@@ -116,9 +116,10 @@ enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor, struct keyspace_
 enum nk_err keyspace_step_head(struct keyspace_cursor *cursor, struct nk_bytes *out_key,
                                struct keyspace_head *out_head);
 
-/* Directs the cursor's view to the next keyspace that exists. The cursor must be over
- * KV_SPACE_KEYSPACE_NAME. */
+/* These functions direct the cursor's view to the next keyspace that has data. The second also
+ * stops at a keyspace that has only been created. The cursor must be over KV_SPACE_KEYSPACE_NAME. */
 enum nk_err keyspace_select_next(struct keyspace_cursor *cursor, struct nk_bytes *out_name);
+enum nk_err keyspace_select_next_created(struct keyspace_cursor *cursor, struct nk_bytes *out_name);
 
 /* Closes the cursor after a loop that has ended with `err`, and returns the loop's result. */
 static inline enum nk_err keyspace_cursor_finish(struct keyspace_cursor *cursor, enum nk_err err)

@@ -5,6 +5,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "common/base/keyspace_instance.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/engine/kv/keyspace/commands.h"
 #include "tests/unit/shardhost/test_keyspace.h"
@@ -1539,4 +1540,81 @@ KEYSPACE_TEST(a_sorted_range_returns_only_its_first_keys)
         cr_expect_eq(page->kvs[0]->key.data[1], count == 20000 ? '4' : '0');
         cr_expect_eq(page->remaining_bytes, (count - page->n_kvs) * keyspace_event_bytes(6, 1));
     }
+}
+
+/* ---- Instances ---- */
+
+static write_message *write_as(uint64_t instance, write_message *request)
+{
+    request->instance = instance;
+    return request;
+}
+
+static read_message *read_as(uint64_t instance, read_message *request)
+{
+    request->instance = instance;
+    return request;
+}
+
+static write_message *change_instance(write_message *request, uint64_t from, uint64_t to)
+{
+    request->new_instance = to;
+    return write_as(from, request);
+}
+
+KEYSPACE_TEST(only_the_current_instance_is_served)
+{
+    EXPECT_READ(read_as(10, READ_ALL(0)), "OTHER_INSTANCE");
+    EXPECT_WRITE(change_instance(COMMAND(BIND, 1), 0, 10), "1:");
+    EXPECT_WRITE(change_instance(COMMAND(BIND, 1), 0, 20), "OTHER_INSTANCE");
+    EXPECT_READ(read_as(10, READ_ALL(0)), "1: []");
+    cr_expect_eq(apply_write(write_as(10, WRITE({.put = "a", .value = "1"})))->revision, 2);
+    cr_expect_eq(apply_write(write_as(10, test_write_grant(1, 10)))->error, 0);
+    for (uint64_t other = 0; other <= 20; other += 20) {
+        EXPECT_WRITE(write_as(other, WRITE({.put = "a", .value = "2"})), "OTHER_INSTANCE");
+        EXPECT_WRITE(write_as(other, test_write_grant(2, 10)), "OTHER_INSTANCE");
+        EXPECT_WRITE(write_as(other, COMMAND(RENEW_LEASE, 1)), "OTHER_INSTANCE");
+        EXPECT_WRITE(write_as(other, COMMAND(REVOKE_LEASE, 1)), "OTHER_INSTANCE");
+        EXPECT_WRITE(write_as(other, COMMAND(COMPACT, 2)), "OTHER_INSTANCE");
+        EXPECT_WRITE(write_as(other, drop()), "OTHER_INSTANCE");
+        EXPECT_READ(read_as(other, READ_ALL(0)), "OTHER_INSTANCE");
+        EXPECT_READ(read_as(other, test_read_events(2, 0)), "OTHER_INSTANCE");
+        EXPECT_READ(read_as(other, test_read_lease(1)), "OTHER_INSTANCE");
+        EXPECT_READ(read_as(other, test_read_status()), "OTHER_INSTANCE");
+    }
+
+    /* The leader's own commands apply to any instance. */
+    (void)maintain(2000, 1000);
+    cr_expect_eq(run_read(read_as(10, test_read_status()))->compacted_revision, 2);
+    expire_leases(10000);
+    EXPECT_READ(read_as(10, test_read_lease(1)), "LEASE_NOT_FOUND");
+}
+
+KEYSPACE_TEST(a_deleted_name_serves_nobody_and_publishes_no_earlier_copy)
+{
+    (void)put("a", "1");
+    struct backup backup = create_backup();
+    (void)apply_write(START(7, true));
+    cr_expect_eq(fill_copy(&backup, 7), 0);
+    EXPECT_WRITE(change_instance(drop(), 0, NK_KEYSPACE_DELETED), "4:");
+    EXPECT_READ(READ_ALL(0), "OTHER_INSTANCE");
+    EXPECT_WRITE(WRITE({.put = "a", .value = "2"}), "OTHER_INSTANCE");
+    EXPECT_WRITE(change_instance(COMMAND(BIND, 1), NK_KEYSPACE_DELETED, 20), "4:");
+    EXPECT_WRITE(change_instance(FINISH(7, true, 1), 0, 20), "COPY_LOST");
+    EXPECT_READ(read_as(20, READ_ALL(0)), "4: []");
+}
+
+KEYSPACE_TEST(restored_keys_keep_their_instance)
+{
+    (void)apply_write(change_instance(COMMAND(BIND, 1), 0, 10));
+    struct backup unwritten = create_backup();
+    (void)apply_write(write_as(10, WRITE({.put = "a", .value = "1"})));
+    struct backup written = create_backup();
+    (void)apply_write(change_instance(drop(), 10, 20));
+
+    restore_backup(&written, true);
+    EXPECT_READ(read_as(20, READ_ALL(0)), "OTHER_INSTANCE");
+    cr_expect_eq(run_read(read_as(10, test_read_status()))->status->keys, 1);
+    restore_backup(&unwritten, true);
+    cr_expect_eq(run_read(read_as(10, test_read_status()))->status->keys, 0);
 }

@@ -1,0 +1,70 @@
+#include "services/admin/backup/restore_keyspaces.h"
+
+#include <stdlib.h>
+
+#include "common/base/hash.h"
+#include "common/base/keyspace_instance.h"
+#include "common/registry/users.h"
+#include "services/admin/backup/archive/archive.h"
+
+/* Returns the backup's record of a name, or one with the instance 0 and no quota. */
+static keyspace_record find_in_backup(const Norikv__Internal__V1__Manifest *manifest,
+                                      const char *name)
+{
+    keyspace_record found = NORIKV__INTERNAL__V1__KEYSPACE_RECORD__INIT;
+    struct nk_buf buffer = {0};
+    keyspaces_of_backup(manifest, &buffer);
+    const keyspace_record *records = (const void *)buffer.data;
+    for (size_t i = 0; i < buffer.size / sizeof *records; i++) {
+        found = strcmp(records[i].name, name) == 0 ? records[i] : found;
+    }
+    nk_buf_deinit(&buffer);
+    return found;
+}
+
+size_t restore_keyspaces_add_records(struct admin *admin,
+                                     const Norikv__Internal__V1__Manifest *manifest,
+                                     const uint32_t *shards, size_t shard_count)
+{
+    size_t unmatched_count = 0;
+    struct nk_buf buffer = {0};
+    keyspaces_of_backup(manifest, &buffer);
+    const keyspace_record *records = (const void *)buffer.data;
+    for (size_t i = 0; i < buffer.size / sizeof *records; i++) {
+        uint32_t shard =
+            nk_shard_of_key(nk_bytes_of_string(records[i].name), admin->identity.total_shards);
+        if (shards == NULL ||
+            bsearch(&shard, shards, shard_count, sizeof shard, nk_compare_u32) != NULL) {
+            unmatched_count += !keyspaces_add(admin, &records[i]) ||
+                               keyspaces_find(admin, records[i].name)->id != records[i].id;
+        }
+    }
+    nk_buf_deinit(&buffer);
+    return unmatched_count;
+}
+
+bool restore_keyspaces_is_reused(const struct admin *admin,
+                                 const Norikv__Internal__V1__Manifest *manifest, const char *name)
+{
+    const keyspace_record *record = keyspaces_find(admin, name);
+    return record != NULL && record->id != find_in_backup(manifest, name).id &&
+           archive_manifest_has_origin(manifest, admin->identity.cluster_id);
+}
+
+bool restore_keyspaces_add_copy(struct admin *admin, const Norikv__Internal__V1__Manifest *manifest,
+                                const char *source, const char *target, uint64_t random)
+{
+    keyspace_record record = find_in_backup(manifest, source);
+    record.name = (char *)target;
+    if (strcmp(target, NK_DEFAULT_KEYSPACE) == 0) {
+        return true;
+    }
+
+    /* A deleted keyspace that returns under its own name is the same instance, so that its other
+     * backups can still be restored. */
+    if (strcmp(source, target) != 0 ||
+        !archive_manifest_has_origin(manifest, admin->identity.cluster_id)) {
+        record.id = nk_keyspace_new_instance(random);
+    }
+    return keyspaces_add(admin, &record);
+}

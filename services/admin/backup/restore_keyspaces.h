@@ -1,0 +1,25 @@
+#pragma once
+
+/* Maintains the records of keyspaces during a restore. A restore keeps an existing record, and
+ * otherwise creates one. The record admin->users must be loaded, and the caller must save it. All
+ * functions must be called on the event loop thread. */
+
+#include "services/admin/state/keyspaces.h"
+
+/* Adds the records of the backup's keyspaces that belong to `shards`, which is sorted, or to any
+ * shard if it is NULL. Their data keeps its instance. Returns the number of keyspaces that have no
+ * matching record afterward, because their name belongs to another instance or there are too many
+ * keyspaces. */
+size_t restore_keyspaces_add_records(struct admin *admin,
+                                     const Norikv__Internal__V1__Manifest *manifest,
+                                     const uint32_t *shards, size_t shard_count);
+
+/* Returns whether the backup was made by this cluster, and the name has since been given to another
+ * keyspace. */
+bool restore_keyspaces_is_reused(const struct admin *admin,
+                                 const Norikv__Internal__V1__Manifest *manifest, const char *name);
+
+/* Gives `target` a record with a new instance and the quota of the backup's keyspace `source`,
+ * unless it has a record. Returns false if the cluster has too many keyspaces. */
+bool restore_keyspaces_add_copy(struct admin *admin, const Norikv__Internal__V1__Manifest *manifest,
+                                const char *source, const char *target, uint64_t random);

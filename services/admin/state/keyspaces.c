@@ -1,0 +1,255 @@
+#include "services/admin/state/keyspaces.h"
+
+#include "common/base/keyspace_instance.h"
+#include "common/base/map.h"
+#include "common/registry/user_list.h"
+#include "common/registry/users.h"
+#include "common/service/schema.h"
+
+#define ACTION(name)    NORIKV__INTERNAL__V1__KEYSPACE_CHANGE__ACTION__##name
+
+/* The value of quota_bytes in a request that removes the quota. */
+#define QUOTA_UNLIMITED UINT64_MAX
+
+typedef Norikv__Internal__V1__UserList user_list;
+
+static bool is_default(const char *name)
+{
+    return strcmp(name, NK_DEFAULT_KEYSPACE) == 0;
+}
+
+bool keyspaces_are_enabled(const struct admin *admin)
+{
+    return nk_schema_has(nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client)),
+                         NK_SCHEMA_KEYSPACE_RECORDS);
+}
+
+/* Returns the index of a name's record, or the number of records if it has none. */
+static size_t find_record_index(const user_list *list, const char *name)
+{
+    size_t at = 0;
+    while (at < list->n_keyspaces && strcmp(list->keyspaces[at]->name, name) != 0) {
+        at++;
+    }
+    return at;
+}
+
+const keyspace_record *keyspaces_find(const struct admin *admin, const char *name)
+{
+    const user_list *list = system_record_value(admin->users);
+    size_t at = find_record_index(list, name);
+    return at < list->n_keyspaces ? list->keyspaces[at] : NULL;
+}
+
+bool keyspaces_add(struct admin *admin, const keyspace_record *record)
+{
+    user_list *list = system_record_value(admin->users);
+    NK_ASSERT(list->has_records);
+    if (keyspaces_find(admin, record->name) != NULL) {
+        return true;
+    }
+    if (!nk_cluster_node_id_valid(record->name) || record->id == NK_KEYSPACE_DELETED ||
+        (is_default(record->name) && record->id != 0) || list->n_keyspaces >= NK_KEYSPACES_MAX) {
+        return false;
+    }
+    keyspace_record known = *record;
+    known.base.n_unknown_fields = 0;
+    message_append(&list->keyspaces, &list->n_keyspaces, message_copy(&known.base));
+    return true;
+}
+
+/* ---- The users of earlier releases ---- */
+
+/* Appends a record for each keyspace of the users. The names are borrowed. */
+static void derive_records(Norikv__V1__User *const *users, size_t count, struct nk_buf *out_records)
+{
+    /* The map points into the array, which therefore must not move. */
+    nk_buf_reserve(out_records, count * sizeof(keyspace_record));
+    struct nk_map by_name;
+    nk_map_init(&by_name);
+    for (size_t i = 0; i < count; i++) {
+        const Norikv__V1__KeyspaceAccess *access = users[i]->keyspace;
+        if (access == NULL) {
+            continue;
+        }
+        keyspace_record *record = nk_map_get(&by_name, nk_bytes_of_string(access->name));
+        if (record == NULL) {
+            record = (void *)nk_buf_extend(out_records, sizeof *record);
+            norikv__internal__v1__keyspace_record__init(record);
+            record->name = access->name;
+            (void)nk_map_put(&by_name, nk_bytes_of_string(access->name), record);
+        }
+        if (access->quota_bytes != 0 &&
+            (record->quota_bytes == 0 || access->quota_bytes < record->quota_bytes)) {
+            record->quota_bytes = access->quota_bytes;
+        }
+    }
+    nk_map_deinit(&by_name);
+}
+
+void keyspaces_migrate(struct admin *admin)
+{
+    user_list *list = system_record_value(admin->users);
+    if (list->has_records || !keyspaces_are_enabled(admin)) {
+        return;
+    }
+
+    /* A list with records counts as new unless it has an entry. */
+    if (list->n_users == 0 && !nk_user_list_is_new(list)) {
+        Norikv__V1__User anonymous = nk_user_list_anonymous(list);
+        message_append(&list->users, &list->n_users, message_copy(&anonymous.base));
+    }
+    list->has_records = true;
+    struct nk_buf records = {0};
+    derive_records(list->users, list->n_users, &records);
+    for (size_t i = 0; i < records.size / sizeof(keyspace_record); i++) {
+        (void)keyspaces_add(admin, (keyspace_record *)records.data + i);
+    }
+    nk_buf_deinit(&records);
+    for (size_t i = 0; i < list->n_users; i++) {
+        if (list->users[i]->keyspace != NULL) {
+            list->users[i]->keyspace->quota_bytes = 0;
+        }
+    }
+}
+
+void keyspaces_of_backup(const Norikv__Internal__V1__Manifest *manifest, struct nk_buf *out_records)
+{
+    if (!manifest->has_records) {
+        derive_records(manifest->users, manifest->n_users, out_records);
+    }
+    for (size_t i = 0; i < manifest->n_keyspaces; i++) {
+        nk_buf_append(out_records, nk_bytes_of(manifest->keyspaces[i], sizeof(keyspace_record)));
+    }
+}
+
+/* ---- Changes ---- */
+
+static enum nk_err reject_missing_keyspace(const char *name, enum nk_err err,
+                                           struct nk_text *reason)
+{
+    nk_text_printf(reason,
+                   "there is no keyspace %s; \"keyspace list\" shows the keyspaces, and "
+                   "\"keyspace create\" adds one",
+                   name);
+    return err;
+}
+
+/* The default keyspace keeps its record, and may be emptied while anonymous has it. */
+static enum nk_err remove_record(struct admin *admin, const char *name, struct nk_buf *response,
+                                 struct nk_text *reason)
+{
+    user_list *list = system_record_value(admin->users);
+    for (size_t i = 0; i < list->n_users; i++) {
+        const Norikv__V1__User *user = list->users[i];
+        if (user->keyspace != NULL && strcmp(user->keyspace->name, name) == 0 &&
+            !(is_default(name) && strcmp(user->name, NK_USER_ANONYMOUS) == 0)) {
+            nk_text_printf(reason, "the keyspace %s has the user %s; remove its users first", name,
+                           user->name);
+            return NK_CONFLICT;
+        }
+    }
+    size_t at = find_record_index(list, name);
+    if (at < list->n_keyspaces && !is_default(name)) {
+        nk_pack(&list->keyspaces[at]->base, response);
+        message_remove(&list->keyspaces, &list->n_keyspaces, at);
+        (void)system_record_save(admin->users);
+    }
+    return NK_OK;
+}
+
+enum nk_err keyspaces_change(struct admin *admin,
+                             const Norikv__Internal__V1__KeyspaceChange *change,
+                             struct nk_buf *response, struct nk_text *reason)
+{
+    const Norikv__V1__KeyspaceSettings *settings = change->settings;
+    user_list *list = system_record_value(admin->users);
+    keyspaces_migrate(admin);
+    if (settings == NULL || !nk_cluster_node_id_valid(settings->name)) {
+        nk_text_add(reason, NK_KEYSPACE_NAME_TEXT);
+        return NK_INVALID;
+    }
+    if (!list->has_records) {
+        nk_text_add(reason, NK_KEYSPACE_VERSION_TEXT);
+        return NK_CONFLICT;
+    }
+    if (change->action == ACTION(REMOVE)) {
+        return remove_record(admin, settings->name, response, reason);
+    }
+    size_t at = find_record_index(list, settings->name);
+    bool exists = at < list->n_keyspaces;
+    if (exists && change->action == ACTION(CREATE) && list->keyspaces[at]->id != settings->id) {
+        nk_text_add(reason, NK_KEYSPACE_EXISTS_TEXT);
+        return NK_EXISTS;
+    }
+    if (!exists && change->action == ACTION(UPDATE)) {
+        return reject_missing_keyspace(settings->name, NK_NOT_FOUND, reason);
+    }
+    keyspace_record added = NORIKV__INTERNAL__V1__KEYSPACE_RECORD__INIT;
+    added.name = settings->name;
+    added.id = settings->id;
+    if (!keyspaces_add(admin, &added)) {
+        nk_text_printf(reason, "a cluster can have at most %zu keyspaces", NK_KEYSPACES_MAX);
+        return NK_CONFLICT;
+    }
+
+    /* A repeated creation does not undo a later change of the quota. */
+    if (settings->quota_bytes != 0 && !(exists && change->action == ACTION(CREATE))) {
+        list->keyspaces[at]->quota_bytes =
+            settings->quota_bytes != QUOTA_UNLIMITED ? settings->quota_bytes : 0;
+    }
+    nk_pack(&list->keyspaces[at]->base, response);
+    (void)system_record_save(admin->users);
+    return NK_OK;
+}
+
+/* ---- Users ---- */
+
+enum nk_err keyspaces_bind_access(const struct admin *admin, Norikv__V1__KeyspaceAccess *access,
+                                  struct nk_text *reason)
+{
+    const user_list *list = system_record_value(admin->users);
+    const keyspace_record *record = keyspaces_find(admin, access->name);
+    access->id = record != NULL ? record->id : 0;
+    if (!list->has_records || !nk_cluster_node_id_valid(access->name)) {
+        return NK_OK;
+    }
+    if (record == NULL && !is_default(access->name)) {
+        return reject_missing_keyspace(access->name, NK_CONFLICT, reason);
+    }
+    uint64_t quota_bytes = record != NULL ? record->quota_bytes : 0;
+    if (access->quota_bytes != 0 &&
+        access->quota_bytes != (quota_bytes != 0 ? quota_bytes : QUOTA_UNLIMITED)) {
+        nk_text_printf(reason,
+                       "the quota belongs to the keyspace; change it with \"keyspace set %s "
+                       "--quota\"",
+                       access->name);
+        return NK_INVALID;
+    }
+    access->quota_bytes = 0;
+    return NK_OK;
+}
+
+void keyspaces_show_quotas(const struct admin *admin, Norikv__V1__User *const *users, size_t count)
+{
+    const user_list *list = system_record_value(admin->users);
+    struct nk_map by_name;
+    nk_map_init(&by_name);
+    for (size_t i = 0; i < list->n_keyspaces; i++) {
+        /* A single user needs only its own record. */
+        if (count > 1 || (count == 1 && users[0]->keyspace != NULL &&
+                          strcmp(users[0]->keyspace->name, list->keyspaces[i]->name) == 0)) {
+            (void)nk_map_put(&by_name, nk_bytes_of_string(list->keyspaces[i]->name),
+                             list->keyspaces[i]);
+        }
+    }
+    for (size_t i = 0; i < count; i++) {
+        Norikv__V1__KeyspaceAccess *access = users[i]->keyspace;
+        const keyspace_record *record =
+            access != NULL ? nk_map_get(&by_name, nk_bytes_of_string(access->name)) : NULL;
+        if (record != NULL) {
+            access->quota_bytes = record->quota_bytes;
+        }
+    }
+    nk_map_deinit(&by_name);
+}
