@@ -5,7 +5,7 @@ set(proto_files
   norikv/internal/v1/shard.proto norikv/internal/v1/gossip.proto norikv/internal/v1/peer.proto
   norikv/internal/v1/backup.proto norikv/internal/v1/registry.proto norikv/internal/v1/scan.proto
   norikv/internal/v1/membership.proto norikv/internal/v1/recovery.proto
-  norikv/internal/v1/watch.proto norikv/internal/v1/keyspace.proto
+  norikv/internal/v1/watch.proto norikv/internal/v1/keyspace.proto norikv/internal/v1/usage.proto
   etcd/v3/mvcc.proto etcd/v3/rpc.proto etcd/v3/lock.proto etcd/v3/election.proto)
 set(generated)
 foreach(file ${proto_files})

@@ -144,8 +144,10 @@ static void write_repeated_field(struct nk_json *json, const ProtobufCMessage *m
                                  unsigned flags)
 {
     NK_ASSERT(field->type == PROTOBUF_C_TYPE_MESSAGE || field->type == PROTOBUF_C_TYPE_STRING ||
-              field->type == PROTOBUF_C_TYPE_UINT32);
-    size_t item_size = field->type == PROTOBUF_C_TYPE_UINT32 ? sizeof(uint32_t) : sizeof(void *);
+              field->type == PROTOBUF_C_TYPE_UINT32 || field->type == PROTOBUF_C_TYPE_UINT64);
+    size_t item_size = field->type == PROTOBUF_C_TYPE_UINT32   ? sizeof(uint32_t)
+                       : field->type == PROTOBUF_C_TYPE_UINT64 ? sizeof(uint64_t)
+                                                               : sizeof(void *);
     const void *count = (const char *)message + field->quantifier_offset;
     const char *items = *(const void *const *)member;
     nk_json_name(json, field->name);

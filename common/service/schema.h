@@ -15,6 +15,9 @@ enum nk_schema_change {
     /* Commands have version 4 (services/shardhost/engine/kv/FORMAT.md). */
     NK_SCHEMA_COMMAND_VERSION_4,
 
+    /* Gateways send the usage of keyspaces to shardhosts. */
+    NK_SCHEMA_KEYSPACE_USAGE,
+
     /* The put of a Lock or Campaign call has a fence. */
     NK_SCHEMA_LOCK_FENCES,
 

@@ -5,6 +5,7 @@ nk_library(gateway LAYER 8
     etcd/calls.c etcd/elections.c etcd/errors.c etcd/feed.c etcd/keyspace_client.c
     etcd/keyspace_change.c etcd/keyspace_states.c
     etcd/keyspaces.c etcd/members.c etcd/txn.c etcd/txn_response.c etcd/watches.c
+    etcd/usage_counters.c etcd/usage_meter.c etcd/usage_query.c
     locks/lock_queue.c locks/lock_waits.c
     watch/backfill.c watch/catch_up.c watch/event_queue.c watch/feed.c
     watch/heartbeats.c
@@ -12,10 +13,11 @@ nk_library(gateway LAYER 8
     watch/resume_token.c watch/subscription.c watch/token_issuer.c
     health/advice.c health/cluster_health.c health/health_events.c health/monitor.c
     health/problems.c
-    routing/dispatcher.c routing/inflight.c routing/retry_policy.c routing/router.c
+    routing/dispatcher.c routing/inflight.c routing/node_query.c routing/retry_policy.c
+    routing/router.c
     auth/audit_action.c auth/authorizer.c auth/user_cache.c auth/user_table.c auth/users.c
     request/range.c request/rate_limit.c request/scan_query.c
-    request/token.c
+    request/outcome.c request/token.c
     request/operations.c request/pipeline_calls.c request/status.c request/watch_response.c
     request/deadlines.c request/op_list.c request/txn.c request/validation.c
   DEPS nk_accounts nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env

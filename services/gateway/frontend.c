@@ -118,9 +118,11 @@ void gateway_wake(struct gateway *gateway)
     nk_worker_wake(&gateway->context.env->worker);
 }
 
-void gateway_count_rejection(struct gateway *gateway, enum gateway_op op, enum nk_err err)
+void gateway_count_rejection(struct gateway *gateway, const struct gateway_caller *caller,
+                             enum gateway_op op, enum nk_err err)
 {
     gateway_metrics_count_status(&gateway->metrics, op, err);
+    usage_meter_count_rejection(gateway->usage_meter, caller, op, err);
 }
 
 void gateway_count_pipelined(struct gateway *gateway, size_t call_count)

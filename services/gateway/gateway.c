@@ -149,9 +149,17 @@ static void open_etcd_api(struct gateway *gateway)
         .cluster_id = nk_bus_cluster_id(context->bus),
         .member_id = etcd_member_id(context->config->node_id),
     };
+    const struct usage_meter_options meter = {
+        .dispatcher = gateway->dispatcher,
+        .authorizer = gateway->authorizer,
+        .log = gateway_log(gateway),
+        .gateway_id = gateway->keyspace_client.member_id,
+    };
+    usage_meter_open(&meter, &gateway->usage_meter);
     struct nk_gauge *budget_bytes = &nk_budget_metrics(context->budget)->limit[NK_RESOURCE_BYTES];
     gateway->etcd_calls = (struct etcd_calls){
         .client = &gateway->keyspace_client,
+        .meter = gateway->usage_meter,
         .authorizer = gateway->authorizer,
         .gossip_client = gateway->gossip_client,
         .total_shards = context->config->cluster.total_shards,
@@ -166,6 +174,7 @@ static void open_etcd_api(struct gateway *gateway)
     nk_prng_init(&gateway->etcd_calls.prng, context->env->random_seed);
     const struct etcd_watches_options options = {
         .client = &gateway->keyspace_client,
+        .meter = gateway->usage_meter,
         .authorizer = gateway->authorizer,
         .metrics = context->metrics,
 
@@ -270,6 +279,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     struct gateway_load_options load = {
         .dispatcher = gateway->dispatcher,
         .authorizer = gateway->authorizer,
+        .gossip_client = gateway->gossip_client,
         .registry = &health_monitor_reports(gateway->monitor)->registry,
         .total_shards = config->cluster.total_shards,
         .completed = loop_complete_request,
@@ -426,6 +436,8 @@ static uint64_t gateway_tick(void *role)
     next_us = nk_min_u64(next_us, etcd_elections_next_us(&gateway->etcd_elections));
     next_us = nk_min_u64(next_us, lock_waits_tick(gateway->lock_waits));
     next_us = nk_min_u64(next_us, loop_send_heartbeats(gateway, now));
+    uint32_t version = nk_cluster_version(nk_gossip_client_cluster(gateway->gossip_client));
+    next_us = nk_min_u64(next_us, usage_meter_tick(gateway->usage_meter, version, now));
     atomic_store_explicit(&gateway->permissions_generation, gateway->authorized_generation,
                           memory_order_release);
     next_us = nk_min_u64(next_us, gateway_dispatcher_tick(gateway->dispatcher, now));
@@ -531,6 +543,7 @@ static void gateway_deinit(void **role)
     etcd_watches_close(&gateway->etcd_watches);
     keyspace_client_deinit(&gateway->keyspace_client);
     gateway_dispatcher_close(&gateway->dispatcher);
+    usage_meter_close(&gateway->usage_meter);
     gateway_batches_close(&gateway->batches);
     gateway_deadlines_deinit(&gateway->deadlines);
     rate_limit_deinit(&gateway->rate_limit);

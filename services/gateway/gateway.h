@@ -73,7 +73,8 @@ void gateway_submit(struct gateway *gateway, struct gateway_request *request);
 void gateway_wake(struct gateway *gateway);
 
 /* Adds a request that a frontend has rejected to the request metrics. Thread-safe. */
-void gateway_count_rejection(struct gateway *gateway, enum gateway_op op, enum nk_err err);
+void gateway_count_rejection(struct gateway *gateway, const struct gateway_caller *caller,
+                             enum gateway_op op, enum nk_err err);
 
 /* Adds a message of a Pipeline stream to the metrics. Thread-safe. */
 void gateway_count_pipelined(struct gateway *gateway, size_t call_count);

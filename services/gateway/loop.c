@@ -11,6 +11,7 @@
 #include "services/gateway/api/scans.h"
 #include "services/gateway/auth/users.h"
 #include "services/gateway/etcd/keyspaces.h"
+#include "services/gateway/etcd/usage_query.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/state.h"
 #include "services/gateway/watch/heartbeats.h"
@@ -34,6 +35,7 @@ void loop_release_request(void *ctx, struct gateway_request *request)
     if (gateway_operation_of(request->op)->metric_label != NULL) {
         gateway_metrics_count(&gateway->metrics, request, now - request->submitted_us);
     }
+    usage_meter_count_request(gateway->usage_meter, request, now - request->submitted_us);
     gateway_deadlines_release(&gateway->deadlines, request, now);
     size_t response_bytes = request->err == NK_OK ? request->response.size : 0;
     if (response_bytes > GATEWAY_SMALL_RESPONSE_BYTES || request->output.held_bytes > 0) {
@@ -62,10 +64,10 @@ static void complete_with_authorization(struct gateway *gateway, struct gateway_
 }
 
 /* Returns what a request counts toward the rate limit. Requests that view or operate the cluster
- * are free, except for load queries, because they cause work on every shardhost. */
+ * are free, except for load and usage queries, because they cause work on every shardhost. */
 static size_t rate_cost_of(const struct gateway_request *request)
 {
-    if (request->op == GATEWAY_OP_GET_LOAD) {
+    if (request->op == GATEWAY_OP_GET_LOAD || request->op == GATEWAY_OP_GET_USAGE) {
         return 1;
     }
     if (request->op != GATEWAY_OP_BATCH && request->op != GATEWAY_OP_TXN) {
@@ -147,6 +149,10 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     case GATEWAY_HANDLER_LOAD:
         gateway_load_accept(gateway->load, request, now);
         break;
+    case GATEWAY_HANDLER_USAGE:
+        usage_query_accept(&gateway->etcd_calls,
+                           &health_monitor_reports(gateway->monitor)->registry, request);
+        break;
     case GATEWAY_HANDLER_SCAN:
         gateway_scans_accept(gateway->scans, request, now);
         break;
@@ -187,6 +193,9 @@ static bool cancel_request(struct gateway *gateway, struct gateway_request *requ
         break;
     case GATEWAY_HANDLER_LOAD:
         gateway_load_cancel(request);
+        break;
+    case GATEWAY_HANDLER_USAGE:
+        usage_query_cancel(request);
         break;
     case GATEWAY_HANDLER_SCAN:
         gateway_scans_cancel(request);

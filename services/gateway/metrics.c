@@ -4,12 +4,6 @@
 #include "common/base/units.h"
 #include "services/gateway/request/validation.h"
 
-static const char *const outcomes[GATEWAY_OUTCOME_COUNT] = {
-    "success",    "invalid",   "conflict",  "not_leader", "unavailable", "timeout",
-    "overloaded", "disk_full", "cancelled", "denied",     "error",
-};
-
-static enum gateway_outcome outcome_of(enum nk_err err);
 static void add_duration(struct nk_registry *registry, struct nk_histogram *histogram,
                          const char *operation, const char *status, const char *result);
 
@@ -54,12 +48,13 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
         if (operation->metric_label == NULL) {
             continue;
         }
-        for (size_t outcome = 0; outcome < GATEWAY_OUTCOME_COUNT; outcome++) {
+        for (enum gateway_outcome outcome = 0; outcome < GATEWAY_OUTCOME_COUNT; outcome++) {
             struct nk_metric metric = {
                 .name = "kv_requests_total",
                 .help = "Total number of completed requests, by operation and status. A batch is "
                         "counted once, and each of its operations is also counted.",
-                .labels = {{"operation", operation->metric_label}, {"status", outcomes[outcome]}},
+                .labels = {{"operation", operation->metric_label},
+                           {"status", gateway_outcome_name(outcome)}},
             };
             nk_registry_add_counter(registry, &metric, &metrics->requests[op][outcome]);
         }
@@ -138,49 +133,7 @@ void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway
 void gateway_metrics_count_status(struct gateway_metrics *metrics, enum gateway_op op,
                                   enum nk_err err)
 {
-    nk_counter_add(&metrics->requests[op][outcome_of(err)], 1);
-}
-
-static enum gateway_outcome outcome_of(enum nk_err err)
-{
-    switch (err) {
-    case NK_OK:
-        return GATEWAY_OUTCOME_SUCCESS;
-    case NK_INVALID:
-    case NK_TOO_LARGE:
-    case NK_RESPONSE_FULL:
-    case NK_RETRY_WINDOW:
-    case NK_UNSUPPORTED:
-        return GATEWAY_OUTCOME_INVALID;
-    case NK_CONFLICT:
-    case NK_UNCLASSIFIED:
-    case NK_NOT_FOUND:
-    case NK_EXISTS:
-    case NK_OUT_OF_RANGE:
-        return GATEWAY_OUTCOME_CONFLICT;
-    case NK_NOT_LEADER:
-    case NK_UNAVAILABLE:
-        return GATEWAY_OUTCOME_NOT_LEADER;
-    case NK_NO_QUORUM:
-    case NK_QUARANTINED:
-    case NK_RESTORING:
-    case NK_AWAITING_RESTORE:
-        return GATEWAY_OUTCOME_UNAVAILABLE;
-    case NK_TIMEOUT:
-    case NK_EXPIRED:
-        return GATEWAY_OUTCOME_TIMEOUT;
-    case NK_BUSY:
-        return GATEWAY_OUTCOME_OVERLOADED;
-    case NK_NO_SPACE:
-        return GATEWAY_OUTCOME_DISK_FULL;
-    case NK_CANCELLED:
-        return GATEWAY_OUTCOME_CANCELLED;
-    case NK_UNAUTHENTICATED:
-    case NK_DENIED:
-        return GATEWAY_OUTCOME_DENIED;
-    default:
-        return GATEWAY_OUTCOME_ERROR;
-    }
+    nk_counter_add(&metrics->requests[op][gateway_outcome_of(err)], 1);
 }
 
 static void add_duration(struct nk_registry *registry, struct nk_histogram *histogram,

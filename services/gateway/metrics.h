@@ -4,26 +4,7 @@
 
 #include "common/observe/observe.h"
 #include "services/gateway/gateway.h"
-
-/* The values of the "status" label, each of which covers a class of errors. */
-enum gateway_outcome {
-    GATEWAY_OUTCOME_SUCCESS,
-    GATEWAY_OUTCOME_INVALID,
-    /* An if_match precondition failed. */
-    GATEWAY_OUTCOME_CONFLICT,
-    /* No leader was available, and nothing was proposed. */
-    GATEWAY_OUTCOME_NOT_LEADER,
-    /* The shard has no quorum, is quarantined, or is closed for a restore. */
-    GATEWAY_OUTCOME_UNAVAILABLE,
-    GATEWAY_OUTCOME_TIMEOUT,
-    GATEWAY_OUTCOME_OVERLOADED,
-    GATEWAY_OUTCOME_DISK_FULL,
-    GATEWAY_OUTCOME_CANCELLED,
-    GATEWAY_OUTCOME_DENIED,
-    /* An internal error occurred. */
-    GATEWAY_OUTCOME_ERROR,
-    GATEWAY_OUTCOME_COUNT,
-};
+#include "services/gateway/request/outcome.h"
 
 /* The registry borrows this struct until the registry is closed. The arrays are indexed by enum
  * gateway_op, and only operations that have a metric label are registered. */

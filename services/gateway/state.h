@@ -92,6 +92,9 @@ struct gateway {
     struct etcd_watches *etcd_watches;
     struct etcd_elections etcd_elections;
 
+    /* Any thread may count a rejection. */
+    struct usage_meter *usage_meter;
+
     /* The heartbeats of all kinds of watches. */
     struct nk_heap heartbeats;
 

@@ -35,7 +35,7 @@ nk_library(shardhost LAYER 8
     repair/comparison.c repair/data_hash.c repair/rebuild.c repair/release_check.c
       repair/set_aside.c repair/verification.c
     replica/apply.c replica/change_history.c replica/clock_anchors.c replica/clock_command.c
-      replica/commit_records.c
+      replica/commit_records.c replica/keyspace_usage.c
       replica/copy_space.c replica/disk_pressure.c replica/known_faults.c replica/leader_events.c
       replica/log_clock.c replica/missed_writes.c replica/propose.c replica/quarantine.c
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c

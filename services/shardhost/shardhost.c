@@ -28,6 +28,7 @@
 #include "services/shardhost/control/stalled_copies.h"
 #include "services/shardhost/control/planned_stops.h"
 #include "services/shardhost/control/joins.h"
+#include "services/shardhost/replica/keyspace_usage.h"
 #include "services/shardhost/replica/known_faults.h"
 #include "services/shardhost/replica/missed_writes.h"
 #include "services/shardhost/replica/leader_events.h"
@@ -444,6 +445,7 @@ static const struct module modules[] = {
      .close = shutdown_close},
     {.open = watch_poll_open, .tick = watch_poll_tick, .close = watch_poll_close},
     {.open = load_open, .close = load_close},
+    {.open = keyspace_usage_open, .tick = keyspace_usage_tick, .close = keyspace_usage_close},
     {.tick = flush_replies},
     {.open = readiness_open, .tick = update_health, .close = readiness_close},
     {.tick = report_to_gossip},

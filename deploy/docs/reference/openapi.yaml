@@ -489,7 +489,7 @@ paths:
       summary: Report the load and the size of each shard
       responses:
         "200":
-          description: The Load message of admin.proto. The lists `hot_keys` and `hot_keyspaces` are always empty.
+          description: The Load message of admin.proto. The list `hot_keys` is always empty.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Load"}
@@ -498,7 +498,7 @@ paths:
   /meta/hotkeys:
     get:
       operationId: getHotKeys
-      summary: Report the load of each shard, and the busiest keys and keyspaces
+      summary: Report the load of each shard, and the busiest native keys
       description: Requires an administrator.
       responses:
         "200":
@@ -527,6 +527,36 @@ paths:
                     description: The shards whose keyspaces are not listed, because they could not be read.
                     type: array
                     items: {type: integer}
+        default: {$ref: "#/components/responses/Error"}
+
+  /meta/usage:
+    get:
+      operationId: getUsage
+      summary: Report the requests, the time and the size of keyspaces
+      description: Operators and administrators receive all keyspaces, and a tenant receives its own.
+      parameters:
+        - {name: keyspace, in: query, description: Selects one keyspace., schema: {type: string}}
+      responses:
+        "200":
+          description: The Usage message of admin.proto.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Usage"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /metrics/keyspaces:
+    get:
+      operationId: getKeyspaceMetrics
+      summary: Report the usage of keyspaces to Prometheus
+      description: Has the same data and requires the same permissions as /meta/usage.
+      parameters:
+        - {name: keyspace, in: query, description: Selects one keyspace., schema: {type: string}}
+      responses:
+        "200":
+          description: The metrics in the Prometheus text format.
+          content:
+            text/plain:
+              schema: {type: string}
         default: {$ref: "#/components/responses/Error"}
 
   /meta/user:
@@ -1015,22 +1045,67 @@ components:
               reads_per_s: {type: number}
               writes_per_s: {type: number}
               scans_per_s: {type: number}
-        missing_nodes:
-          type: array
-          description: The nodes whose load is not included.
-          items:
-            type: object
-            required: [node_id, reason]
-            properties:
-              node_id: {type: string}
-              reason: {type: string}
+        missing_nodes: {$ref: "#/components/schemas/MissingNodes"}
         hot_keys: {type: array, maxItems: 20, items: {$ref: "#/components/schemas/HotKey"}}
         hot_keys_permitted: {type: boolean, description: Whether the caller may request /meta/hotkeys.}
-        hot_keyspaces:
-          description: Each key is the name of a keyspace.
+        usage_available:
+          type: boolean
+          description: Whether the caller may request /meta/usage, and the cluster version supports it.
+    MissingNodes:
+      type: array
+      description: The nodes whose reports are not included.
+      items:
+        type: object
+        required: [node_id, reason]
+        properties:
+          node_id: {type: string}
+          reason: {type: string}
+    Usage:
+      type: object
+      required: [keyspaces, latency_bounds_us, unavailable_shards, missing_nodes, time_ms]
+      properties:
+        keyspaces: {type: array, items: {$ref: "#/components/schemas/KeyspaceUsage"}}
+        latency_bounds_us:
+          description: The upper bounds of the latency buckets. The last bucket has no bound.
           type: array
-          maxItems: 20
-          items: {$ref: "#/components/schemas/HotKey"}
+          items: {type: integer}
+        unavailable_shards: {type: array, items: {type: integer}}
+        missing_nodes: {$ref: "#/components/schemas/MissingNodes"}
+        time_ms: {type: integer, description: The Unix time of the response.}
+    KeyspaceUsage:
+      type: object
+      required: [name, shard, unavailable, revision, keys, leases, bytes, quota_bytes, watches, time_us_per_s,
+                 requests_per_s, errors_per_s, epoch, counters]
+      properties:
+        name: {type: string}
+        shard: {type: integer}
+        unavailable: {type: boolean, description: "Set if revision, keys, leases and bytes are unknown."}
+        revision: {type: integer}
+        keys: {type: integer}
+        leases: {type: integer}
+        bytes: {type: integer}
+        quota_bytes: {type: integer}
+        watches: {type: integer}
+        time_us_per_s: {type: number, description: "Like the other rates, an average over 5 to 10 seconds."}
+        requests_per_s: {type: number}
+        errors_per_s: {type: number}
+        epoch: {type: integer, description: Subtract the counters of two responses only if their epochs are equal.}
+        counters:
+          type: object
+          properties:
+            requests:
+              type: array
+              items:
+                type: object
+                properties: {kind: {type: string}, status: {type: string}, count: {type: integer}}
+            request_count: {type: integer}
+            error_count: {type: integer}
+            time_us: {type: integer}
+            read_bytes: {type: integer}
+            written_bytes: {type: integer}
+            latency_buckets: {type: array, description: Each request is in one bucket., items: {type: integer}}
+            latency_sum_us: {type: integer}
+        nodes: {type: array, maxItems: 0, items: {type: object}}
     HotKey:
       type: object
       required: [shard, reads_per_s, writes_per_s]

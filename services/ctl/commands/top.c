@@ -1,6 +1,7 @@
 /* Implements "norikvctl top". */
 
 #include <poll.h>
+#include <stdlib.h>
 #include <unistd.h>
 
 #include "common/base/units.h"
@@ -14,12 +15,16 @@
 static const char help[] =
     "Usage: norikvctl top [OPTION...]\n"
     "\n"
-    "Show the busiest and the largest shards with their leaders. For an administrator, also show\n"
-    "the most frequently accessed keys and etcd keyspaces. Rates are averages over the last 5 to\n"
-    "10 seconds, and each operation of a native batch or transaction counts as one read or write.\n"
-    "The rates of keys and keyspaces are estimated from a random sample. Binary data and control\n"
-    "characters in keys are shown as \\xNN. With --json, a key that is not valid UTF-8 is printed\n"
-    "in the field key_base64.\n"
+    "Show the busiest and the largest shards with their leaders, and the etcd keyspaces that cost\n"
+    "the most time. Operators and administrators see all keyspaces, and a tenant sees its own. "
+    "For\n"
+    "an administrator, also show the most frequently accessed native keys.\n"
+    "\n"
+    "Rates are averages over the last 5 to 10 seconds, and each operation of a native batch or\n"
+    "transaction counts as one read or write. TIME is the time that the shard's leader and the\n"
+    "gateways spend on a keyspace, as a percentage of one core. The rates of keys are estimated\n"
+    "from a random sample. Binary data and control characters in keys are shown as \\xNN. With\n"
+    "--json, a key that is not valid UTF-8 is printed in the field key_base64.\n"
     "\n"
     "  --limit N         number of rows in each list, with at most 20 keys; default 10\n"
     "  --no-keys         omit the keys and keyspaces, for example because you share the output\n"
@@ -30,7 +35,7 @@ static const char help[] =
     "\n"
     "Examples:\n"
     "  norikvctl top --watch\n"
-    "  norikvctl top --json | jq '.hot_keys[0]'\n";
+    "  norikvctl top --json | jq -r '.costliest_keyspaces[0].name'\n";
 
 struct top {
     struct ctl_admin command;
@@ -52,6 +57,9 @@ struct summary {
     struct ranking busiest;
     struct ranking largest;
     size_t key_count;
+
+    /* NULL unless the keyspaces are shown. The first `keyspace_count` are the costliest. */
+    const Norikv__V1__Usage *usage;
     size_t keyspace_count;
 
     /* The sums over all shards. */
@@ -101,7 +109,6 @@ static struct summary summarize_load(struct top *top, const Norikv__V1__Load *lo
         .busiest = rank_shards(load, top->limit, rate_of, &top->command.arena),
         .largest = rank_shards(load, top->limit, size_of, &top->command.arena),
         .key_count = nk_min_size(load->n_hot_keys, top->limit),
-        .keyspace_count = nk_min_size(load->n_hot_keyspaces, top->limit),
     };
     for (size_t i = 0; i < load->n_shards; i++) {
         const Norikv__V1__ShardLoad *shard = load->shards[i];
@@ -112,6 +119,28 @@ static struct summary summarize_load(struct top *top, const Norikv__V1__Load *lo
         summary.leaderless_count += shard->leader[0] == '\0';
     }
     return summary;
+}
+
+static int compare_by_descending_time(const void *a, const void *b)
+{
+    const Norikv__V1__KeyspaceUsage *left = *(Norikv__V1__KeyspaceUsage *const *)a;
+    const Norikv__V1__KeyspaceUsage *right = *(Norikv__V1__KeyspaceUsage *const *)b;
+    int order =
+        (left->time_us_per_s < right->time_us_per_s) - (left->time_us_per_s > right->time_us_per_s);
+    return order != 0 ? order : strcmp(left->name, right->name);
+}
+
+/* Sorts the keyspaces of `usage`, and adds those that have cost any time to the summary. */
+static void rank_keyspaces(Norikv__V1__Usage *usage, size_t limit, struct summary *summary)
+{
+    if (usage->n_keyspaces > 0) {
+        qsort(usage->keyspaces, usage->n_keyspaces, sizeof(void *), compare_by_descending_time);
+    }
+    summary->usage = usage;
+    while (summary->keyspace_count < nk_min_size(usage->n_keyspaces, limit) &&
+           usage->keyspaces[summary->keyspace_count]->time_us_per_s > 0) {
+        summary->keyspace_count++;
+    }
 }
 
 /* ---- JSON ---- */
@@ -144,7 +173,10 @@ static void print_json(const struct top *top, const struct summary *summary)
     write_messages(&json, "largest_shards", summary->largest.shards, summary->largest.count);
     if (includes_keys(top)) {
         write_messages(&json, "hot_keys", load->hot_keys, summary->key_count);
-        write_messages(&json, "hot_keyspaces", load->hot_keyspaces, summary->keyspace_count);
+    }
+    if (summary->usage != NULL) {
+        write_messages(&json, "costliest_keyspaces", summary->usage->keyspaces,
+                       summary->keyspace_count);
     }
     ctl_json_end(&json);
 }
@@ -207,17 +239,41 @@ static void print_shards(const struct summary *summary, const char *title, struc
     ctl_table_end(&table);
 }
 
-/* `kind` is the header of the last column. */
-static void print_key_table(const struct summary *summary, const char *kind,
-                            Norikv__V1__HotKey *const *keys, size_t count)
+static void print_keyspaces(const struct summary *summary)
 {
-    const char *const headers[] = {"SHARD", "LEADER", "SHARE", "READS/S", "WRITES/S", kind};
+    static const char *const headers[] = {"SHARD",    "LEADER",  "TIME", "REQUESTS/S",
+                                          "ERRORS/S", "WATCHES", "SIZE", "KEYSPACE"};
+    const Norikv__V1__Load *load = summary->load;
+    (void)printf("\nCostliest keyspaces:\n");
+    struct ctl_table table;
+    ctl_table_init(&table, headers, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < summary->keyspace_count; i++) {
+        const Norikv__V1__KeyspaceUsage *keyspace = summary->usage->keyspaces[i];
+        const char *leader =
+            keyspace->shard < load->n_shards ? load->shards[keyspace->shard]->leader : "";
+        char cell[CTL_CELL_SIZE];
+        ctl_table_add_number(&table, keyspace->shard);
+        ctl_table_add(&table, leader[0] != '\0' ? leader : "-");
+        (void)snprintf(cell, sizeof cell, "%.1f%%", 100 * keyspace->time_us_per_s / NK_US_PER_SEC);
+        ctl_table_add(&table, cell);
+        ctl_table_add(&table, format_rate(keyspace->requests_per_s, cell));
+        ctl_table_add(&table, format_rate(keyspace->errors_per_s, cell));
+        ctl_table_add_number(&table, keyspace->watches);
+        ctl_table_add(&table, keyspace->unavailable ? "-" : ctl_bytes(keyspace->bytes, cell));
+        ctl_table_add(&table, keyspace->name);
+    }
+    ctl_table_end(&table);
+}
+
+static void print_key_table(const struct summary *summary)
+{
+    static const char *const headers[] = {"SHARD", "LEADER", "SHARE", "READS/S", "WRITES/S", "KEY"};
     const Norikv__V1__Load *load = summary->load;
     double total_rate = summary->total.reads_per_s + summary->total.writes_per_s;
     struct ctl_table table;
     ctl_table_init(&table, headers, NK_COUNT_OF(headers));
-    for (size_t i = 0; i < count; i++) {
-        const Norikv__V1__HotKey *hot = keys[i];
+    for (size_t i = 0; i < summary->key_count; i++) {
+        const Norikv__V1__HotKey *hot = load->hot_keys[i];
         const char *leader = hot->shard < load->n_shards ? load->shards[hot->shard]->leader : "";
         char cell[CTL_CELL_SIZE];
         ctl_table_add_number(&table, hot->shard);
@@ -240,13 +296,9 @@ static void print_keys(const struct top *top, const struct summary *summary)
         (void)printf("\nThe hottest keys are not shown, because you are not an administrator.\n");
         return;
     }
-    if (summary->keyspace_count > 0) {
-        (void)printf("\nBusiest keyspaces (estimated):\n");
-        print_key_table(summary, "KEYSPACE", summary->load->hot_keyspaces, summary->keyspace_count);
-    }
     (void)printf("\nHottest keys (estimated):%s\n", summary->key_count == 0 ? " none" : "");
     if (summary->key_count > 0) {
-        print_key_table(summary, "KEY", summary->load->hot_keys, summary->key_count);
+        print_key_table(summary);
     }
 }
 
@@ -285,26 +337,52 @@ static const Norikv__V1__Load *fetch_load(struct top *top, char out_error[CLIENT
     return result == CLIENT_OK ? (const Norikv__V1__Load *)response : NULL;
 }
 
+/* Adds the keyspaces to the summary if the user may see any. On failure, returns false and sets
+ * `out_error`. */
+static bool fetch_usage(struct top *top, struct summary *summary,
+                        char out_error[CLIENT_ERROR_BYTES_MAX])
+{
+    if (top->no_keys || !summary->load->usage_available) {
+        return true;
+    }
+    const struct client_method method = {.path = "/norikv.v1.Admin/GetUsage",
+                                         .response = &norikv__v1__usage__descriptor};
+    struct nk_text reason;
+    nk_text_init(&reason, out_error, CLIENT_ERROR_BYTES_MAX);
+    struct client client = ctl_client(&top->command.common, &top->command.arena);
+    Norikv__V1__GetUsageRequest request = NORIKV__V1__GET_USAGE_REQUEST__INIT;
+    ProtobufCMessage *response = NULL;
+    if (client_call(&client, &method, &request.base, &response, &reason) != CLIENT_OK) {
+        return false;
+    }
+    rank_keyspaces((Norikv__V1__Usage *)response, top->limit, summary);
+    return true;
+}
+
 static enum ctl_exit fetch_and_print_load(struct top *top)
 {
     nk_arena_reset(&top->command.arena);
     char error[CLIENT_ERROR_BYTES_MAX];
     const Norikv__V1__Load *load = fetch_load(top, error);
+    struct summary summary = load != NULL ? summarize_load(top, load) : (struct summary){0};
+    bool has_failed = load == NULL || !fetch_usage(top, &summary, error);
     if (top->watch && !top->command.common.json && isatty(STDOUT_FILENO)) {
         /* Move the cursor to the top and clear the screen. */
         (void)fputs("\033[H\033[2J", stdout);
         (void)fflush(stdout);
     }
-    if (load == NULL) {
+    if (has_failed) {
         return ctl_fail(top->command.name, error);
     }
-    struct summary summary = summarize_load(top, load);
     if (top->command.common.json) {
         print_json(top, &summary);
     } else {
         print_totals(&summary);
         print_shards(&summary, "Busiest shards", summary.busiest, rate_of);
         print_shards(&summary, "Largest shards", summary.largest, size_of);
+        if (summary.keyspace_count > 0) {
+            print_keyspaces(&summary);
+        }
         if (!top->no_keys) {
             print_keys(top, &summary);
         }

@@ -5,10 +5,12 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/units.h"
+#include "common/service/schema.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/gateway/request/status.h"
+#include "services/gateway/routing/node_query.h"
 
 #define HOT_KEYS_MAX ((size_t)20)
 
@@ -19,31 +21,17 @@
 typedef Norikv__Internal__V1__LoadReport load_report;
 typedef Norikv__Internal__V1__KeyCounts key_counts;
 
-/* The request to one shardhost. */
-struct part {
-    struct call *call;
-    struct gateway_internal_request internal;
-    char *node_id;
-};
-
 struct call {
     struct gateway_load *load;
     struct gateway_request *request;
-
-    /* The packed LoadRequest. */
-    struct nk_buf message;
+    struct node_query nodes;
     size_t keys_max;
-    struct part *parts;
-    size_t part_count;
-
-    /* The number of incomplete parts, plus one while the parts are being submitted. */
-    size_t pending_count;
 
     /* The sum of the reports so far, and for each shard the term of the leader in `response`. */
     Norikv__V1__Load response;
     uint64_t *terms;
 
-    /* Holds everything that the fields above point to, except for `message`. */
+    /* Holds everything that the fields above point to. */
     struct nk_arena arena;
 };
 
@@ -87,27 +75,18 @@ static void free_call(struct call *call)
 {
     call->load->call_count--;
     call->request->entry = NULL;
-    nk_buf_deinit(&call->message);
     nk_arena_deinit(&call->arena);
     nk_free(call);
 }
 
 /* ---- Adding up the reports ---- */
 
-static void add_missing_node(struct call *call, const char *node_id, const char *reason)
-{
-    Norikv__V1__MissingNode *node = allocate_zeroed(call, 1, sizeof *node);
-    norikv__v1__missing_node__init(node);
-    node->node_id = copy_bytes(call, nk_bytes_of_string(node_id));
-    node->reason = copy_bytes(call, nk_bytes_of_string(reason));
-    call->response.missing_nodes[call->response.n_missing_nodes++] = node;
-}
-
-/* Returns the entry for a key or keyspace in a list of the response, and adds it if necessary.
+/* Returns the entry for a key in the response, and adds it if necessary.
  * Several nodes report the same key if followers serve its reads, or if its leader has changed. */
-static Norikv__V1__HotKey *find_or_add_key(struct call *call, Norikv__V1__HotKey **list,
-                                           size_t *count, struct nk_bytes key)
+static Norikv__V1__HotKey *find_or_add_key(struct call *call, struct nk_bytes key)
 {
+    Norikv__V1__HotKey **list = call->response.hot_keys;
+    size_t *count = &call->response.n_hot_keys;
     for (size_t i = 0; i < *count; i++) {
         if (nk_bytes_equal(nk_bytes_of_binary(list[i]->key), key)) {
             return list[i];
@@ -122,10 +101,9 @@ static Norikv__V1__HotKey *find_or_add_key(struct call *call, Norikv__V1__HotKey
     return hot;
 }
 
-static void add_key_counts(struct call *call, Norikv__V1__HotKey **list, size_t *count,
-                           const key_counts *counts, double seconds)
+static void add_key_counts(struct call *call, const key_counts *counts, double seconds)
 {
-    Norikv__V1__HotKey *hot = find_or_add_key(call, list, count, nk_bytes_of_binary(counts->key));
+    Norikv__V1__HotKey *hot = find_or_add_key(call, nk_bytes_of_binary(counts->key));
     hot->reads_per_s += (double)counts->reads / seconds;
     hot->writes_per_s += (double)counts->writes / seconds;
 }
@@ -147,13 +125,16 @@ static bool is_valid_report(const struct call *call, const load_report *report)
             return false;
         }
     }
-    return are_valid_keys(call, report->keys, report->n_keys) &&
-           are_valid_keys(call, report->keyspaces, report->n_keyspaces);
+    return are_valid_keys(call, report->keys, report->n_keys);
 }
 
-static void add_report(const struct part *part, const load_report *report)
+static bool add_report(struct node_query *nodes, char *node_id, const ProtobufCMessage *message)
 {
-    struct call *call = part->call;
+    struct call *call = NK_CONTAINER_OF(nodes, struct call, nodes);
+    const load_report *report = (const load_report *)message;
+    if (!is_valid_report(call, report)) {
+        return false;
+    }
     double seconds = (double)nk_max_u64(report->window_ms, 1) / NK_MS_PER_SEC;
     for (size_t i = 0; i < report->n_shards; i++) {
         const Norikv__Internal__V1__ShardCounts *counts = report->shards[i];
@@ -163,18 +144,14 @@ static void add_report(const struct part *part, const load_report *report)
         shard->scans_per_s += (double)counts->scans / seconds;
         if (counts->leader_term > call->terms[counts->shard]) {
             call->terms[counts->shard] = counts->leader_term;
-            shard->leader = part->node_id;
+            shard->leader = node_id;
             shard->bytes = counts->bytes;
         }
     }
-    Norikv__V1__Load *response = &call->response;
     for (size_t i = 0; i < report->n_keys; i++) {
-        add_key_counts(call, response->hot_keys, &response->n_hot_keys, report->keys[i], seconds);
+        add_key_counts(call, report->keys[i], seconds);
     }
-    for (size_t i = 0; i < report->n_keyspaces; i++) {
-        add_key_counts(call, response->hot_keyspaces, &response->n_hot_keyspaces,
-                       report->keyspaces[i], seconds);
-    }
+    return true;
 }
 
 static int compare_by_descending_rate(const void *a, const void *b)
@@ -189,20 +166,17 @@ static int compare_by_descending_rate(const void *a, const void *b)
                : nk_bytes_compare(nk_bytes_of_binary(left->key), nk_bytes_of_binary(right->key));
 }
 
-/* Decrements `pending_count`. At 0, frees the call and completes its request. */
-static void release_pending(struct call *call)
+/* Frees the call and completes its request. */
+static void complete_call(struct node_query *nodes)
 {
-    if (--call->pending_count > 0) {
-        return;
-    }
+    struct call *call = NK_CONTAINER_OF(nodes, struct call, nodes);
     struct gateway_load *load = call->load;
     struct gateway_request *request = call->request;
     Norikv__V1__Load *response = &call->response;
     qsort(response->hot_keys, response->n_hot_keys, sizeof(void *), compare_by_descending_rate);
     response->n_hot_keys = nk_min_size(response->n_hot_keys, call->keys_max);
-    qsort(response->hot_keyspaces, response->n_hot_keyspaces, sizeof(void *),
-          compare_by_descending_rate);
-    response->n_hot_keyspaces = nk_min_size(response->n_hot_keyspaces, call->keys_max);
+    response->missing_nodes = nodes->missing_nodes;
+    response->n_missing_nodes = nodes->missing_count;
     nk_buf_clear(&load->packed);
     nk_pack(&response->base, &load->packed);
     free_call(call);
@@ -211,28 +185,18 @@ static void release_pending(struct call *call)
     load->options.completed(load->options.ctx, request);
 }
 
-static void handle_part_done(struct gateway_request *request)
-{
-    struct part *part = NK_CONTAINER_OF(request, struct part, internal.request);
-    struct nk_arena arena;
-    nk_arena_init(&arena, 16 * NK_KIB, NK_FRAME_BYTES_MAX);
-    const load_report *report = NULL;
-    if (request->err == NK_OK) {
-        report = (const load_report *)nk_unpack(&norikv__internal__v1__load_report__descriptor,
-                                                request->response, &arena);
-    }
-    if (report != NULL && is_valid_report(part->call, report)) {
-        add_report(part, report);
-    } else {
-        add_missing_node(part->call, part->node_id,
-                         request->err == NK_BUSY ? request->text
-                                                 : "the node did not return a report");
-    }
-    nk_arena_deinit(&arena);
-    release_pending(part->call);
-}
-
 /* ---- Requests ---- */
+
+static bool is_usage_available(const struct gateway_load *load,
+                               const struct gateway_request *request)
+{
+    struct gateway_authorizer *authorizer = load->options.authorizer;
+    char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+    return nk_schema_has(nk_cluster_version(nk_gossip_client_cluster(load->options.gossip_client)),
+                         NK_SCHEMA_KEYSPACE_USAGE) &&
+           (gateway_authorizer_permits(authorizer, request, GATEWAY_OP_LIST_KEYSPACES) ||
+            gateway_authorizer_caller_keyspace(authorizer, &request->caller, keyspace));
+}
 
 static struct call *new_call(struct gateway_load *load, struct gateway_request *request,
                              size_t node_count)
@@ -243,22 +207,23 @@ static struct call *new_call(struct gateway_load *load, struct gateway_request *
     request->entry = call;
     load->call_count++;
     nk_arena_init(&call->arena, 64 * NK_KIB, SIZE_MAX);
-    call->pending_count = 1;
-    call->parts = allocate_zeroed(call, node_count, sizeof *call->parts);
-
+    call->nodes = (struct node_query){
+        .dispatcher = load->options.dispatcher,
+        .registry = load->options.registry,
+        .op = GATEWAY_OP_LOAD_REPORT,
+        .report_type = &norikv__internal__v1__load_report__descriptor,
+        .arena = &call->arena,
+        .add_report = add_report,
+        .done = complete_call,
+    };
     call->keys_max = request->op == GATEWAY_OP_GET_HOT_KEYS ? HOT_KEYS_MAX : 0;
-    Norikv__Internal__V1__LoadRequest query = NORIKV__INTERNAL__V1__LOAD_REQUEST__INIT;
-    query.keys_max = (uint32_t)call->keys_max;
-    nk_pack(&query.base, &call->message);
 
     Norikv__V1__Load *response = &call->response;
     norikv__v1__load__init(response);
     response->hot_keys_permitted =
         gateway_authorizer_permits(load->options.authorizer, request, GATEWAY_OP_GET_HOT_KEYS);
+    response->usage_available = is_usage_available(load, request);
     response->hot_keys = allocate_zeroed(call, node_count * call->keys_max, sizeof(void *));
-    response->hot_keyspaces = allocate_zeroed(call, node_count * call->keys_max, sizeof(void *));
-    response->missing_nodes =
-        allocate_zeroed(call, node_count + load->options.registry->store_count, sizeof(void *));
     response->n_shards = load->options.total_shards;
     response->shards = allocate_zeroed(call, response->n_shards, sizeof(void *));
     call->terms = allocate_zeroed(call, response->n_shards, sizeof *call->terms);
@@ -271,49 +236,13 @@ static struct call *new_call(struct gateway_load *load, struct gateway_request *
     return call;
 }
 
-static void submit_part(struct call *call, uint32_t node, const char *node_id, uint64_t deadline_us,
-                        uint64_t now_us)
-{
-    struct part *part = &call->parts[call->part_count++];
-    call->pending_count++;
-    part->call = call;
-    part->node_id = copy_bytes(call, nk_bytes_of_string(node_id));
-    part->internal.request.op = GATEWAY_OP_LOAD_REPORT;
-    part->internal.request.message = nk_buf_bytes(&call->message);
-    part->internal.request.deadline_us = deadline_us;
-    part->internal.request.done = handle_part_done;
-    part->internal.destination = GATEWAY_TO_NODE;
-    part->internal.node = node;
-    gateway_dispatcher_submit(call->load->options.dispatcher, &part->internal, now_us);
-}
-
-/* Reports the members of the cluster that are unreachable. The routing table cannot provide them,
- * because gossip forgets dead nodes and may still list removed nodes. */
-static void add_unreachable_members(struct call *call, const struct gateway_router *router)
-{
-    const struct nk_cluster_registry *registry = call->load->options.registry;
-    for (size_t i = 0; i < registry->store_count; i++) {
-        const struct nk_store_record *store = &registry->stores[i];
-        if (store->state != NK_STORE_ACTIVE && store->state != NK_STORE_DECOMMISSIONING) {
-            continue;
-        }
-        uint32_t node = gateway_router_find(router, store->node_id);
-        if (node == GATEWAY_NODE_NONE || !gateway_router_node(router, node)->reachable) {
-            add_missing_node(call, store->node_id, "the node is unreachable");
-        }
-    }
-}
-
 static enum nk_err admit_call(struct gateway_load *load, struct gateway_request *request,
                               struct nk_text *text)
 {
     enum nk_err err = gateway_authorizer_check_admin(load->options.authorizer, request, text);
+    err = err == NK_OK ? node_query_check(load->options.registry, text) : err;
     if (err != NK_OK) {
         return err;
-    }
-    if (load->options.registry->store_count == 0) {
-        nk_text_add(text, "this gateway has not received the list of nodes yet");
-        return NK_UNAVAILABLE;
     }
     size_t node_count =
         gateway_router_node_count(gateway_dispatcher_router(load->options.dispatcher));
@@ -337,32 +266,20 @@ void gateway_load_accept(struct gateway_load *load, struct gateway_request *requ
         load->options.completed(load->options.ctx, request);
         return;
     }
-    const struct gateway_router *router = gateway_dispatcher_router(load->options.dispatcher);
-    uint32_t node_count = gateway_router_node_count(router);
-    struct call *call = new_call(load, request, node_count);
-    add_unreachable_members(call, router);
-
-    /* The parts get half of the time, so that a node that hangs does not fail the entire call. */
-    uint64_t timeout_us =
-        nk_min_u64(gateway_dispatcher_default_timeout_us(load->options.dispatcher),
-                   nk_max_u64(request->deadline_us, now_us) - now_us);
-    for (uint32_t i = 0; i < node_count; i++) {
-        const struct gateway_node *node = gateway_router_node(router, i);
-        if (node->reachable) {
-            submit_part(call, i, node->node_id, now_us + timeout_us / 2, now_us);
-        }
-    }
-    release_pending(call);
+    struct gateway_dispatcher *dispatcher = load->options.dispatcher;
+    struct call *call =
+        new_call(load, request, gateway_router_node_count(gateway_dispatcher_router(dispatcher)));
+    Norikv__Internal__V1__LoadRequest query = NORIKV__INTERNAL__V1__LOAD_REQUEST__INIT;
+    query.keys_max = (uint32_t)call->keys_max;
+    node_query_start(&call->nodes, &query.base, node_query_deadline_us(dispatcher, request, now_us),
+                     now_us);
 }
 
 void gateway_load_cancel(struct gateway_request *request)
 {
     struct call *call = request->entry;
-    if (call == NULL) {
-        return;
+    if (call != NULL) {
+        node_query_cancel(&call->nodes);
+        free_call(call);
     }
-    for (size_t i = 0; i < call->part_count; i++) {
-        gateway_dispatcher_cancel(call->load->options.dispatcher, &call->parts[i].internal.request);
-    }
-    free_call(call);
 }

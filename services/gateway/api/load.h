@@ -5,6 +5,7 @@
  * called on the event loop thread. */
 
 #include "common/registry/cluster_registry.h"
+#include "common/view/gossip_client.h"
 #include "services/gateway/routing/dispatcher.h"
 
 struct gateway_load;
@@ -14,6 +15,7 @@ struct gateway_load_options {
      * reported as missing. */
     struct gateway_dispatcher *dispatcher;
     struct gateway_authorizer *authorizer;
+    const struct nk_gossip_client *gossip_client;
     const struct nk_cluster_registry *registry;
     uint32_t total_shards;
 

@@ -581,6 +581,26 @@ enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *author
     return err;
 }
 
+bool gateway_authorizer_caller_keyspace(struct gateway_authorizer *authorizer,
+                                        const struct gateway_caller *caller,
+                                        char out_name[static NK_KEYSPACE_NAME_BYTES_MAX + 1])
+{
+    static const struct gateway_user built_in = {.admin = true};
+    static const struct gateway_caller anonymous_caller;
+    if (caller->user == NK_USER_ID_UNKNOWN) {
+        return false;
+    }
+    caller = authorizer->context->secret != NULL ? caller : &anonymous_caller;
+    bool is_built_in = caller->credential.kind == GATEWAY_CREDENTIAL_ROOT ||
+                       caller->credential.kind == GATEWAY_CREDENTIAL_SECRET;
+    struct gateway_user_ref ref = is_built_in ? (struct gateway_user_ref){.user = &built_in}
+                                              : gateway_user_table_find(authorizer->table, caller);
+    nk_copy_string(out_name, NK_KEYSPACE_NAME_BYTES_MAX + 1,
+                   ref.user != NULL && !ref.is_orphaned ? gateway_user_keyspace(ref.user) : "");
+    gateway_user_ref_release(&ref);
+    return out_name[0] != '\0';
+}
+
 enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authorizer,
                                               const struct gateway_caller *caller,
                                               const char *keyspace,

@@ -115,6 +115,12 @@ struct gateway_user_table *gateway_authorizer_table(const struct gateway_authori
 bool gateway_authorizer_find_keyspace(struct gateway_authorizer *authorizer, const char *name,
                                       struct gateway_keyspace *out_keyspace);
 
+/* Copies the name of the caller's keyspace, and returns false if the caller is unknown or has no
+ * keyspace. It grants no permission, and audits nothing. Thread-safe. */
+bool gateway_authorizer_caller_keyspace(struct gateway_authorizer *authorizer,
+                                        const struct gateway_caller *caller,
+                                        char out_name[static NK_KEYSPACE_NAME_BYTES_MAX + 1]);
+
 /* Returns the quota of a keyspace, or 0 if it has none or the user list has not been loaded. */
 uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer,
                                         const char *keyspace);

@@ -74,6 +74,10 @@ struct call {
     /* The packed response, and the link in etcd_calls.packing. */
     struct nk_buf response;
     struct nk_list packing_link;
+
+    /* What the call has cost, and the time at which its current slice began, or 0 while it waits. */
+    struct usage_work work;
+    uint64_t slice_started_us;
 };
 
 static void set_state(struct call *call, enum call_state state)
@@ -89,10 +93,27 @@ static void set_state(struct call *call, enum call_state state)
     call->state = state;
 }
 
+static void begin_slice(struct call *call)
+{
+    call->slice_started_us = nk_mono_us(&call->calls->client->clock);
+}
+
+static void end_slice(struct call *call)
+{
+    if (call->slice_started_us != 0) {
+        call->work.time_us += nk_mono_us(&call->calls->client->clock) - call->slice_started_us;
+        call->slice_started_us = 0;
+    }
+}
+
 /* ---- Completion ---- */
 
 static void free_call(struct call *call)
 {
+    end_slice(call);
+    if (call->tenant.keyspace[0] != '\0') {
+        usage_meter_add(call->calls->meter, call->tenant.keyspace, call->work);
+    }
     keyspace_call_cancel(&call->shard);
     nk_list_remove(&call->packing_link);
     etcd_txn_deinit(&call->txn);
@@ -273,6 +294,7 @@ static void send_read(struct call *call, enum call_state state, keyspace_read *r
 {
     set_state(call, state);
     keyspace_client_read(call->calls->client, &call->shard, read);
+    end_slice(call);
 }
 
 static void read_status(struct call *call)
@@ -317,6 +339,7 @@ static void send_write(struct call *call, keyspace_write *write)
     call->shard.is_at_most_once = call->fence != NULL;
     write->quota_bytes = call->tenant.quota_bytes;
     keyspace_client_write(call->calls->client, &call->shard, write);
+    end_slice(call);
 }
 
 /* ---- KV ---- */
@@ -399,6 +422,7 @@ static void pack_txn_slice(struct call *call)
     } else if (reserve_memory(call, call->received_bytes)) {
         set_state(call, CALL_PACKING);
         nk_list_append(&call->calls->packing, &call->packing_link);
+        end_slice(call);
     }
 }
 
@@ -751,6 +775,7 @@ static void count_quota_usage(struct call *call, const keyspace_response *respon
 static void handle_shard_response(struct keyspace_call *shard, const keyspace_response *response)
 {
     struct call *call = NK_CONTAINER_OF(shard, struct call, shard);
+    begin_slice(call);
     if (response == NULL) {
         fail_with_shard_error(call);
         return;
@@ -775,6 +800,7 @@ static void handle_shard_response(struct keyspace_call *shard, const keyspace_re
     if (call->state == CALL_EXECUTING) {
         set_state(call, CALL_EXECUTED);
         call->first = response;
+        call->work.written_bytes = call->txn.has_writes ? call->request->message.size : 0;
         call->received_bytes = 0;
     }
     call->received_bytes += shard->response_bytes;
@@ -790,6 +816,7 @@ static void start_call(struct etcd_calls *calls, struct gateway_request *request
     call->shard.arena = &call->arena;
     call->shard.parent = request;
     nk_list_init(&call->packing_link);
+    begin_slice(call);
 
     /* The message of a stream must fit into its fixed cost, because it has no charge that could
      * grow. */
@@ -858,6 +885,7 @@ uint64_t etcd_calls_tick(struct etcd_calls *calls)
     struct call *call = NK_LIST_FIRST(struct call, &calls->packing, packing_link);
     if (call != NULL) {
         nk_list_remove(&call->packing_link);
+        begin_slice(call);
         pack_txn_slice(call);
     }
     return nk_list_empty(&calls->packing) ? UINT64_MAX : 0;

@@ -6,6 +6,7 @@
 #include "common/base/prng.h"
 #include "common/view/gossip_client.h"
 #include "services/gateway/etcd/keyspace_client.h"
+#include "services/gateway/etcd/usage_meter.h"
 
 /* Returns whether a method needs no credentials. Patroni lists the members before it authenticates,
  * and the HTTP port already shows the nodes to every client in /health. Thread-safe. */
@@ -16,6 +17,7 @@ static inline bool etcd_is_public(enum gateway_op op, bool is_http)
 
 /* The owner sets all fields except for the metrics. The pointers are borrowed. */
 struct etcd_calls {
+    struct usage_meter *meter;
     struct keyspace_client *client;
     struct gateway_authorizer *authorizer;
     struct nk_gossip_client *gossip_client;

@@ -59,6 +59,9 @@ struct etcd_keyspace {
 
     /* The last time at which the shard had a leader. */
     uint64_t leader_seen_us;
+
+    /* The size of the responses to clients that has not been passed to the usage meter. */
+    uint64_t sent_bytes;
 };
 
 struct etcd_stream {

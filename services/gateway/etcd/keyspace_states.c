@@ -9,8 +9,7 @@
 
 struct merge {
     const struct gateway_router *router;
-    const uint32_t *unavailable_shards;
-    size_t unavailable_count;
+    const struct keyspace_shards *shards;
     struct nk_arena *arena;
     struct nk_buf *keyspaces;
     struct nk_map listed;
@@ -26,9 +25,11 @@ static void merge_record(void *ctx, const char *name, const struct gateway_keysp
         return;
     }
     uint32_t shard = gateway_router_shard_of_key(merge->router, nk_bytes_of_string(name));
-    if (merge->unavailable_count > 0 &&
-        bsearch(&shard, merge->unavailable_shards, merge->unavailable_count, sizeof shard,
-                nk_compare_u32) != NULL) {
+    const struct keyspace_shards *shards = merge->shards;
+    if (shard < shards->first || shard >= shards->end ||
+        (shards->unavailable_count > 0 &&
+         bsearch(&shard, shards->unavailable, shards->unavailable_count, sizeof shard,
+                 nk_compare_u32) != NULL)) {
         return;
     }
     keyspace = nk_arena_alloc(merge->arena, sizeof *keyspace);
@@ -43,14 +44,12 @@ static void merge_record(void *ctx, const char *name, const struct gateway_keysp
     (void)nk_map_put(&merge->listed, nk_bytes_of_string(name), keyspace);
 }
 
-void keyspace_states_merge(const struct etcd_calls *calls, const uint32_t *unavailable_shards,
-                           size_t unavailable_count, struct nk_arena *arena,
-                           struct nk_buf *keyspaces)
+void keyspace_states_merge(const struct etcd_calls *calls, const struct keyspace_shards *shards,
+                           struct nk_arena *arena, struct nk_buf *keyspaces)
 {
     struct gateway_user_table *table = gateway_authorizer_table(calls->authorizer);
     struct merge merge = {.router = gateway_dispatcher_router(calls->client->dispatcher),
-                          .unavailable_shards = unavailable_shards,
-                          .unavailable_count = unavailable_count,
+                          .shards = shards,
                           .arena = arena,
                           .keyspaces = keyspaces};
     nk_map_init(&merge.listed);

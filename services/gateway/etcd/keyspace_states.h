@@ -5,9 +5,16 @@
 
 #include "services/gateway/etcd/calls.h"
 
-/* `keyspaces` is an array of pointers to Norikv__V1__Keyspace, and `unavailable_shards` is sorted.
- * Sets the quota and the state of each keyspace, and appends the keyspaces that have only a record,
- * which are allocated in `arena`. */
-void keyspace_states_merge(const struct etcd_calls *calls, const uint32_t *unavailable_shards,
-                           size_t unavailable_count, struct nk_arena *arena,
-                           struct nk_buf *keyspaces);
+/* The shards from `first` to before `end` have been listed, except for the sorted `unavailable`. */
+struct keyspace_shards {
+    uint32_t first;
+    uint32_t end;
+    const uint32_t *unavailable;
+    size_t unavailable_count;
+};
+
+/* `keyspaces` is an array of pointers to Norikv__V1__Keyspace. Sets the quota and the state of each
+ * keyspace, and appends those of the listed shards that have only a record, which are allocated in
+ * `arena`. */
+void keyspace_states_merge(const struct etcd_calls *calls, const struct keyspace_shards *shards,
+                           struct nk_arena *arena, struct nk_buf *keyspaces);

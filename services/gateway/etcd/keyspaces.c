@@ -25,6 +25,9 @@ struct call {
     struct etcd_calls *calls;
     struct gateway_request *request;
 
+    /* Set if the request is a step of another call, and completes through its own callback. */
+    bool is_step;
+
     /* Holds the decoded request and the responses of the shardhosts. */
     struct nk_arena arena;
 
@@ -32,8 +35,10 @@ struct call {
     struct part parts[PARTS_MAX];
     struct keyspace_change change;
 
-    /* For a listing, the next shard to read, and arrays for the fields of the response. */
+    /* For a listing, the shards that remain to be read, and arrays for the fields of the response. */
     uint32_t next_shard;
+    uint32_t first_shard;
+    uint32_t end_shard;
     bool waits_for_shards;
     struct nk_buf keyspaces;
     struct nk_buf unavailable_shards;
@@ -68,9 +73,14 @@ static void complete_call(struct call *call, struct etcd_error error,
         /* The text replaces the usual prefix of this error, which refers to a key. */
         nk_copy_string(request->text, sizeof request->text, error.text);
     }
+    bool is_step = call->is_step;
     free_call(call);
     request->response = nk_buf_bytes(&packed);
-    calls->completed(calls->ctx, request);
+    if (is_step) {
+        request->done(request);
+    } else {
+        calls->completed(calls->ctx, request);
+    }
     nk_buf_deinit(&packed);
 }
 
@@ -93,7 +103,7 @@ static int compare_names(const void *a, const void *b)
 
 static void finish_listing(struct call *call)
 {
-    NK_ASSERT(call->next_shard == call->calls->total_shards);
+    NK_ASSERT(call->next_shard == call->end_shard);
     Norikv__V1__ListKeyspacesResponse response = NORIKV__V1__LIST_KEYSPACES_RESPONSE__INIT;
     response.unavailable_shards = (void *)call->unavailable_shards.data;
     response.n_unavailable_shards = call->unavailable_shards.size / sizeof(uint32_t);
@@ -101,8 +111,10 @@ static void finish_listing(struct call *call)
         qsort(response.unavailable_shards, response.n_unavailable_shards, sizeof(uint32_t),
               nk_compare_u32);
     }
-    keyspace_states_merge(call->calls, response.unavailable_shards, response.n_unavailable_shards,
-                          &call->arena, &call->keyspaces);
+    const struct keyspace_shards shards = {call->first_shard, call->end_shard,
+                                           response.unavailable_shards,
+                                           response.n_unavailable_shards};
+    keyspace_states_merge(call->calls, &shards, &call->arena, &call->keyspaces);
     response.keyspaces = (void *)call->keyspaces.data;
     response.n_keyspaces = call->keyspaces.size / sizeof(void *);
     if (response.n_keyspaces > 0) {
@@ -119,7 +131,7 @@ static void continue_listing(struct call *call)
     const struct gateway_router *router = gateway_dispatcher_router(client->dispatcher);
     bool is_running = false;
     for (struct part *part = call->parts; part < call->parts + PARTS_MAX; part++) {
-        while (!part->shard.is_running && call->next_shard < call->calls->total_shards) {
+        while (!part->shard.is_running && call->next_shard < call->end_shard) {
             uint32_t shard = call->next_shard++;
             if (call->waits_for_shards || gateway_router_has_leader(router, shard)) {
                 keyspace_read read = KEYSPACE_PB(READ__INIT);
@@ -449,11 +461,12 @@ static void start_call(struct call *call)
     }
 }
 
-void etcd_keyspaces_accept(struct etcd_calls *calls, struct gateway_request *request)
+static struct call *new_call(struct etcd_calls *calls, struct gateway_request *request)
 {
     struct call *call = nk_alloc_zero(1, sizeof *call);
     call->calls = calls;
     call->request = request;
+    call->end_shard = calls->total_shards;
     request->entry = call;
     nk_arena_init(&call->arena, 16 * NK_KIB, 0);
     bool is_listing = request->op == GATEWAY_OP_LIST_KEYSPACES;
@@ -464,6 +477,24 @@ void etcd_keyspaces_accept(struct etcd_calls *calls, struct gateway_request *req
         part->shard.arena = &call->arena;
         part->shard.parent = request;
     }
+    return call;
+}
+
+void etcd_keyspaces_list(struct etcd_calls *calls, struct gateway_request *step,
+                         const uint32_t *shard)
+{
+    struct call *call = new_call(calls, step);
+    call->is_step = true;
+    if (shard != NULL) {
+        call->first_shard = call->next_shard = *shard;
+        call->end_shard = *shard + 1;
+    }
+    continue_listing(call);
+}
+
+void etcd_keyspaces_accept(struct etcd_calls *calls, struct gateway_request *request)
+{
+    struct call *call = new_call(calls, request);
     char reason[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, reason, sizeof reason);

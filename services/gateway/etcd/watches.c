@@ -51,6 +51,14 @@ static void mark_pending(struct etcd_stream *stream)
     atomic_store(&stream->owner->has_changed, true);
 }
 
+/* Adds work to the usage of a keyspace, together with the responses that have been sent. */
+static void count_usage(struct etcd_keyspace *keyspace, struct usage_work work)
+{
+    work.read_bytes = keyspace->sent_bytes;
+    keyspace->sent_bytes = 0;
+    usage_meter_add(keyspace->owner->options.meter, keyspace->name, work);
+}
+
 static etcd_header header_at(const struct etcd_keyspace *keyspace, int64_t revision)
 {
     return keyspace_client_header(keyspace->owner->options.client, revision, keyspace->raft_term);
@@ -126,6 +134,7 @@ static void free_watch(struct etcd_watch *watch)
     nk_list_remove(&watch->link);
     nk_charge_remove(stream->charge, watch->charged_bytes);
     nk_gauge_add(&stream->owner->watch_count, -1);
+    count_usage(stream->keyspace, (struct usage_work){.watches = stream->is_internal ? 0 : -1});
     mark_changed(stream->keyspace);
     nk_free(watch);
 }
@@ -215,6 +224,8 @@ static bool process_read(struct etcd_keyspace *keyspace, struct etcd_feed *feed,
     if (response == NULL) {
         return false;
     }
+    const struct nk_clock *clock = &keyspace->owner->options.client->clock;
+    uint64_t started_us = nk_mono_us(clock);
     bool is_valid = true;
     keyspace->raft_term = response->raft_term;
     if (response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COMPACTED)) {
@@ -230,6 +241,7 @@ static bool process_read(struct etcd_keyspace *keyspace, struct etcd_feed *feed,
         is_valid = false;
     }
     nk_arena_deinit(&feed->arena);
+    count_usage(keyspace, (struct usage_work){.time_us = nk_mono_us(clock) - started_us});
     atomic_store(&keyspace->owner->has_changed, true);
     return is_valid;
 }
@@ -521,6 +533,7 @@ static const char *admit_watch(struct etcd_watch *watch)
     const void *replaced = nk_map_put(&stream->by_id, nk_map_key_u64(&key), watch);
     NK_ASSERT(replaced == NULL);
     nk_gauge_add(&stream->owner->watch_count, 1);
+    count_usage(stream->keyspace, (struct usage_work){.watches = stream->is_internal ? 0 : 1});
     etcd_watch_move(watch, NULL);
     return NULL;
 }

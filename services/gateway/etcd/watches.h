@@ -4,10 +4,12 @@
  * called on the event loop thread unless noted otherwise. */
 
 #include "services/gateway/etcd/keyspace_client.h"
+#include "services/gateway/etcd/usage_meter.h"
 
 struct etcd_watches_options {
     /* These pointers are borrowed. `metrics` must not be rendered after the module is closed. */
     struct keyspace_client *client;
+    struct usage_meter *meter;
     struct gateway_authorizer *authorizer;
     struct nk_registry *metrics;
     uint64_t progress_interval_us;

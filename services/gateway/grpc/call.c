@@ -194,7 +194,7 @@ static bool reject_unauthenticated_call(struct frontend_call *call)
     char memory[GATEWAY_TEXT_BYTES_MAX];
     enum nk_err err = check_credentials(call, memory);
     if (err == NK_UNAUTHENTICATED) {
-        gateway_count_rejection(gateway, call->method->op, err);
+        gateway_count_rejection(gateway, &call->caller, call->method->op, err);
         frontend_call_reply(call, NULL, err, memory);
     }
     return err == NK_UNAUTHENTICATED;
@@ -245,7 +245,8 @@ static void call_arrived(struct frontend_tag *tag, bool ok)
     }
     enum nk_err err = admit_call(call);
     if (err == NK_BUSY) {
-        gateway_count_rejection(call->worker->frontend->gateway, call->method->op, err);
+        gateway_count_rejection(call->worker->frontend->gateway, &call->caller, call->method->op,
+                                err);
         frontend_call_count_rejection(call);
         frontend_call_reply(call, NULL, err, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
     } else if (err == NK_UNSUPPORTED) {

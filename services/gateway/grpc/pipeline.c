@@ -175,7 +175,8 @@ static void start_call(struct pipeline *pipeline, const struct pipeline_call *he
                         GATEWAY_REQUEST_BYTES + GATEWAY_REQUEST_COPIES * size,
                         &stream->call.worker->pipelines.reclaimed)) {
         nk_free(call);
-        gateway_count_rejection(frontend_stream_gateway(stream), header->op, NK_BUSY);
+        gateway_count_rejection(frontend_stream_gateway(stream), &stream->call.caller, header->op,
+                                NK_BUSY);
         queue_error(pipeline, header->id, NK_BUSY, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
         pipeline->has_rejection = true;
         return;

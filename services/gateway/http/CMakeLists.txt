@@ -1,7 +1,7 @@
 nk_library(gateway_http LAYER 9
   SOURCES call.c console.c etag.c etcd_call.c etcd_routes.c http.c json_call.c json_request.c
-    message.c origin.c pages.c percent.c query.c request.c watch.c watch_format.c
-  DEPS gateway nk_accounts nk_data_json nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base)
+    message.c origin.c pages.c percent.c query.c request.c usage_metrics.c watch.c watch_format.c
+  DEPS gateway nk_accounts nk_data_json nk_secret nk_registry nk_service nk_proto nk_config nk_observe nk_env nk_base)
 
 # The scripts form one module, in which a file may use the declarations of the files before it.
 set(scripts

@@ -144,7 +144,7 @@ void http_call_start(struct http_call *call)
         gateway_submit(call->gateway, request);
     } else {
         gateway_request_set_error(request, NK_BUSY, GATEWAY_REJECTED_TEXT);
-        gateway_count_rejection(call->gateway, request->op, NK_BUSY);
+        gateway_count_rejection(call->gateway, &request->caller, request->op, NK_BUSY);
         request->done(request);
     }
 }

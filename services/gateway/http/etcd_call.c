@@ -361,7 +361,7 @@ static struct etcd_error read_body(struct etcd_call *call, struct nk_http_exchan
         }
     }
     if (!http_call_charge(exchange, call->messages.size)) {
-        gateway_count_rejection(call->gateway, call->route->op, NK_BUSY);
+        gateway_count_rejection(call->gateway, &call->caller, call->route->op, NK_BUSY);
         return ETCD_OVERLOADED;
     }
     return ETCD_OK;

@@ -26,6 +26,7 @@
  *                      200, server-sent events
  *   GET    /meta/cluster, /meta/targets, /meta/backup, /meta/placement, /meta/load   JSON
  *   GET    /meta/problems, /meta/hotkeys, /meta/keyspaces, /meta/user   JSON
+ *   GET    /meta/usage, /metrics/keyspaces   ?keyspace=; JSON, and the same data for Prometheus
  *   GET    /           the console
  *   POST   /v3/...     etcd's JSON interface, which also has GET /version (etcd_routes.c)
  *

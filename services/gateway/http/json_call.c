@@ -2,10 +2,12 @@
 
 #include "common/base/units.h"
 #include "common/env/http.h"
+#include "common/observe/observe.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
 #include "services/gateway/http/call.h"
+#include "services/gateway/http/usage_metrics.h"
 
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
 
@@ -28,15 +30,35 @@ static unsigned status_of(const ProtobufCMessage *response)
     return failed ? 412 : 200;
 }
 
+static void respond_with_metrics(struct nk_http_exchange *exchange, const Norikv__V1__Usage *usage)
+{
+    struct nk_buf body = {0};
+    http_usage_metrics_write(usage, &body);
+    const struct nk_http_response response = {
+        .status = 200,
+        .content_type = nk_metrics_content_type(NK_METRICS_TEXT),
+        .fields = &(struct nk_http_field){"Cache-Control", "no-store"},
+        .field_count = 1,
+        .body = nk_buf_bytes(&body),
+    };
+    exchange->ops->respond(exchange, &response);
+    nk_buf_deinit(&body);
+}
+
 /* Runs on the HTTP thread. */
 static void encode_response(struct nk_http_exchange *exchange)
 {
     struct json_call *call = exchange->state;
     struct nk_arena arena;
-    nk_arena_init(&arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
+
+    /* The usage has many small messages, but the gateway itself has built it within its budget. */
+    nk_arena_init(&arena, ARENA_CHUNK_BYTES,
+                  call->route->op == GATEWAY_OP_GET_USAGE ? 0 : ARENA_BYTES_MAX);
     const ProtobufCMessage *response =
         nk_unpack(call->route->response_type, nk_buf_bytes(&call->message), &arena);
-    if (response != NULL) {
+    if (response != NULL && strcmp(call->route->path, HTTP_USAGE_METRICS_PATH) == 0) {
+        respond_with_metrics(exchange, (const Norikv__V1__Usage *)response);
+    } else if (response != NULL) {
         http_call_respond_message(exchange, status_of(response), response, call->json_flags, NULL);
     } else {
         http_call_respond_error(exchange, NK_CORRUPT, "failed to decode the response");

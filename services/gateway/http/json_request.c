@@ -2,8 +2,10 @@
 
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
+#include "common/registry/users.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "services/gateway/http/usage_metrics.h"
 
 #define ARENA_CHUNK_BYTES ((size_t)(16 * NK_KIB))
 
@@ -16,6 +18,8 @@ const struct http_json_route *http_json_route_find(const char *path)
         {"/meta/hotkeys", GATEWAY_OP_GET_HOT_KEYS, NULL, &norikv__v1__load__descriptor},
         {"/meta/keyspaces", GATEWAY_OP_LIST_KEYSPACES, NULL,
          &norikv__v1__list_keyspaces_response__descriptor},
+        {"/meta/usage", GATEWAY_OP_GET_USAGE, NULL, &norikv__v1__usage__descriptor},
+        {HTTP_USAGE_METRICS_PATH, GATEWAY_OP_GET_USAGE, NULL, &norikv__v1__usage__descriptor},
         {"/batch", GATEWAY_OP_BATCH, &norikv__v1__batch_request__descriptor,
          &norikv__v1__batch_response__descriptor},
         {"/txn", GATEWAY_OP_TXN, &norikv__v1__txn_request__descriptor,
@@ -60,6 +64,30 @@ static bool read_scan(struct nk_bytes query, struct nk_bytes body, struct nk_are
     }
     request->json_flags = scan.keys_only ? NK_DATA_JSON_KEYS_ONLY : 0;
     nk_pack(&scan.base, &request->message);
+    return true;
+}
+
+static bool read_usage_query(struct nk_bytes query, struct nk_arena *arena,
+                             struct http_json_request *request, struct nk_text *reason)
+{
+    ProtobufCBinaryData name = {0};
+    struct http_query_field field = {.name = "keyspace", .type = HTTP_QUERY_BYTES, .value = &name};
+    if (!http_query_read(query, &field, 1, arena, reason)) {
+        return false;
+    }
+
+    /* An empty or truncated name would select other keyspaces than the client has named. */
+    if (field.is_present && (name.len == 0 || memchr(name.data, 0, name.len) != NULL)) {
+        nk_text_add(reason, NK_KEYSPACE_NAME_TEXT);
+        return false;
+    }
+    Norikv__V1__GetUsageRequest usage = NORIKV__V1__GET_USAGE_REQUEST__INIT;
+    usage.by_node = strcmp(request->route->path, HTTP_USAGE_METRICS_PATH) == 0;
+    if (field.is_present) {
+        usage.keyspace = memcpy(nk_arena_alloc(arena, name.len + 1), name.data, name.len);
+        usage.keyspace[name.len] = '\0';
+    }
+    nk_pack(&usage.base, &request->message);
     return true;
 }
 
@@ -112,6 +140,8 @@ bool http_json_request_read(const struct http_json_route *route, const struct ht
     bool valid = route->body_type != NULL ? read_body(parts, body, &arena, out_request, reason)
                  : route->op == GATEWAY_OP_SCAN
                      ? read_scan(parts->query, body, &arena, out_request, reason)
+                 : route->op == GATEWAY_OP_GET_USAGE
+                     ? read_usage_query(parts->query, &arena, out_request, reason)
                      : http_query_read(parts->query, NULL, 0, &arena, reason);
     nk_arena_deinit(&arena);
     return valid;

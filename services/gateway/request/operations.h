@@ -80,6 +80,9 @@ enum gateway_handler {
     /* api/load.h queries every shardhost and adds up their reports. */
     GATEWAY_HANDLER_LOAD,
 
+    /* etcd/usage_query.h joins the list of keyspaces with the counters of every shardhost. */
+    GATEWAY_HANDLER_USAGE,
+
     /* api/scans.h reads several shards and merges their keys. */
     GATEWAY_HANDLER_SCAN,
 
@@ -286,6 +289,12 @@ struct gateway_operation {
     ROW(GET_LOAD, VIEW, IDEMPOTENT, LOAD, GATEWAY_METHOD(Admin, GetLoad)) \
     ROW(GET_HOT_KEYS, ADMIN, IDEMPOTENT, LOAD, GATEWAY_METHOD(Admin, GetHotKeys)) \
     ROW(LOAD_REPORT, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(LOAD_REPORT)) \
+    \
+    /* The handler confines a tenant to its keyspace. An update is sent to one node, so it is */ \
+    /* never repeated, although the dispatcher accepts only idempotent rows for that. */ \
+    ROW(GET_USAGE, VIEW, IDEMPOTENT, USAGE, GATEWAY_METHOD(Admin, GetUsage)) \
+    ROW(USAGE_REPORT, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(USAGE_REPORT)) \
+    ROW(USAGE_UPDATE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(USAGE_UPDATE)) \
     \
     /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
     ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \

@@ -10,8 +10,7 @@
 
 #define OP(name)        NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
-/* Field numbers in kv.proto. The key is the same field in the request of every operation, and so
- * is the name of a keyspace. */
+/* Field numbers in kv.proto. The key is the same field in the request of every operation. */
 #define KEY_FIELD       1
 #define TXN_OPS_FIELD   1
 #define OP_GET_FIELD    1
@@ -33,17 +32,14 @@ struct shard_counts {
 struct sampled_key {
     struct nk_buf key;
     bool is_write;
-
-    /* Set if `key` is the name of a keyspace. */
-    bool is_keyspace;
 };
 
 struct window {
     /* Indexed by the ID of the data shard. */
     struct shard_counts *shards;
 
-    /* The number of reads and writes. `sample` is a uniform sample of them, or holds all of them if
-     * they fit. */
+    /* The number of native reads and writes. `sample` is a uniform sample of them, or holds all of
+     * them if they fit. */
     uint64_t operation_count;
     struct sampled_key sample[LOAD_SAMPLE_KEYS];
 };
@@ -127,6 +123,9 @@ static void count_operation(const struct request *request, struct nk_bytes messa
     struct shard_counts *counts = &window->shards[request->replica->shard_id];
     counts->reads += !is_write;
     counts->writes += is_write;
+    if (request_is_for_keyspace(request)) {
+        return;
+    }
     uint64_t slot = window->operation_count++;
     if (slot >= LOAD_SAMPLE_KEYS) {
         slot = nk_prng_below(&host->load->prng, window->operation_count);
@@ -136,8 +135,6 @@ static void count_operation(const struct request *request, struct nk_bytes messa
         nk_buf_clear(&sampled->key);
         nk_buf_append(&sampled->key, load_find_key(message));
         sampled->is_write = is_write;
-        sampled->is_keyspace =
-            request->op == OP(KEYSPACE_WRITE) || request->op == OP(KEYSPACE_READ);
     }
 }
 
@@ -223,20 +220,16 @@ static int compare_by_descending_count(const void *a, const void *b)
     return nk_bytes_compare(nk_bytes_of_binary(left->key), nk_bytes_of_binary(right->key));
 }
 
-/* Writes the keys or the keyspaces of both samples to `out_keys` in ascending order, and returns
- * their count. */
-static size_t sort_samples(const struct load *load, bool of_keyspaces,
-                           struct weighted_key *out_keys)
+/* Writes the keys of both samples to `out_keys` in ascending order, and returns their count. */
+static size_t sort_samples(const struct load *load, struct weighted_key *out_keys)
 {
     size_t count = 0;
     for (size_t i = 0; i < NK_COUNT_OF(load->windows); i++) {
         const struct window *window = &load->windows[i];
         size_t size = (size_t)nk_min_u64(window->operation_count, LOAD_SAMPLE_KEYS);
         for (size_t k = 0; k < size; k++) {
-            if (window->sample[k].is_keyspace == of_keyspaces) {
-                out_keys[count++] = (struct weighted_key){
-                    &window->sample[k], (double)window->operation_count / (double)size};
-            }
+            out_keys[count++] = (struct weighted_key){
+                &window->sample[k], (double)window->operation_count / (double)size};
         }
     }
     qsort(out_keys, count, sizeof *out_keys, compare_by_key);
@@ -261,13 +254,13 @@ static key_message *estimate_key(const struct weighted_key *occurrences, size_t 
     return counts;
 }
 
-/* Returns the most frequent keys or keyspaces, allocated in `arena`. */
-static key_message **rank_keys(const struct load *load, bool of_keyspaces, size_t keys_max,
-                               struct nk_arena *arena, size_t *out_count)
+/* Returns the most frequent keys, allocated in `arena`. */
+static key_message **rank_keys(const struct load *load, size_t keys_max, struct nk_arena *arena,
+                               size_t *out_count)
 {
     size_t capacity = NK_COUNT_OF(load->windows) * LOAD_SAMPLE_KEYS;
     struct weighted_key *keys = nk_arena_alloc(arena, capacity * sizeof *keys);
-    size_t count = sort_samples(load, of_keyspaces, keys);
+    size_t count = sort_samples(load, keys);
     key_message **ranking = nk_arena_alloc(arena, capacity * sizeof(void *));
     size_t ranked_count = 0;
     size_t end = 0;
@@ -307,8 +300,7 @@ void load_serve_report(struct host *host, struct caller caller,
     report.window_ms = (uint32_t)((now_us - since_us) / NK_US_PER_MS);
     report_shards(host, &report, &arena);
     if (query->keys_max > 0) {
-        report.keys = rank_keys(load, false, query->keys_max, &arena, &report.n_keys);
-        report.keyspaces = rank_keys(load, true, query->keys_max, &arena, &report.n_keyspaces);
+        report.keys = rank_keys(load, query->keys_max, &arena, &report.n_keys);
     }
     replies_add(host->replies, caller, NK_OK, NULL, &report.base);
     nk_arena_deinit(&arena);

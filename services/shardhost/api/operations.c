@@ -17,6 +17,7 @@
 #include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/txn_read.h"
 #include "services/shardhost/api/write.h"
+#include "services/shardhost/replica/keyspace_usage.h"
 
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
 
@@ -111,6 +112,8 @@ static const struct operation operations[] = {
     [OP(WATCH_POLL)] = {.serve_host = watch_poll_serve, .always_served = true},
     [OP(WATCH_WAKE)] = {.serve_host = watch_poll_wake, .always_served = true},
     [OP(LOAD_REPORT)] = {.serve_host = load_serve_report, .always_served = true},
+    [OP(USAGE_UPDATE)] = {.serve_host = keyspace_usage_serve_update, .always_served = true},
+    [OP(USAGE_REPORT)] = {.serve_host = keyspace_usage_serve_report, .always_served = true},
     [OP(HEALTH_REPORT)] = {.serve_host = serve_positions, .always_served = true},
 };
 

@@ -178,6 +178,7 @@ struct host {
     struct joins *joins;
     struct keyspace_api *keyspace_api;
     struct keyspace_review *keyspace_review;
+    struct keyspace_usage *keyspace_usage;
     struct known_faults *known_faults;
     struct evacuation *evacuation;
     struct leader_balance *leader_balance;

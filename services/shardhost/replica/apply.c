@@ -202,6 +202,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
             tenant_charge_entry(scheduler_tenant(replica->host, result.keyspace_name),
                                 replica->apply.entry_us);
         }
+        scheduler_observe_result(replica->host, &result);
         replica->apply.entry_us = 0;
     }
     return err;

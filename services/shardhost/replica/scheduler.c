@@ -4,6 +4,11 @@
 #include "common/base/assert.h"
 #include "common/base/map.h"
 #include "proto/wire.h"
+#include "services/shardhost/replica/keyspace_usage.h"
+
+/* The numbers of the fields `purge` and `drop` of a KeyspaceWrite. */
+#define PURGE_FIELD         14
+#define DROP_FIELD          15
 
 /* The usage of all tenants is halved at this interval. A tenant that has been idle can therefore
  * overtake a busy tenant for about this long. */
@@ -61,6 +66,9 @@ struct proposed_entry {
 
 struct tenant {
     uint64_t usage_us;
+
+    /* The time that has not been added to the keyspace's counters (keyspace_usage.h). */
+    uint64_t uncounted_us;
 
     /* The tenant is linked into scheduler->waiting at least while any of its queues has a request.
      * The queues take turns, starting with `next_resource`. */
@@ -173,9 +181,31 @@ static uint64_t cost_us(uint64_t duration_us)
     return nk_max_u64(duration_us, 1);
 }
 
+static void add_usage(struct tenant *tenant, uint64_t usage_us)
+{
+    tenant->usage_us += usage_us;
+    tenant->uncounted_us += usage_us;
+}
+
 void tenant_charge(struct tenant *tenant, uint64_t duration_us)
 {
-    tenant->usage_us += cost_us(duration_us);
+    add_usage(tenant, cost_us(duration_us));
+}
+
+void scheduler_observe_result(struct host *host, const struct kv_result *result)
+{
+    if (result->keyspace_name.size == 0 || result->keyspace_id != 0) {
+        return;
+    }
+    bool is_deleted = false;
+    struct wire_field field;
+    for (size_t position = 0; wire_next(result->keyspace_request, &position, &field) == NK_OK;) {
+        is_deleted |= field.number == DROP_FIELD || field.number == PURGE_FIELD;
+    }
+    if (is_deleted) {
+        scheduler_tenant(host, result->keyspace_name)->uncounted_us = 0;
+        keyspace_usage_forget(host, result->keyspace_name);
+    }
 }
 
 /* ---- Windows ---- */
@@ -235,7 +265,7 @@ void scheduler_add_entry(const struct request *write, raft_index index, size_t r
 {
     struct replica *replica = write->replica;
     struct tenant *tenant = scheduler_tenant_of(write);
-    tenant->usage_us += write->bytes.size / LOG_UNIT_BYTES;
+    add_usage(tenant, write->bytes.size / LOG_UNIT_BYTES);
 
     /* With little memory, the entries of one keyspace must still leave space for other requests. */
     size_t window_bytes = replica->host->config->memory.pending_bytes / NK_GROUP_COMMIT_DIVISOR;
@@ -573,8 +603,7 @@ static void decay_tenant(struct tenant *tenant, uint64_t shift)
     set_recent_count(&tenant->jobs, tenant->jobs.recent_count >> shift);
 }
 
-/* Logs a keyspace whose requests are waiting while it uses about half of a core or more. No metric
- * has the names of keyspaces. */
+/* Logs a keyspace whose requests are waiting while it uses about half of a core or more. */
 static void report_busy_keyspace(struct host *host, struct tenant *tenant, struct nk_bytes name)
 {
     if (!tenant->is_reported && tenant->usage_us >= USAGE_HALF_LIFE_US && has_requests(tenant)) {
@@ -586,7 +615,8 @@ static void report_busy_keyspace(struct host *host, struct tenant *tenant, struc
     }
 }
 
-/* Halves the usage `count` times, and forgets the tenants that have become idle. */
+/* Counts the new usage of the keyspaces, halves the usage `count` times, and forgets the tenants that
+ * have become idle. */
 static void decay_usage(struct host *host, uint64_t count)
 {
     struct scheduler *scheduler = host->scheduler;
@@ -595,12 +625,17 @@ static void decay_usage(struct host *host, uint64_t count)
     struct nk_map_entry *entry;
     for (size_t position = 0; (entry = nk_map_next(&scheduler->keyspaces, &position)) != NULL;) {
         struct tenant *tenant = entry->value;
-        report_busy_keyspace(host, tenant, nk_bytes_of(entry->key, entry->key_size));
+        struct nk_bytes name = nk_bytes_of(entry->key, entry->key_size);
+        if (tenant->uncounted_us > 0) {
+            keyspace_usage_add_time(host, name, tenant->uncounted_us);
+            tenant->uncounted_us = 0;
+        }
+        report_busy_keyspace(host, tenant, name);
         decay_tenant(tenant, shift);
         release_entries(host, tenant);
         if (tenant->usage_us == 0 && !has_requests(tenant) && tenant->log.item_count == 0 &&
             tenant->jobs.item_count == 0 && tenant->slot_count == 0 && tenant->started.count == 0) {
-            (void)nk_map_remove(&scheduler->keyspaces, nk_bytes_of(entry->key, entry->key_size));
+            (void)nk_map_remove(&scheduler->keyspaces, name);
             decay_tenant(tenant, 63);
             free_tenant(tenant);
         }

@@ -82,9 +82,9 @@ class Administration(KeyspaceTest):
         for client in tenants:
             fill(client, 100)
         self.assertEqual(list(self.listed().items()), [("a", 100), ("b", 100), ("c", 100)])
-        with harness.repeating(lambda: first.call("Range", key=b"k1")):
-            harness.wait_for(lambda: "Busiest keyspaces" in self.cluster.ctl("top").stdout, "top")
-            self.assertEqual(self.cluster.json("top")["hot_keyspaces"][0]["key"], "b")
+        with harness.repeating(lambda: first.call("Range", **ALL_KEYS)):
+            harness.wait_for(lambda: [each["name"] for each in self.cluster.json(
+                "top", "--limit", "1")["costliest_keyspaces"]] == ["b"], "top")
             self.assertEqual(self.cluster.json("top")["hot_keys"], [])
         node = self.cluster.nodes[0]
         harness.wait_for(lambda: node.metric("kv_leader_keyspaces") == 3, "the metrics")

@@ -142,6 +142,8 @@ GRPC = (
     ("Admin/GetBackupStatus", VIEWERS, {}),
     ("Admin/GetLoad", VIEWERS, {}),
     ("Admin/GetProblems", VIEWERS, {}),
+    ("Admin/GetUsage", OPERATORS | KEYSPACE_USERS, {}),
+    ("Admin/GetUsage", OPERATORS, {"keyspace": "other"}),
 
     ("Admin/TransferShard", OPERATORS, SHARD),
     ("Admin/TransferNode", OPERATORS, NODE),
@@ -227,6 +229,8 @@ HTTP = (
     ("GET", "/meta/load", VIEWERS, None),
     ("GET", "/meta/hotkeys", ADMINS, None),
     ("GET", "/meta/keyspaces", OPERATORS, None),
+    ("GET", "/meta/usage", OPERATORS | KEYSPACE_USERS, None),
+    ("GET", "/metrics/keyspaces", OPERATORS | KEYSPACE_USERS, None),
     ("GET", "/meta/user", VIEWERS, None),
     ("GET", "/meta/targets", MONITORS, None),
     ("GET", "/metrics", MONITORS, None),

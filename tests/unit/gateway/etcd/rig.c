@@ -165,8 +165,13 @@ void etcd_rig_open(struct etcd_rig *rig)
         .clock = rig->fake.env.clock,
         .cluster_id = cluster_id,
     };
+    const struct usage_meter_options meter_options = {
+        .dispatcher = rig->dispatcher, .authorizer = rig->authorizer, .log = &rig->fake.env.log};
+    struct usage_meter *meter;
+    usage_meter_open(&meter_options, &meter);
     rig->calls = (struct etcd_calls){
         .client = &rig->client,
+        .meter = meter,
         .authorizer = rig->authorizer,
         .response_bytes_max = ETCD_RIG_BYTES_MAX / 2,
         .completed = record_result,
@@ -175,6 +180,7 @@ void etcd_rig_open(struct etcd_rig *rig)
     nk_prng_init(&rig->calls.prng, 1);
     const struct etcd_watches_options watches = {
         .client = &rig->client,
+        .meter = meter,
         .authorizer = rig->authorizer,
         .metrics = rig->fake.context.metrics,
         .progress_interval_us = ETCD_RIG_PROGRESS_MS * NK_US_PER_MS,
@@ -199,6 +205,7 @@ void etcd_rig_close(struct etcd_rig *rig)
     keyspace_client_deinit(&rig->client);
     cr_expect_eq(budget_used_bytes(rig->budget), 0);
     gateway_dispatcher_close(&rig->dispatcher);
+    usage_meter_close(&rig->calls.meter);
     gateway_authorizer_close(&rig->authorizer);
     test_connection_close(&rig->connection);
     nk_budget_free(&rig->budget);
