@@ -27,7 +27,7 @@ install(CODE "
   set(DOCS \"\$ENV{DESTDIR}\${CMAKE_INSTALL_PREFIX}/${CMAKE_INSTALL_DOCDIR}/docs\")
   include(\"${CMAKE_CURRENT_SOURCE_DIR}/install-docs.cmake\")
 ")
-install(FILES prometheus/alerts.yml prometheus/prometheus.yml
+install(FILES prometheus/alerts.yml prometheus/keyspaces.yml prometheus/prometheus.yml
   DESTINATION ${CMAKE_INSTALL_DOCDIR}/prometheus)
 install(DIRECTORY grafana/dashboards DESTINATION ${CMAKE_INSTALL_DOCDIR}/grafana)
 install(FILES CHANGELOG.md DESTINATION ${CMAKE_INSTALL_DOCDIR})

@@ -488,14 +488,67 @@ groups:
           action: "Correct the settings that the node's log names."
           runbook: deploy/docs/troubleshooting.md#settings-differ-from-the-cluster
 
+      # This alert covers a Prometheus that does not scrape /metrics/keyspaces.
       - alert: NorikvKeyspaceQuota
-        expr: sum by (state) (increase(gateway_etcd_quota_writes_total[5m])) > 0
+        expr: >-
+          sum by (state) (increase(gateway_etcd_quota_writes_total[5m])) > 0
+          unless on () norikv_keyspace_quota_bytes
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "the quota of a keyspace is {{ if eq $labels.state \"near\" }}nearly used up{{ else }}exceeded{{ end }}"
           action: "Find the keyspace with `norikvctl keyspace list`, and raise its quota or compact it."
           runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
+
+      # Every gateway reports all keyspaces, so these rules use `max` to remove the duplicates.
+      - alert: NorikvKeyspaceNearQuota
+        expr: max by (keyspace) (norikv_keyspace_size_bytes / norikv_keyspace_quota_bytes) > 0.8 <= 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "keyspace {{ $labels.keyspace }} uses {{ $value | humanizePercentage }} of its quota"
+          action: "Raise its quota, or have its clients delete keys and compact their history."
+          runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
+
+      - alert: NorikvKeyspaceOverQuota
+        expr: max by (keyspace) (norikv_keyspace_size_bytes / norikv_keyspace_quota_bytes) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "keyspace {{ $labels.keyspace }} is above its quota, so its puts fail"
+          action: "Raise its quota, or have its clients delete keys and compact their history."
+          runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
+
+      - alert: NorikvKeyspaceErrors
+        expr: >-
+          sum by (keyspace) (max without (instance) (rate(norikv_keyspace_errors_total[5m])))
+          / sum by (keyspace) (max without (instance) (rate(norikv_keyspace_requests_total[5m]))) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests of keyspace {{ $labels.keyspace }} fail"
+          action: "Look up their status in the dashboard, and search the gateways' logs for `rejected requests`."
+          runbook: deploy/docs/troubleshooting.md#the-requests-of-a-keyspace-fail-or-are-slow
+
+      - alert: NorikvKeyspaceSlow
+        expr: >-
+          histogram_quantile(0.99, sum by (keyspace, le)
+          (max without (instance) (rate(norikv_keyspace_request_duration_seconds_bucket[5m])))) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "more than 1% of the requests of keyspace {{ $labels.keyspace }} take longer than a second"
+          action: "Run `norikvctl top` to see whether this keyspace or another one keeps its node busy."
+          runbook: deploy/docs/troubleshooting.md#the-requests-of-a-keyspace-fail-or-are-slow
+
+      - alert: NorikvKeyspaceMetricsMissing
+        expr: max(up{job="norikv-keyspaces"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape the usage of the keyspaces, so their alerts cannot fire"
+          action: "Check the error of the target in Prometheus. Its token must belong to an operator."
+          runbook: deploy/docs/troubleshooting.md#the-usage-of-the-keyspaces-is-missing
 
       - alert: NorikvTokenExpires
         expr: max by (state) (gateway_user_tokens) > 0

@@ -837,6 +837,96 @@ tests:
               runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
 
   - interval: 1m
+    name: NorikvKeyspaceNearQuota and NorikvKeyspaceOverQuota
+    input_series:
+      - {series: 'norikv_keyspace_size_bytes{keyspace="near",instance="a"}', values: '90x20'}
+      - {series: 'norikv_keyspace_quota_bytes{keyspace="near",instance="a"}', values: '100x20'}
+      - {series: 'norikv_keyspace_size_bytes{keyspace="near",instance="b"}', values: '90x20'}
+      - {series: 'norikv_keyspace_quota_bytes{keyspace="near",instance="b"}', values: '100x20'}
+      - {series: 'norikv_keyspace_size_bytes{keyspace="full"}', values: '101x20'}
+      - {series: 'norikv_keyspace_quota_bytes{keyspace="full"}', values: '100x20'}
+      - {series: 'norikv_keyspace_size_bytes{keyspace="small"}', values: '80x20'}
+      - {series: 'norikv_keyspace_quota_bytes{keyspace="small"}', values: '100x20'}
+      - {series: 'norikv_keyspace_size_bytes{keyspace="unlimited"}', values: '1000x20'}
+      - {series: 'gateway_etcd_quota_writes_total{node_id="n0",state="near"}', values: '0+3x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvKeyspaceNearQuota
+        exp_alerts:
+          - exp_labels: {severity: warning, keyspace: near}
+            exp_annotations:
+              summary: "keyspace near uses 90% of its quota"
+              action: "Raise its quota, or have its clients delete keys and compact their history."
+              runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
+      - eval_time: 20m
+        alertname: NorikvKeyspaceOverQuota
+        exp_alerts:
+          - exp_labels: {severity: critical, keyspace: full}
+            exp_annotations:
+              summary: "keyspace full is above its quota, so its puts fail"
+              action: "Raise its quota, or have its clients delete keys and compact their history."
+              runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
+      - eval_time: 20m
+        alertname: NorikvKeyspaceQuota
+
+  - interval: 1m
+    name: NorikvKeyspaceErrors
+    input_series:
+      - {series: 'norikv_keyspace_errors_total{keyspace="shop",node_id="n0",instance="a"}', values: '0+10x20'}
+      - {series: 'norikv_keyspace_errors_total{keyspace="shop",node_id="n0",instance="b"}', values: '0+10x20'}
+      - {series: 'norikv_keyspace_requests_total{keyspace="shop",node_id="n0",status="overloaded",instance="a"}', values: '0+10x20'}
+      - {series: 'norikv_keyspace_requests_total{keyspace="shop",node_id="n1",status="success",instance="a"}', values: '0+90x20'}
+      - {series: 'norikv_keyspace_errors_total{keyspace="blog",node_id="n0"}', values: '0+1x20'}
+      - {series: 'norikv_keyspace_requests_total{keyspace="blog",node_id="n0",status="success"}', values: '0+99x20'}
+      - {series: 'norikv_keyspace_errors_total{keyspace="idle",node_id="n0"}', values: '7x20'}
+      - {series: 'norikv_keyspace_requests_total{keyspace="idle",node_id="n0",status="denied"}', values: '7x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvKeyspaceErrors
+        exp_alerts:
+          - exp_labels: {severity: warning, keyspace: shop}
+            exp_annotations:
+              summary: "10% of the requests of keyspace shop fail"
+              action: "Look up their status in the dashboard, and search the gateways' logs for `rejected requests`."
+              runbook: deploy/docs/troubleshooting.md#the-requests-of-a-keyspace-fail-or-are-slow
+
+  - interval: 1m
+    name: NorikvKeyspaceSlow
+    input_series:
+      - {series: 'norikv_keyspace_request_duration_seconds_bucket{keyspace="shop",le="1"}', values: '0+95x20'}
+      - {series: 'norikv_keyspace_request_duration_seconds_bucket{keyspace="shop",le="4"}', values: '0+100x20'}
+      - {series: 'norikv_keyspace_request_duration_seconds_bucket{keyspace="shop",le="+Inf"}', values: '0+100x20'}
+      - {series: 'norikv_keyspace_request_duration_seconds_bucket{keyspace="blog",le="1"}', values: '0+995x20'}
+      - {series: 'norikv_keyspace_request_duration_seconds_bucket{keyspace="blog",le="4"}', values: '0+1000x20'}
+      - {series: 'norikv_keyspace_request_duration_seconds_bucket{keyspace="blog",le="+Inf"}', values: '0+1000x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvKeyspaceSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, keyspace: shop}
+            exp_annotations:
+              summary: "more than 1% of the requests of keyspace shop take longer than a second"
+              action: "Run `norikvctl top` to see whether this keyspace or another one keeps its node busy."
+              runbook: deploy/docs/troubleshooting.md#the-requests-of-a-keyspace-fail-or-are-slow
+
+  - interval: 1m
+    name: NorikvKeyspaceMetricsMissing
+    input_series:
+      - {series: 'up{job="norikv-keyspaces",instance="a"}', values: '0x30'}
+      - {series: 'up{job="norikv-keyspaces",instance="b"}', values: '1x19 0x10'}
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: NorikvKeyspaceMetricsMissing
+      - eval_time: 30m
+        alertname: NorikvKeyspaceMetricsMissing
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "Prometheus cannot scrape the usage of the keyspaces, so their alerts cannot fire"
+              action: "Check the error of the target in Prometheus. Its token must belong to an operator."
+              runbook: deploy/docs/troubleshooting.md#the-usage-of-the-keyspaces-is-missing
+
+  - interval: 1m
     name: NorikvTokenExpires
     input_series:
       - {series: 'gateway_user_tokens{node_id="n0",state="expiring"}', values: '2x20'}

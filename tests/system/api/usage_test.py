@@ -11,7 +11,7 @@ import subprocess
 
 import grpc
 
-from support import clients, etcd, harness
+from support import clients, etcd, harness, keyspace_usage
 from support.cluster import Cluster
 from support.etcd import ALL_KEYS
 from support.keys import Keys, bearer, settings
@@ -34,10 +34,9 @@ def counts_of(usage: dict) -> dict:
 class Tenant:
     """A user of a new keyspace, which calls the gateways in turn and counts its requests."""
 
-    def __init__(self, case: "UsageTest", name: str, *quota: str, grants: tuple = ()) -> None:
+    def __init__(self, case: "UsageTest", name: str, *grants: str, quota: str = "") -> None:
         self.case, self.name = case, name
-        self.token = case.cluster.json("user", "add", name, "--keyspace", name, *quota,
-                                       *grants)["token"]
+        self.token = keyspace_usage.add_tenant(case.cluster, name, *grants, quota=quota)
         self.sent: collections.Counter = collections.Counter()
         self.clients = [etcd.Client(case, node.endpoint, [("token", self.token)], case.keys.channel)
                         for node in case.cluster.nodes]
@@ -191,16 +190,15 @@ class ThreeNodes(UsageTest):
     def test_ten_tenants(self) -> None:
         self.start(3)
         self.cluster.wait_leaders_balanced()
-        tenants = {work: Tenant(self, work.__name__,
-                                *(("--quota", "100KiB") if work is exceed_quota else ()))
-                   for work in WORKLOADS}
+        owners = {work: Tenant(self, work.__name__, quota="100KiB" if work is exceed_quota else "")
+                  for work in WORKLOADS}
         measured_s = {}
-        for work, tenant in tenants.items():
+        for work, tenant in owners.items():
             tenant.wait_until_known()
             started_s = self.cpu_s()
             work(tenant)
             measured_s[tenant.name] = self.cpu_s() - started_s
-        usage = {tenant.name: tenant.wait_until_counted() for tenant in tenants.values()}
+        usage = {tenant.name: tenant.wait_until_counted() for tenant in owners.values()}
 
         with self.subTest("sizes and gauges"):
             counters = {name: each["counters"] for name, each in usage.items()}
@@ -232,8 +230,8 @@ class ThreeNodes(UsageTest):
         with self.subTest("top"):
             def costliest() -> list:
                 for _ in range(30):
-                    tenants[get_keys].call("Range", key=b"k")
-                count_keys(tenants[count_keys])
+                    owners[get_keys].call("Range", key=b"k")
+                count_keys(owners[count_keys])
                 return self.cluster.json("top", "--limit", "1")["costliest_keyspaces"]
             harness.wait_for(lambda: costliest()[0]["name"] == "count_keys", "the ranking of top")
             self.assertRegex(self.cluster.ctl("top").stdout,
@@ -250,7 +248,7 @@ class ThreeNodes(UsageTest):
                 self.assertNotIn(b"exceed_quota", page.body)
 
         with self.subTest("leader change"):
-            tenant = tenants[put_small_values]
+            tenant = owners[put_small_values]
             shard = usage[tenant.name]["shard"]
             follower = next(node for node in self.cluster.nodes
                             if node.node_id != self.cluster.leaders()[shard])
@@ -261,7 +259,7 @@ class ThreeNodes(UsageTest):
         with self.subTest("outage"):
             for node in self.cluster.nodes[1:]:
                 node.kill()
-            client = tenants[use_json].clients[0]
+            client = owners[use_json].clients[0]
             client.timeout_s = 0.2
 
             def has_errors() -> dict | bool:
@@ -282,7 +280,7 @@ class OneNode(UsageTest):
         operator = self.cluster.json("user", "add", "operator", "--operator")["token"]
         native = self.cluster.json("user", "add", "native", "--read", "")["token"]
         shop = Tenant(self, "shop")
-        blog = Tenant(self, "blog", grants=("--read", "a", "--write", "a")).wait_until_known()
+        blog = Tenant(self, "blog", "--read", "a", "--write", "a").wait_until_known()
         shop.call("Put", key=b"k")
         blog.call("Put", key=b"a")
         blog.call("Put", key=b"private-key")

@@ -14,12 +14,13 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
-from support import harness
+from support import harness, keyspace_usage
 from support.cluster import Cluster
-from support.keys import Keys
+from support.keys import Keys, bearer
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
-DASHBOARDS = sorted((harness.SOURCE / "deploy/grafana/dashboards").glob("*.json"))
+KEYSPACE_DASHBOARD = harness.SOURCE / "deploy/grafana/dashboards/keyspaces.json"
+DASHBOARDS = sorted(set(KEYSPACE_DASHBOARD.parent.glob("*.json")) - {KEYSPACE_DASHBOARD})
 LOAD_SECONDS = 900
 
 # Dashboards and alerts written for other NoriKV server implementations depend on these series.
@@ -53,15 +54,18 @@ class PrometheusTest(unittest.TestCase):
         target = harness.make_directory("backups")
         self.nodes = Cluster(self, *self.keys.tls, "--set", f"backup.target={target}",
                              shards=shards).start().nodes
-        self.address = f"127.0.0.1:{harness.free_port()}"
-        directory = harness.make_directory("prometheus")
         text = (PROMETHEUS / "prometheus.yml").read_text("utf-8")
         for name, node in zip(("norikv", "gateway0", "gateway1", "gateway2"),
                               (self.nodes[0], *self.nodes)):
             text = text.replace(f"//{name}:8080", f"//{node.http_address()}")
+        self.start_prometheus(text.replace("interval: 5s", f"interval: {interval}").replace(
+            "[alerts.yml]", f"[{PROMETHEUS}/alerts.yml]"))
+        harness.wait_for(self.all_are_up, "Prometheus to find and scrape the three nodes")
+
+    def start_prometheus(self, text: str) -> None:
+        self.address = f"127.0.0.1:{harness.free_port()}"
+        directory = harness.make_directory(f"prometheus-{type(self).__name__}")
         text = text.replace("/etc/norikv/secrets", str(self.keys.directory))
-        text = text.replace("interval: 5s", f"interval: {interval}").replace(
-            "[alerts.yml]", f"[{PROMETHEUS}/alerts.yml]")
         (directory / "prometheus.yml").write_text(text, encoding="utf-8")
         with open(directory / "prometheus.txt", "wb") as log:
             process = subprocess.Popen(harness.with_parent_death_signal(
@@ -70,7 +74,6 @@ class PrometheusTest(unittest.TestCase):
                 stdout=log, stderr=log)
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
-        harness.wait_for(self.all_are_up, "Prometheus to find and scrape the three nodes")
 
     def all_are_up(self):
         data = self.api("targets")
@@ -115,8 +118,8 @@ class Scraping(PrometheusTest):
         alerts = "".join(re.findall(r"expr: (.*?)\n +\w+: ", (PROMETHEUS / "alerts.yml").read_text(
             "utf-8"), re.DOTALL))
         guide = (harness.SOURCE / "deploy/docs/how-to/monitor.md").read_text("utf-8")
-        return (set(re.findall(r"\b(?:admin|backup|kv|norikv|process|raft|shardhost|swim|tls)_\w+",
-                               alerts)) |
+        return (set(re.findall(r"\b(?:admin|backup|kv|norikv(?!_keyspace)|process|raft|shardhost"
+                               r"|swim|tls)_\w+", alerts)) |
                 set(re.findall(r"`([a-z]+_[a-z_]+)[`{]", guide)) - {"not_leader"})
 
     def test_dashboard_queries_and_documented_metrics_return_data(self):
@@ -144,6 +147,36 @@ class Scraping(PrometheusTest):
         return any(alert["labels"]["alertname"] == "NorikvProcessDown" and
                    alert["annotations"]["summary"] == "n2 is not responding (all roles)"
                    for alert in self.api("alerts")["alerts"])
+
+
+class Keyspaces(PrometheusTest):
+    def test_dashboard_queries_return_data_and_alerts_name_the_keyspace(self) -> None:
+        self.keys = Keys()
+        cluster = Cluster(self, size=1, shards=4, credentials=self.keys).start()
+        node, = cluster.nodes
+        (self.keys.directory / "operator.token").write_text(
+            cluster.json("user", "add", "prometheus", "--operator")["token"], "ascii")
+        token = keyspace_usage.add_tenant(cluster, "shop", quota="1KiB")
+        text = (PROMETHEUS / "keyspaces.yml").read_text("utf-8")
+        self.start_prometheus(
+            text.replace("norikv:8080", node.http_address()).replace("30s", "1s") +
+            f"global: {{evaluation_interval: 1s}}\nrule_files: [{PROMETHEUS}/alerts.yml]\n")
+
+        def has_data(query: str) -> bool:
+            node.http("gateway", "POST", "/v3/kv/put", '{"key": "aw=="}', bearer(token))
+            data = self.api("query", query=query.replace("$__rate_interval", "30s").replace(
+                "$keyspace", "shop"))
+            return data and any(math.isfinite(float(row["value"][1])) for row in data["result"])
+        for panel in json.loads(KEYSPACE_DASHBOARD.read_text("utf-8"))["panels"]:
+            harness.wait_for(lambda panel=panel: has_data(panel["targets"][0]["expr"]),
+                             f"data for {panel['title']}")
+        for alert in ("NorikvKeyspaceOverQuota", "NorikvKeyspaceErrors"):
+            harness.wait_for(lambda alert=alert: has_data(
+                f'ALERTS{{alertname="{alert}",keyspace="shop"}}'), alert)
+        known = {re.sub("_(bucket|sum|count)$", "", name)
+                 for name in self.api("label/__name__/values") if name.startswith("norikv_")}
+        manual = (harness.SOURCE / "deploy/docs/reference/usage.md").read_text("utf-8")
+        self.assertEqual(set(re.findall(r"(?m)^\| `(norikv_\w+)`", manual)), known)
 
 
 @harness.long_only("monitoring")
