@@ -231,20 +231,25 @@ Test(etcd_elections, a_put_without_a_fence_is_not_repeated)
     cr_expect_eq(call.request.err, NK_TIMEOUT);
 }
 
-Test(etcd_elections, a_canceled_waiter_deletes_the_entry_of_a_lost_put)
+Test(etcd_elections, a_canceled_waiter_deletes_an_entry_that_it_has_put_again)
 {
-    for (int served = 0; served < 2; served++) {
-        etcd_rig_end(&call);
-        start_campaign();
-        (void)execute(lose_write());
-        for (int i = 0; i < served; i++) {
-            serve_request();
-        }
-        cancel_call();
-        serve_until_done();
-        cr_expect_eq(entry.version, 0, "canceled after %d requests", served);
-        delete_entry();
-    }
+    start_campaign();
+    (void)execute(lose_write());
+    serve_until_write();
+    cancel_call();
+    serve_until_done();
+    cr_expect_eq(entry.version, 0);
+}
+
+Test(etcd_elections, a_call_that_is_canceled_after_a_lost_put_keeps_the_entry_of_a_repeated_call)
+{
+    start_campaign();
+    struct etcd_rig_request late = lose_write();
+    cancel_call();
+    put_entry();
+    serve_until_done();
+    (void)execute(late);
+    cr_expect_eq(entry.version, 1);
 }
 
 Test(etcd_elections, a_put_that_is_lost_after_a_cancellation_cannot_arrive_late)
