@@ -325,6 +325,29 @@ static bool has_known_cluster(const struct gossip *gossip)
     return false;
 }
 
+/* Returns whether a gossip process without a shardhost of its own may join the cluster. An
+ * unrelated cluster can contact this process first, so the process waits until a seed or a local
+ * registrant belongs to the cluster, or until all seeds have responded. */
+static bool may_join_cluster(const struct gossip *gossip, const uint8_t *cluster_id)
+{
+    size_t position = 0;
+    const struct gossip_registration *known;
+    while ((known = gossip_process_table_next(&gossip->processes.table, &position)) != NULL) {
+        if (known->seen_since_start && known->owner[0] == '\0' &&
+            memcmp(known->member.cluster_id, cluster_id, NK_CLUSTER_ID_BYTES) == 0) {
+            return true;
+        }
+    }
+    bool all_responded = true;
+    for (size_t i = 0; i < gossip->context->config->cluster.seed_nodes.count; i++) {
+        if (gossip_swim_driver_seed_belongs_to(gossip->swim_driver, i, cluster_id)) {
+            return true;
+        }
+        all_responded &= gossip_swim_driver_seed(gossip->swim_driver, i).node_id != NULL;
+    }
+    return all_responded && gossip_swim_driver_accepts_cluster(gossip->swim_driver, cluster_id);
+}
+
 /* Returns the ID of the cluster to join, or NULL if it is not known yet. Gossip joins the same
  * cluster as the shardhost on its own node. If the node has no shardhost, for example because each
  * role runs in a separate container, gossip joins the cluster to which all known shardhosts
@@ -337,7 +360,8 @@ static const uint8_t *cluster_to_join(const struct gossip *gossip)
     if (own != NULL && (nk_cluster_member_has_joined(own) || own->state != NK_MEMBER_FAILED)) {
         return own->cluster_id;
     }
-    return config->server.supervised ? NULL : nk_cluster_unanimous_id(cluster);
+    const uint8_t *cluster_id = config->server.supervised ? NULL : nk_cluster_unanimous_id(cluster);
+    return cluster_id != NULL && may_join_cluster(gossip, cluster_id) ? cluster_id : NULL;
 }
 
 /* Joins a cluster if this process has not joined one yet, and passes the cluster version to the
@@ -660,6 +684,29 @@ static void add_store(struct nk_cluster_member *self, uint64_t store)
     self->seed_stores[self->seed_count++] = store;
 }
 
+/* Returns a live store of the cluster to which seed `i` belongs, or 0 if there is no such store or
+ * the seed's name resolves to several clusters. The seed's own store is preferred. */
+static uint64_t find_store_of_seed_cluster(const struct gossip *gossip, size_t i,
+                                           const char *node_id)
+{
+    const struct nk_cluster_member *found = NULL;
+    size_t position = 0;
+    const struct gossip_registration *known;
+    while ((known = gossip_process_table_next(&gossip->processes.table, &position)) != NULL) {
+        const struct nk_cluster_member *member = &known->member;
+        if (member->store == 0 || member->state == NK_MEMBER_FAILED ||
+            !gossip_swim_driver_seed_belongs_to(gossip->swim_driver, i, member->cluster_id)) {
+            continue;
+        }
+        if (found != NULL &&
+            memcmp(found->cluster_id, member->cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
+            return 0;
+        }
+        found = found == NULL || strcmp(member->node_id, node_id) == 0 ? member : found;
+    }
+    return found != NULL ? found->store : 0;
+}
+
 /* Publishes the store IDs of the nodes in this node's seed list. New stores need these IDs to
  * bootstrap a cluster. */
 static void publish_seed_stores(struct gossip *gossip)
@@ -679,13 +726,24 @@ static void publish_seed_stores(struct gossip *gossip)
             seed.node_id != NULL
                 ? gossip_process_table_find(&gossip->processes.table, seed.node_id, "shardhost")
                 : NULL;
-        if (seed.node_id == NULL) {
+
+        /* A new store joins the cluster of the stores that are published here. */
+        bool is_new = !nk_cluster_member_has_joined(&self);
+        uint64_t member_store = is_new && seed.node_id != NULL
+                                    ? find_store_of_seed_cluster(gossip, i, seed.node_id)
+                                    : 0;
+        if (member_store != 0) {
+            add_store(&self, member_store);
+        } else if (seed.node_id == NULL) {
             add_missing_seed(&missing, seed.address, " (no response)");
         } else if (shardhost == NULL || shardhost->member.store == 0) {
             add_missing_seed(&missing, seed.address, " (no shardhost)");
         } else if (seed.ambiguous) {
             add_missing_seed(&missing, seed.address,
                              " (several nodes: set cluster.bootstrap_expect)");
+        } else if (is_new && nk_cluster_member_has_joined(&shardhost->member)) {
+            /* The shardhost may be one of another cluster that has the seed's node ID. */
+            add_missing_seed(&missing, seed.address, " (no running member)");
         } else {
             add_store(&self, shardhost->member.store);
         }

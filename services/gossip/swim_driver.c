@@ -565,6 +565,19 @@ bool gossip_swim_driver_accepts_cluster(const struct gossip_swim_driver *driver,
     return swim_accepts_cluster(driver->swim, swim_cluster_of(cluster_id));
 }
 
+bool gossip_swim_driver_seed_belongs_to(const struct gossip_swim_driver *driver, size_t i,
+                                        const uint8_t cluster_id[16])
+{
+    const struct seed *seed = &driver->seeds[i];
+    uint64_t cluster = swim_cluster_of(cluster_id);
+    for (size_t j = 0; j < seed->address_count && cluster != 0; j++) {
+        if (swim_seed_cluster(driver->swim, &seed->addresses[j]) == cluster) {
+            return true;
+        }
+    }
+    return false;
+}
+
 static bool is_unknown_cluster(const struct nk_cluster *known, uint64_t cluster)
 {
     for (size_t i = 0; i < nk_cluster_member_count(known); i++) {

@@ -42,6 +42,10 @@ struct gossip_seed {
 };
 struct gossip_seed gossip_swim_driver_seed(const struct gossip_swim_driver *driver, size_t i);
 
+/* Returns whether a gossip process at one of the addresses of seed `i` belongs to the cluster. */
+bool gossip_swim_driver_seed_belongs_to(const struct gossip_swim_driver *driver, size_t i,
+                                        const uint8_t cluster_id[16]);
+
 /* Returns whether this node is isolated because it listens only on the loopback interface. This is
  * the case if no other node is alive and a seed on another machine has not responded. */
 bool gossip_swim_driver_loopback_only(const struct gossip_swim_driver *driver);

@@ -88,6 +88,25 @@ const char *swim_seed_node(const struct swim *swim, const struct nk_endpoint *se
     return NULL;
 }
 
+uint64_t swim_seed_cluster(const struct swim *swim, const struct nk_endpoint *seed)
+{
+    for (size_t i = 0; i < swim->seed_count; i++) {
+        if (nk_endpoint_equal(&swim->seeds[i].address, seed) && swim->seeds[i].cluster != 0) {
+            return swim->seeds[i].cluster;
+        }
+    }
+
+    /* A seed is not contacted while a member has its address. The member is not looked up by its
+     * node ID, because another cluster may use the same ID. */
+    for (size_t i = 0; i < swim->entry_count; i++) {
+        const struct swim_member *member = &swim->entries[i]->member;
+        if (member->state == SWIM_STATE_ALIVE && nk_endpoint_equal(&member->address, seed)) {
+            return member->cluster;
+        }
+    }
+    return 0;
+}
+
 void swim_set_cluster(struct swim *swim, uint64_t cluster)
 {
     swim->cluster_changed |= cluster != swim->cluster;

@@ -170,6 +170,9 @@ const struct swim_member *swim_foreign(const struct swim *swim);
  * there. */
 const char *swim_seed_node(const struct swim *swim, const struct nk_endpoint *seed);
 
+/* Returns the cluster of the process at a seed address, or 0 if it has none or is unknown. */
+uint64_t swim_seed_cluster(const struct swim *swim, const struct nk_endpoint *seed);
+
 /* Processes expired timers. Here and in all other step functions, `now_us` must be monotonic and
  * must keep advancing while the machine is suspended. */
 void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_output);

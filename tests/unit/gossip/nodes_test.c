@@ -802,6 +802,76 @@ Test(gossip_nodes, new_node_does_not_confuse_its_seed_with_a_node_of_another_clu
     close_cluster(cluster);
 }
 
+/* Node 1 belongs to cluster B and contacts node 2, whose seed is node 0 and does not respond. */
+static struct cluster *open_cluster_with_a_slow_seed(void)
+{
+    struct cluster *cluster = open_cluster();
+    for (size_t i = 0; i < NODES; i++) {
+        cluster->nodes[i].data = (uint8_t)(i + 1);
+    }
+    cluster->nodes[1].seed_number = 2;
+    cluster->nodes[1].cluster_id[0] = 'B';
+    cluster->partitioned = true;
+    return cluster;
+}
+
+/* Returns the first byte of the cluster ID of the node's gossip process. */
+static uint8_t joined_cluster_of(struct node *node)
+{
+    const Norikv__Internal__V1__StateUpdate *state = state_of(node);
+    for (size_t i = 0; i < state->n_members; i++) {
+        const Norikv__Internal__V1__Member *member = state->members[i];
+        if (strcmp(member->node_id, node->node_id) == 0 && strcmp(member->role, "gossip") == 0) {
+            return member->cluster_id.len > 0 ? member->cluster_id.data[0] : 0;
+        }
+    }
+    return 0;
+}
+
+Test(gossip_nodes, process_without_a_shardhost_waits_for_its_seed)
+{
+    struct cluster *cluster = open_cluster_with_a_slow_seed();
+    struct node *new_node = &cluster->nodes[2];
+    cluster->nodes[0].cluster_id[0] = 'A';
+    new_node->shardhost = 0;
+    new_node->fake.config.server.supervised = false;
+    advance(cluster, 5000);
+    cr_assert_not_null(shardhost_in(new_node, "n2"));
+    cr_expect_eq(joined_cluster_of(new_node), 0);
+    cluster->partitioned = false;
+    advance(cluster, 5000);
+    cr_expect_eq(joined_cluster_of(new_node), 'A');
+    close_cluster(cluster);
+}
+
+Test(gossip_nodes, empty_seed_is_not_confused_with_a_node_of_another_cluster)
+{
+    struct cluster *cluster = open_cluster_with_a_slow_seed();
+    struct node *foreign = &cluster->nodes[1];
+    stop(foreign);
+    memcpy(foreign->node_id, cluster->nodes[0].node_id, sizeof foreign->node_id);
+    start(foreign);
+    advance(cluster, 5000);
+    cluster->partitioned = false;
+    for (size_t i = 0; i < 30; i++) {
+        advance(cluster, 100);
+        cr_assert_neq(seed_store_of(&cluster->nodes[2]), foreign->data);
+    }
+    close_cluster(cluster);
+}
+
+Test(gossip_nodes, seed_without_a_shardhost_leads_to_a_store_of_its_cluster)
+{
+    struct cluster *cluster = open_cluster();
+    cluster->nodes[0].shardhost = 0;
+    cluster->nodes[0].fake.config.server.supervised = false;
+    cluster->nodes[1].cluster_id[0] = 'A';
+    cluster->nodes[1].data = 2;
+    advance(cluster, 5000);
+    cr_expect_eq(seed_store_of(&cluster->nodes[2]), 2);
+    close_cluster(cluster);
+}
+
 /* Node 0 is lost behind a partition, but keeps running and leading shard 0. Node 1 has banned its
  * store. */
 static struct cluster *open_cluster_with_a_banned_node(void)

@@ -375,13 +375,18 @@ uint64_t bootstrap_tick(struct host *host)
     bootstrap->due_us = UINT64_MAX;
     struct view view;
     view_open(host, &view);
-    const struct discovery_options options = {
+    struct discovery_options options = {
         .has_seeds = host->config->cluster.seed_nodes.count > 0,
         .bootstrap_expect = host->config->cluster.bootstrap_expect,
         .listening_since_us = bootstrap->listening_since_us,
         .first_contact_us = nk_service_first_contact_us(host->context),
         .fetching_cluster = gossip_is_fetching_cluster(host),
     };
+    const struct nk_cluster_member *gossip =
+        nk_cluster_publishing_member(nk_gossip_client_cluster(host->gossip_client));
+    if (gossip != NULL) {
+        memcpy(options.gossip_cluster_id, gossip->cluster_id, sizeof options.gossip_cluster_id);
+    }
     struct nk_text reason;
     nk_text_init(&reason, bootstrap->reason, sizeof bootstrap->reason);
     execute_decision(host, &view, &options, &reason);

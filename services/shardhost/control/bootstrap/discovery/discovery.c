@@ -8,6 +8,7 @@
  * disjoint trees, because each store is in exactly one tree. Since no seed points out of a complete
  * tree, no seed could connect the two trees. */
 
+#include "common/base/alloc.h"
 #include "common/base/hex.h"
 #include "services/shardhost/control/bootstrap/discovery/discovery.h"
 
@@ -150,6 +151,48 @@ static const struct discovery_store *find_cluster_at_seeds(const struct discover
     return found;
 }
 
+/* Returns whether no store that stores[0] reaches through seeds, directly or indirectly, belongs to
+ * a cluster, and all of these seeds have responded. */
+static bool seeds_are_empty(const struct discovery_options *options,
+                            const struct discovery_store *stores, size_t count)
+{
+    if (!stores[0].seeds_known) {
+        return !options->has_seeds;
+    }
+    size_t *queue = nk_alloc_zero(count, sizeof *queue);
+    bool *is_queued = nk_alloc_zero(count, sizeof *is_queued);
+    size_t queued_count = 1;
+    is_queued[0] = true;
+    bool are_empty = true;
+    for (size_t next = 0; next < queued_count && are_empty; next++) {
+        const struct discovery_store *store = &stores[queue[next]];
+        are_empty = is_new(store) && store->seeds_known && store->seeds_missing[0] == '\0';
+        for (size_t i = 0; i < store->seed_count && are_empty; i++) {
+            const struct discovery_store *seed = find_store(stores, count, store->seeds[i]);
+            are_empty = seed != NULL;
+            if (seed != NULL && !is_queued[seed - stores]) {
+                is_queued[seed - stores] = true;
+                queue[queued_count++] = (size_t)(seed - stores);
+            }
+        }
+    }
+    nk_free(is_queued);
+    nk_free(queue);
+    return are_empty;
+}
+
+/* Returns whether stores[0] is committed to the cluster of `member`, through its gossip process or
+ * through its promise. */
+static bool is_committed_to(const struct discovery_options *options,
+                            const struct discovery_store *stores, size_t count,
+                            const struct discovery_store *member)
+{
+    const struct discovery_store *root =
+        find_store(stores, count, root_of(stores, count, stores[0].id));
+    return memcmp(member->cluster_id, options->gossip_cluster_id, sizeof no_cluster) == 0 ||
+           (root != NULL && memcmp(member->cluster_id, root->cluster_id, sizeof no_cluster) == 0);
+}
+
 /* Returns a store that belongs to a cluster but is down, or NULL. */
 static const struct discovery_store *find_offline_cluster(const struct discovery_store *stores,
                                                           size_t count)
@@ -207,12 +250,14 @@ struct discovery_decision discovery_decide(const struct discovery_options *optio
     }
     uint64_t listening_us = options->listening_since_us + options->first_contact_us;
     if (member != NULL) {
-        /* Give the seeds time to respond. An unrelated cluster may still have this node's address
-         * and may contact the node before the seeds do. */
-        uint64_t seeds_deadline_us = listening_us + DISCOVERY_LISTEN_US;
-        if (options->has_seeds && now_us < seeds_deadline_us) {
-            decision.until_us = seeds_deadline_us;
-        } else if (other == NULL) {
+        /* An unrelated cluster may still have this node's address, and may contact the node long
+         * before the seeds respond. If the seeds are empty too, they may all have lost their disks,
+         * and the only cluster that has contacted them within the listening period is theirs. */
+        bool is_committed = is_committed_to(options, stores, count, member);
+        uint64_t deadline_us = listening_us + DISCOVERY_LISTEN_US;
+        if (!is_committed && options->has_seeds && now_us < deadline_us) {
+            decision.until_us = deadline_us;
+        } else if (other == NULL && (is_committed || seeds_are_empty(options, stores, count))) {
             decision.action = DISCOVERY_JOIN;
             decision.store = member;
         }
@@ -325,6 +370,16 @@ void discovery_explain(const struct discovery_options *options,
     if (options->fetching_cluster) {
         nk_text_add(out, "found an existing cluster, waiting for its list of nodes; if this "
                          "persists, check that the TCP ports between the nodes are reachable");
+        return;
+    }
+    if (member != NULL) {
+        add_cluster(member, out);
+        nk_text_add(out,
+                    ", but no seed is known to belong to it; start the seeds, or add a running "
+                    "member of the intended cluster to cluster.seed_nodes");
+        if (stores[0].seeds_missing[0] != '\0') {
+            nk_text_printf(out, "; missing: %s", stores[0].seeds_missing);
+        }
         return;
     }
     member = find_offline_cluster(stores, count);

@@ -63,6 +63,10 @@ struct discovery_options {
     /* Set if an existing cluster has contacted a gossip process, but that process has not received
      * the cluster's store list yet. */
     bool fetching_cluster;
+
+    /* The cluster of the gossip process with which the store is registered, or all zeros. That
+     * process is on the same node, or was found through the seeds. */
+    uint8_t gossip_cluster_id[16];
 };
 
 enum discovery_action {

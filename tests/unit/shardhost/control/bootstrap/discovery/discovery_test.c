@@ -94,7 +94,49 @@ Test(discovery, prefers_the_cluster_at_the_seeds)
     cr_expect_eq(decision.action, DISCOVERY_WAIT);
     cr_expect_eq(decision.until_us, DISCOVERY_LISTEN_US);
     expect_action(&seeded, stores, 3, DISCOVERY_JOIN, 3);
-    expect_action(&seeded, stores, 2, DISCOVERY_JOIN, 2);
+    expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
+}
+
+Test(discovery, does_not_join_a_cluster_that_contacts_it_before_a_seed_responds)
+{
+    struct discovery_store stores[] = {store_of(1, "n1", none, 0), store_of(2, "n2", none, 0)};
+    stores[0].seeds_missing = "10.0.0.3:7447 (no response)";
+    stores[1].cluster_id[0] = 0xab;
+    expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 2,
+                "n2 belongs to cluster ab000000000000000000000000000000, but no seed is known to "
+                "belong to it; start the seeds, or add a running member of the intended cluster to "
+                "cluster.seed_nodes; missing: 10.0.0.3:7447 (no response)");
+}
+
+Test(discovery, joins_a_cluster_that_contacts_it_if_all_seeds_are_empty)
+{
+    const uint64_t seeds[] = {1, 2};
+    struct discovery_store stores[] = {store_of(1, "n1", seeds, 2), store_of(2, "n2", seeds, 2),
+                                       store_of(3, "n3", none, 0)};
+    stores[2].cluster_id[0] = 'A';
+    expect_action(&seeded, stores, 3, DISCOVERY_JOIN, 3);
+    stores[1].seeds_missing = "10.0.0.4:7447 (no response)";
+    expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
+}
+
+Test(discovery, store_without_a_gossip_process_follows_the_one_at_its_seeds)
+{
+    struct discovery_store stores[] = {store_of(1, "n1", none, 0), store_of(2, "n2", none, 0)};
+    stores[0].seeds_known = false;
+    stores[1].cluster_id[0] = 'A';
+    expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
+    const struct discovery_options joined = {.has_seeds = true, .gossip_cluster_id = {'A'}};
+    expect_action(&joined, stores, 2, DISCOVERY_JOIN, 2);
+}
+
+Test(discovery, keeps_its_promise_although_a_seed_is_missing)
+{
+    struct discovery_store stores[] = {store_of(2, "n2", none, 0), store_of(1, "n1", none, 0)};
+    stores[0].seeds_missing = "norikv:7447 (no response)";
+    stores[0].promised_to = 1;
+    stores[1].cluster_id[0] = 'A';
+    expect_action(&seeded, stores, 2, DISCOVERY_JOIN, 1);
 }
 
 Test(discovery, store_without_seeds_makes_no_promise)
