@@ -1,20 +1,22 @@
 #include "common/base/attempts.h"
 
-bool nk_attempts_admit(struct nk_attempts *attempts, uint64_t token, uint32_t attempt)
+#include "common/base/hash.h"
+
+bool nk_attempts_admit(struct nk_attempts *attempts, uint64_t receiver, uint64_t term,
+                       struct nk_attempt attempt, uint64_t *out_nonce)
 {
-    if (token == 0) {
-        return true;
+    /* A nonce is its sequence number plus this offset, so the nonce of another receiver or term
+     * yields a sequence number that has not been issued. */
+    uint64_t offset = nk_xxh64(nk_bytes_of(&term, sizeof term), receiver);
+    uint64_t sequence = attempt.nonce - offset;
+    bool is_late =
+        sequence < attempts->admitted_sequence ||
+        (sequence == attempts->admitted_sequence && attempt.number <= attempts->admitted_number);
+    if (is_late || sequence > attempts->issued_sequence) {
+        *out_nonce = offset + ++attempts->issued_sequence;
+        return false;
     }
-    for (size_t i = 0; i < NK_ATTEMPTS_CALLS_MAX; i++) {
-        struct nk_latest_attempt *latest = &attempts->calls[i];
-        if (latest->token == token) {
-            latest->attempt = attempt > latest->attempt ? attempt : latest->attempt;
-            return attempt == latest->attempt;
-        }
-    }
-    if (attempt > 0) {
-        attempts->calls[attempts->oldest] = (struct nk_latest_attempt){token, attempt};
-        attempts->oldest = (attempts->oldest + 1) % NK_ATTEMPTS_CALLS_MAX;
-    }
+    attempts->admitted_sequence = sequence;
+    attempts->admitted_number = attempt.number;
     return true;
 }

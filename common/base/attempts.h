@@ -1,26 +1,38 @@
 #pragma once
 
-/* Recognizes an attempt of a call that arrives after a later attempt of the same call. A kernel
- * keeps retransmitting the data of a closed connection, so an attempt can arrive minutes after its
- * retry has succeeded. Executing it could then undo a later call, such as the removal of a user. */
+/* Prevents a late attempt of an administrative call from undoing a later call, such as the removal
+ * of a user. A kernel keeps retransmitting the data of a closed connection, so an attempt can
+ * arrive minutes after its call has ended, and after another process has executed its retry.
+ *
+ * A receiver executes an attempt only if the attempt carries a nonce that this receiver has issued.
+ * Otherwise, it returns a new nonce, with which the caller repeats the attempt. A nonce becomes
+ * invalid when the receiver executes an attempt with a newer nonce, or when another process may
+ * have executed a call. */
 
-#include <stddef.h>
 #include <stdint.h>
 
-/* The number of calls that are remembered. Only calls that have been retried count. */
-#define NK_ATTEMPTS_CALLS_MAX ((size_t)1024)
+struct nk_attempt {
+    /* The nonce that the caller has last received for this call, or 0. */
+    uint64_t nonce;
 
-/* A zeroed struct is empty. The fields are private. */
-struct nk_attempts {
-    struct nk_latest_attempt {
-        uint64_t token;
-        uint32_t attempt;
-    } calls[NK_ATTEMPTS_CALLS_MAX];
-
-    /* The element that is replaced next. */
-    size_t oldest;
+    /* Increases with each attempt of a call. */
+    uint32_t number;
 };
 
-/* Records an attempt of the call that has `token`, counting from 0. Returns false if a later
- * attempt has been recorded. A token of 0 is always admitted. */
-bool nk_attempts_admit(struct nk_attempts *attempts, uint64_t token, uint32_t attempt);
+/* A zeroed struct has issued no nonce. The fields are private. */
+struct nk_attempts {
+    /* Nonces have consecutive sequence numbers, starting at 1. */
+    uint64_t issued_sequence;
+
+    /* Identifies the attempt that was admitted last. */
+    uint64_t admitted_sequence;
+    uint32_t admitted_number;
+};
+
+/* Returns whether the receiver may execute `attempt` now. If not, sets *out_nonce to the nonce that
+ * the receiver must send to the caller.
+ *
+ * `receiver` is a random number that identifies this process. `term` must change whenever another
+ * process may have modified the state on which the call operates. */
+[[nodiscard]] bool nk_attempts_admit(struct nk_attempts *attempts, uint64_t receiver, uint64_t term,
+                                     struct nk_attempt attempt, uint64_t *out_nonce);

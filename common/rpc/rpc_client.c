@@ -205,6 +205,19 @@ bool nk_rpc_owns(const struct nk_rpc_client *client, nk_peer peer)
     return find_link(client, peer) != NULL;
 }
 
+/* Repeats a request with the nonce in `reply`, unless its owner has stopped waiting on the link. */
+static void repeat_with_nonce(struct nk_rpc_client *client, struct nk_rpc_link *link,
+                              const Norikv__Internal__V1__ShardReply *reply)
+{
+    NK_LIST_FOR_EACH (struct nk_rpc_request, request, &link->sent, node) {
+        if (request->id == reply->id && request->token != 0) {
+            request->nonce = reply->nonce;
+            nk_rpc_enqueue(client, link->target->number, request);
+            return;
+        }
+    }
+}
+
 /* Delivers the replies in a frame, or in the message that its fragment completes. Returns false if
  * that message cannot be decoded. */
 static bool deliver_replies(struct nk_rpc_client *client, struct nk_rpc_link *link,
@@ -217,7 +230,9 @@ static bool deliver_replies(struct nk_rpc_client *client, struct nk_rpc_link *li
     }
     for (size_t i = 0; frame != NULL && i < frame->n_replies; i++) {
         const Norikv__Internal__V1__ShardReply *reply = frame->replies[i];
-        if (reply->id != NK_RPC_POSITIONS_ID) {
+        if (reply->nonce != 0) {
+            repeat_with_nonce(client, link, reply);
+        } else if (reply->id != NK_RPC_POSITIONS_ID) {
             client->handler->reply(client->ctx, link->target->number, link, reply);
         } else if (client->handler->positions != NULL) {
             client->handler->positions(client->ctx, link->target->number,

@@ -40,7 +40,8 @@ struct nk_rpc_request {
     /* The size of the largest response that the target may send, or 0 for no limit. */
     uint32_t response_bytes_max;
 
-    /* A random number that makes a target drop an attempt that arrives after a later one, or 0. */
+    /* A random number that identifies an administrative call, or 0. The client then obtains a nonce
+     * from the target, so that a late attempt is not executed (common/base/attempts.h). */
     uint64_t token;
 
     /* The remaining time until this deadline is sent to the target. The client itself does not
@@ -50,6 +51,7 @@ struct nk_rpc_request {
     /* The client writes the remaining fields, which must be zero initially. */
     enum nk_rpc_request_state state;
     uint32_t sent_count;
+    uint64_t nonce;
     struct nk_rpc_link *link;
     struct nk_list node;
 };

@@ -10,8 +10,8 @@
 /* An upper bound on the encoded size of a request, excluding its payload. */
 #define REQUEST_OVERHEAD_BYTES ((size_t)32)
 
-/* The same bound for the token and the attempt number, which few requests have. */
-#define TOKEN_BYTES            ((size_t)16)
+/* The same bound for the token, the nonce and the attempt number, which few requests have. */
+#define TOKEN_BYTES            ((size_t)32)
 #define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
 #define PING_INTERVAL_US_MIN   ((uint64_t)(2 * NK_US_PER_MS))
 
@@ -832,6 +832,7 @@ static size_t collect_batch(struct nk_rpc_client *client, const struct nk_rpc_li
         request.op = queued->op;
         request.response_bytes_max = queued->response_bytes_max;
         request.token = queued->token;
+        request.nonce = queued->nonce;
         request.attempt = queued->token != 0 ? queued->sent_count : 0;
         request.request =
             (ProtobufCBinaryData){queued->message.size, (uint8_t *)queued->message.data};

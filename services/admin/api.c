@@ -53,6 +53,12 @@ struct request {
     uint64_t token;
     uint64_t user;
     uint64_t last_received_us;
+
+    /* The latest attempt, which must be admitted if `needs_nonce` is set. If it is not admitted,
+     * `new_nonce` is the response. */
+    bool needs_nonce;
+    struct nk_attempt attempt;
+    uint64_t new_nonce;
     const struct method *method;
     ProtobufCMessage *message;
     enum { NEW, CHECKING, SAVING, READING, COMPLETE } state;
@@ -837,6 +843,15 @@ static void send_reply(const struct admin *admin, nk_peer peer, uint64_t id, enu
     send_replies(admin, peer, &message);
 }
 
+static void send_nonce(const struct request *request)
+{
+    Norikv__Internal__V1__ShardReply message = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
+    message.id = request->id;
+    message.err = NK_UNAVAILABLE;
+    message.nonce = request->new_nonce;
+    send_replies(request->admin, request->peer, &message);
+}
+
 static void free_request(struct request *request)
 {
     nk_list_remove(&request->link);
@@ -986,6 +1001,15 @@ static void advance_state_request(struct request *request)
             request->ticket = system_record_refresh(record);
             return;
         }
+
+        /* The epoch of the refreshed record shows whether another admin process has written it. */
+        if (request->needs_nonce &&
+            !nk_attempts_admit(&admin->api->attempts, admin->env->random_seed,
+                               system_record_epoch(record), request->attempt,
+                               &request->new_nonce)) {
+            request->state = COMPLETE;
+            return;
+        }
         run_method(request);
 
         /* The response may reflect unsaved changes made by other requests, so wait until those
@@ -1037,6 +1061,9 @@ void api_tick(struct admin *admin)
              * admin state. Drop the request. The gateway resends it to the new active admin
              * process. */
             free_request(request);
+        } else if (request->new_nonce != 0) {
+            send_nonce(request);
+            free_request(request);
         } else if (request->state == COMPLETE) {
             add_ownership(request);
             add_location_hint(request);
@@ -1072,7 +1099,8 @@ void api_free(struct api **api)
 
 /* Queues a request, or updates the queued request that has the same token. On failure, sets
  * *out_text to the error message. */
-static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
+static enum nk_err add_request(struct admin *admin, nk_peer from,
+                               const Norikv__Internal__V1__ShardRequest *envelope,
                                const struct method *method, uint64_t token, uint64_t user,
                                struct nk_bytes bytes, const char **out_text)
 {
@@ -1116,8 +1144,13 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
         }
         nk_list_append(&admin->api->requests, &request->link);
     }
+    if (envelope->attempt < request->attempt.number) {
+        return NK_OK;
+    }
+    request->needs_nonce = envelope->token != 0;
+    request->attempt = (struct nk_attempt){envelope->nonce, envelope->attempt};
     request->peer = from;
-    request->id = id;
+    request->id = envelope->id;
     request->last_received_us = admin_now_us(admin);
     return NK_OK;
 }
@@ -1143,7 +1176,7 @@ static enum nk_err accept_request(struct admin *admin, nk_peer from,
         return NK_UNAVAILABLE;
     }
     if (request->op == SHARD_OP(READ_MARKER)) {
-        return add_request(admin, from, request->id, &marker_method, nk_xxh64(bytes, 0), 0, bytes,
+        return add_request(admin, from, request, &marker_method, nk_xxh64(bytes, 0), 0, bytes,
                            out_text);
     }
     const Norikv__Internal__V1__AdminCall *call =
@@ -1154,9 +1187,8 @@ static enum nk_err accept_request(struct admin *admin, nk_peer from,
     for (size_t i = 0; call != NULL && i < NK_COUNT_OF(methods); i++) {
         if (strcmp(call->method, methods[i].name) == 0) {
             struct nk_bytes parameters = nk_bytes_of(call->request.data, call->request.len);
-            return add_request(admin, from, request->id,
-                               resolve_method(&methods[i], parameters, arena), call->token,
-                               call->user, parameters, out_text);
+            return add_request(admin, from, request, resolve_method(&methods[i], parameters, arena),
+                               call->token, call->user, parameters, out_text);
         }
     }
     *out_text = "the admin process does not support this method";
@@ -1183,9 +1215,6 @@ bool api_receive(struct admin *admin, nk_peer from, struct nk_bytes message)
     }
     for (size_t i = 0; incarnation_matches && i < batch->n_requests; i++) {
         const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
-        if (!nk_attempts_admit(&admin->api->attempts, request->token, request->attempt)) {
-            continue;
-        }
         const char *text;
         enum nk_err err = accept_request(admin, from, request, &arena, &text);
         if (err != NK_OK) {

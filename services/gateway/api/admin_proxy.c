@@ -163,11 +163,14 @@ void admin_proxy_forward(struct admin_proxy *proxy, struct gateway_request *requ
     call->proxy = proxy;
     call->request = request;
     nk_pack(&message.base, &call->message);
+
+    /* Recover needs no token, because its confirmation is bound to a plan. */
+    bool changes_state = gateway_operation_of(request->op)->retry == GATEWAY_RETRY_NEEDS_KEY;
     call->call = (struct nk_call){
         .callee = NK_CALLEE_ACTIVE_ADMIN,
         .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN,
         .request = nk_buf_bytes(&call->message),
-        .token = gateway_op_is_admin(request->op) ? message.token : 0,
+        .token = changes_state ? message.token : 0,
         .timeout_us = request->deadline_us == UINT64_MAX
                           ? proxy->options.timeout_us
                           : request->deadline_us - nk_min_u64(now_us, request->deadline_us),

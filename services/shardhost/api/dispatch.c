@@ -189,10 +189,31 @@ static bool is_overloaded(const struct host *host, const struct request *request
            (!leases_is_renewal(request) || host->pending.count >= 2 * NK_SHARDHOST_REQUESTS_MAX);
 }
 
+/* Returns whether an attempt of an administrative call may be executed, and otherwise responds with
+ * a nonce. The nonce is valid for one term of the affected shard, because another leader may
+ * execute the retry of the call. The calls that a host serves affect at most the system shard. */
+static bool admit_attempt(struct host *host, struct caller caller,
+                          const Norikv__Internal__V1__ShardRequest *request)
+{
+    const struct operation *operation = operation_of(request->op);
+    uint32_t shard = operation->serve_host != NULL   ? host->total_shards
+                     : operation->find_shard != NULL ? operation->find_shard(host, request)
+                                                     : request->shard;
+    const struct replica *replica = shard < host->shard_count ? host->by_shard[shard] : NULL;
+    uint64_t nonce;
+    if (nk_attempts_admit(&host->attempts, host->env->random_seed,
+                          replica != NULL ? replica->term : 0,
+                          (struct nk_attempt){request->nonce, request->attempt}, &nonce)) {
+        return true;
+    }
+    replies_require_nonce(host->replies, caller, nonce);
+    return false;
+}
+
 static void dispatch_request(struct host *host, struct caller caller,
                              const Norikv__Internal__V1__ShardRequest *request)
 {
-    if (!nk_attempts_admit(&host->attempts, request->token, request->attempt)) {
+    if (request->token != 0 && !admit_attempt(host, caller, request)) {
         return;
     }
     const struct operation *operation = operation_of(request->op);

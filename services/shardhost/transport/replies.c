@@ -204,6 +204,13 @@ void replies_not_leader(struct replies *replies, struct caller caller, const cha
     outbox->replies[outbox->count - 1]->leader_node = copy_text(&replies->arena, leader_node);
 }
 
+void replies_require_nonce(struct replies *replies, struct caller caller, uint64_t nonce)
+{
+    replies_add(replies, caller, NK_UNAVAILABLE, NULL, NULL);
+    const struct outbox *outbox = outbox_of(replies, caller.peer);
+    outbox->replies[outbox->count - 1]->nonce = nonce;
+}
+
 static void schedule_flush(struct replies *replies, struct outbox *outbox)
 {
     if (!nk_list_linked(&outbox->unflushed)) {

@@ -58,6 +58,9 @@ void replies_cancel(struct replies *replies, struct caller caller);
  * `leader_node` is the node of the last known leader, or "" if the leader is unknown. */
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node);
 
+/* Responds that the request has not been executed, and must be repeated with `nonce`. */
+void replies_require_nonce(struct replies *replies, struct caller caller, uint64_t nonce);
+
 /* Registers the gateway that sent `batch`, so that it receives leader changes and heartbeats.
  * The next frame to the gateway acknowledges the batch. */
 void replies_accept_batch(struct replies *replies, nk_peer gateway,

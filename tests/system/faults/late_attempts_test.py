@@ -26,21 +26,24 @@ class LateAttempts(unittest.TestCase):
         network.heal(gateway, receiver)
         harness.wait_for(lambda: not has_undelivered_data(gateway, receiver), "the late attempts")
 
-    def test_a_deleted_schedule_does_not_come_back(self):
+    def test_a_schedule_that_another_admin_process_has_deleted_does_not_come_back(self):
         target = harness.make_directory("late-attempts-backups")
         cluster = self.start_cluster("--set", f"backup.target={target}")
         admin = harness.wait_for(lambda: next((node for node in cluster.nodes if node.metric(
             "admin_active", "admin") == 1), None), "an active admin process")
-        gateway = next(node for node in cluster.nodes if node is not admin)
+        gateway, third = (node for node in cluster.nodes if node is not admin)
 
-        def schedule(*words):
-            return cluster.json("backup", "schedule", *words, via=gateway)
+        def schedule(*words, via=gateway):
+            return cluster.json("--timeout", "30s", "backup", "schedule", *words, via=via)
         schedule("set", "kept", "@weekly")
         network.cut(gateway, admin)
+        network.cut(third, admin)
         schedule("set", "deleted", "@weekly")
         schedule("delete", "deleted")
+        network.heal(third, admin)
         self.deliver_late_attempts(gateway, admin)
-        self.assertEqual([each["name"] for each in schedule("list")["schedules"]], ["kept"])
+        listed = schedule("list", via=admin)["schedules"]
+        self.assertEqual([each["name"] for each in listed], ["kept"])
 
 
 if __name__ == "__main__":

@@ -2,29 +2,53 @@
 
 #include <criterion/criterion.h>
 
+#define RECEIVER 7
+#define TERM     3
+
 static struct nk_attempts attempts;
 
-Test(attempts, rejects_only_an_attempt_that_follows_a_later_one)
+static uint64_t request_nonce(void)
 {
-    cr_expect(nk_attempts_admit(&attempts, 7, 0));
-    cr_expect(nk_attempts_admit(&attempts, 7, 2));
-    cr_expect_not(nk_attempts_admit(&attempts, 7, 0));
-    cr_expect_not(nk_attempts_admit(&attempts, 7, 1));
-    cr_expect(nk_attempts_admit(&attempts, 7, 3));
-    cr_expect_not(nk_attempts_admit(&attempts, 7, 2));
-    cr_expect(nk_attempts_admit(&attempts, 8, 0));
-    cr_expect(nk_attempts_admit(&attempts, 0, 1));
-    cr_expect(nk_attempts_admit(&attempts, 0, 0));
+    uint64_t nonce = 0;
+    cr_assert_not(nk_attempts_admit(&attempts, RECEIVER, TERM, (struct nk_attempt){}, &nonce));
+    cr_assert_neq(nonce, 0);
+    return nonce;
 }
 
-Test(attempts, only_retried_calls_displace_a_call)
+static bool admit(uint64_t receiver, uint64_t term, uint64_t nonce, uint32_t number)
 {
-    cr_assert(nk_attempts_admit(&attempts, UINT64_MAX, 1));
-    for (uint64_t token = 1; token < NK_ATTEMPTS_CALLS_MAX; token++) {
-        cr_assert(nk_attempts_admit(&attempts, token, 1));
-        cr_assert(nk_attempts_admit(&attempts, token << 32, 0));
-    }
-    cr_expect_not(nk_attempts_admit(&attempts, UINT64_MAX, 0));
-    cr_expect(nk_attempts_admit(&attempts, NK_ATTEMPTS_CALLS_MAX, 1));
-    cr_expect(nk_attempts_admit(&attempts, UINT64_MAX, 0));
+    uint64_t unused;
+    return nk_attempts_admit(&attempts, receiver, term, (struct nk_attempt){nonce, number},
+                             &unused);
+}
+
+Test(attempts, rejects_an_attempt_that_follows_its_retry)
+{
+    uint64_t nonce = request_nonce();
+    cr_expect(admit(RECEIVER, TERM, nonce, 2));
+    cr_expect_not(admit(RECEIVER, TERM, nonce, 1));
+    cr_expect(admit(RECEIVER, TERM, nonce, 3));
+}
+
+Test(attempts, rejects_an_attempt_that_follows_a_later_call)
+{
+    uint64_t earlier = request_nonce();
+    cr_expect(admit(RECEIVER, TERM, request_nonce(), 1));
+    cr_expect_not(admit(RECEIVER, TERM, earlier, 5));
+}
+
+Test(attempts, admits_concurrent_calls_in_the_order_of_their_nonces)
+{
+    uint64_t first = request_nonce();
+    uint64_t second = request_nonce();
+    cr_expect(admit(RECEIVER, TERM, first, 4));
+    cr_expect(admit(RECEIVER, TERM, second, 1));
+}
+
+Test(attempts, rejects_the_nonce_of_another_receiver_or_term)
+{
+    uint64_t nonce = request_nonce();
+    cr_expect_not(admit(RECEIVER + 1, TERM, nonce, 1));
+    cr_expect_not(admit(RECEIVER, TERM + 1, nonce, 1));
+    cr_expect(admit(RECEIVER, TERM, nonce, 1));
 }

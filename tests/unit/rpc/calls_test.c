@@ -186,6 +186,29 @@ Test(cluster_calls, retries_after_a_lost_frame)
     tear_down(&fixture);
 }
 
+Test(cluster_calls, repeats_an_attempt_with_the_nonce_of_the_callee)
+{
+    struct fixture fixture;
+    start_call(&fixture, NK_CALLEE_ACTIVE_ADMIN);
+    nk_call_cancel(&fixture.call);
+    fixture.call.token = 7;
+    nk_call_begin(fixture.calls, &fixture.call);
+    deliver_heartbeat(&fixture, "fake://admin", 0);
+    nk_peer peer = 0;
+    Norikv__Internal__V1__ShardReply reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
+    reply.id = last_batch(&fixture, false, &peer)->requests[0]->id;
+    reply.nonce = 42;
+    deliver_frame(&fixture, peer, 0, &reply);
+    const Norikv__Internal__V1__ShardRequest *repeated =
+        last_batch(&fixture, false, &peer)->requests[0];
+    cr_expect_eq(repeated->nonce, 42);
+    cr_expect_eq(repeated->attempt, 1);
+    cr_expect_eq(fixture.completions, 0);
+    reply_to_last(&fixture, 0, NK_OK, "");
+    expect_completion(&fixture, NK_OK);
+    tear_down(&fixture);
+}
+
 Test(cluster_calls, times_out_if_no_callee_responds)
 {
     struct fixture fixture;
