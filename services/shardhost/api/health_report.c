@@ -14,6 +14,7 @@
 #include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/read_index.h"
 #include "services/shardhost/replica/shard_condition.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/repair/verification.h"
@@ -145,6 +146,24 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
     }
 }
 
+/* Returns the lowest age to report for a link. An ok-to-stop check, which is identified by its start
+ * time, accepts only links that are younger than itself. The links therefore appear older until a
+ * quorum has confirmed the leaders of the listed groups during the check. */
+static uint64_t link_age_min_us(const struct host *host,
+                                const Norikv__Internal__V1__ReportRequest *request,
+                                const struct report_arrays *arrays)
+{
+    size_t count;
+    const uint32_t *shards = as_u32(&arrays->shard, &count);
+    uint64_t started_us = request->request_sent_us - request->probe_age_max_us;
+    for (size_t i = 0; i < count && request->probe_age_max_us != 0; i++) {
+        if (!replica_confirm_leadership(host->by_shard[shards[i]], started_us | 1, NULL)) {
+            return request->probe_age_max_us;
+        }
+    }
+    return 0;
+}
+
 static void build_report(const struct host *host,
                          const Norikv__Internal__V1__ReportRequest *request,
                          struct report_arrays *arrays, Norikv__Internal__V1__ReplicationReport *out)
@@ -161,10 +180,12 @@ static void build_report(const struct host *host,
             add_group(replica, now_us / NK_US_PER_MS, arrays);
         }
     }
+    uint64_t age_min_us = link_age_min_us(host, request, arrays);
     struct peers_link link;
     for (size_t position = 0; peers_next_working_link(host->peers, &position, &link);) {
         append_u64(&arrays->link_store, link.store);
-        append_u64(&arrays->link_age_us, now_us - nk_min_u64(link.probed_us, now_us));
+        append_u64(&arrays->link_age_us,
+                   nk_max_u64(now_us - nk_min_u64(link.probed_us, now_us), age_min_us));
         append_u64(&arrays->link_delay_us, link.delay_us);
     }
     struct nk_registry_version known = {request->registry_recovery, request->registry_index};

@@ -46,7 +46,7 @@ static void serve_positions(struct host *host, struct caller caller,
 static void serve_remove_node(struct host *host, struct caller caller,
                               const Norikv__Internal__V1__ShardRequest *request)
 {
-    remove_node_serve(host, caller, body_of(request));
+    remove_node_serve(host, caller, request->token, body_of(request));
 }
 
 static void serve_transfer_node(struct host *host, struct caller caller,

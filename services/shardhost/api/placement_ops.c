@@ -23,7 +23,8 @@ static const void *begin_change(struct host *host, struct caller caller,
     const void *message = nk_unpack(type, nk_bytes_of_binary(request->request), &host->decode);
     if (message == NULL) {
         replies_add(host->replies, caller, NK_INVALID, "failed to decode the request", NULL);
-    } else if (registry_leader_check_current(host) != NK_OK) {
+    } else if (!registry_leader_confirm(host, request->token) ||
+               registry_leader_check_current(host) != NK_OK) {
         replies_not_leader(host->replies, caller, registry_leader_node(host));
         return NULL;
     }

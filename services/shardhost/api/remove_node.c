@@ -58,13 +58,16 @@ static bool system_shard_lacks_quorum(const struct host *host)
 /* Removes a node by updating the cluster registry. While the removal is in progress, the response
  * redirects the gateway to the leader of the system shard, and the gateway retries until the
  * removal is committed or rejected. */
-static void remove_node(struct host *host, struct caller caller, const char *node_id)
+static void remove_node(struct host *host, struct caller caller, uint64_t token,
+                        const char *node_id)
 {
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     enum nk_err err =
-        registry_leader_remove_node(host, node_id, appears_alive(host, node_id), &reason);
+        registry_leader_confirm(host, token)
+            ? registry_leader_remove_node(host, node_id, appears_alive(host, node_id), &reason)
+            : NK_WOULD_BLOCK;
     Norikv__V1__RemoveNodeResponse response = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
     if (err == NK_OK) {
         replies_add(host->replies, caller, NK_OK, NULL, &response.base);
@@ -82,7 +85,8 @@ static void remove_node(struct host *host, struct caller caller, const char *nod
     }
 }
 
-void remove_node_serve(struct host *host, struct caller caller, struct nk_bytes message)
+void remove_node_serve(struct host *host, struct caller caller, uint64_t token,
+                       struct nk_bytes message)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_BYTES_MAX / 4, ARENA_BYTES_MAX);
@@ -91,7 +95,7 @@ void remove_node_serve(struct host *host, struct caller caller, struct nk_bytes 
     if (request == NULL) {
         replies_add(host->replies, caller, NK_INVALID, "the request does not specify a node", NULL);
     } else {
-        remove_node(host, caller, request->node_id);
+        remove_node(host, caller, token, request->node_id);
     }
     nk_arena_deinit(&arena);
 }

@@ -9,7 +9,8 @@
 #include "services/shardhost/replica/replica.h"
 
 /* Handles a packed RemoveNodeRequest. Any host accepts it and redirects the caller if necessary. */
-void remove_node_serve(struct host *host, struct caller caller, struct nk_bytes message);
+void remove_node_serve(struct host *host, struct caller caller, uint64_t token,
+                       struct nk_bytes message);
 
 /* Returns whether this store was removed and the process should exit. A removed store keeps running
  * and voting until each of its Raft groups has a leader and has dropped the store from the

@@ -9,7 +9,7 @@
 #include "services/shardhost/control/joins.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/control/registry_seed.h"
-#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/read_index.h"
 #include "services/shardhost/membership/cluster_version.h"
 
 #define REVIEW_INTERVAL_US (50 * NK_US_PER_MS)
@@ -405,6 +405,13 @@ enum nk_err registry_leader_check_current(const struct host *host)
                    state_is_current(host->registry_leader, &status) && copy_matches_state(host)
                ? NK_OK
                : NK_WOULD_BLOCK;
+}
+
+bool registry_leader_confirm(const struct host *host, uint64_t token)
+{
+    struct raft_status status;
+    const struct replica *system = led_system_shard(host, &status);
+    return token == 0 || (system != NULL && replica_confirm_leadership(system, token, NULL));
 }
 
 /* ---- Removing a node ---- */

@@ -31,6 +31,12 @@ const char *registry_leader_node(const struct host *host);
  * version. Otherwise, returns NK_NOT_LEADER, or NK_WOULD_BLOCK if a change may be in progress. */
 enum nk_err registry_leader_check_current(const struct host *host);
 
+/* Returns whether a quorum has confirmed this host as the leader of the system shard since the call
+ * with `token` first arrived. A call that needs no change commits nothing, so a deposed leader
+ * could otherwise acknowledge it. A gateway of release 0.12.0 sends a token of 0, for which the
+ * result is true. */
+bool registry_leader_confirm(const struct host *host, uint64_t token);
+
 /* Proposes a modified copy of the latest registry, and releases the copy. The proposal may be lost,
  * so the caller must check later whether the change is still needed. */
 void registry_leader_propose(struct host *host, struct nk_cluster_registry *registry);

@@ -1,14 +1,14 @@
 #include "services/shardhost/control/removal_check.h"
 
 #include "services/shardhost/membership/membership.h"
-#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/replica/read_index.h"
 
 #define RESPONSE_TIMEOUT_US (700 * NK_US_PER_MS)
 #define REPEAT_US           (200 * NK_US_PER_MS)
 #define ROUND_US            NK_US_PER_SEC
 
-/* The bits of RemovalCheckResponse.findings. Only a leader that a quorum has just confirmed reports
- * findings, because another replica may have an outdated configuration. */
+/* The bits of RemovalCheckResponse.findings. Only a leader that a quorum has confirmed during the
+ * round reports findings, because another replica may have an outdated configuration. */
 enum finding {
     QUORUM_WITHOUT_STORES = 1,
     UNLISTED = 2,
@@ -38,30 +38,23 @@ static bool lists_any(const struct raft_configuration *configuration,
     return false;
 }
 
-/* Returns the time that a request and its response spend on the network, with a margin. */
+/* Returns the time that a request, the leaders' heartbeats and a repeated request spend on the
+ * network. */
 static uint64_t network_time_us(const struct host *host)
 {
-    return 2 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
-}
-
-static bool is_responsive(const struct host *host, uint64_t store,
-                          const Norikv__Internal__V1__RemovalCheckRequest *request)
-{
-    return store == host->identity.store ||
-           (peers_is_reachable(host->peers, store) &&
-            (request->silence_limit_ms == 0 ||
-             peers_silence_ms(host->peers, store) < request->silence_limit_ms));
+    return 3 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
 }
 
 static uint8_t examine_as_leader(const struct replica *replica,
                                  const Norikv__Internal__V1__RemovalCheckRequest *request)
 {
     const struct host *host = replica->host;
-    struct raft_status status;
-    raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
-    if (!status.confirmed) {
+    struct raft_read read;
+    if (!replica_confirm_leadership(replica, request->id, &read)) {
         return 0;
     }
+    struct raft_status status;
+    raft_get_status_without_lease(replica->raft, &status);
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     bool remains[RAFT_MEMBERS_MAX];
     size_t complete = 0;
@@ -71,7 +64,7 @@ static uint8_t examine_as_leader(const struct replica *replica,
         bool current = raft_replicates_from_memory(replica->raft, member->id) &&
                        !raft_needs_snapshot(replica->raft, member->id);
         bool voter = member->before == RAFT_VOTER && member->after == RAFT_VOTER;
-        remains[i] = is_responsive(host, member->store, request) && current &&
+        remains[i] = raft_read_is_acknowledged(replica->raft, &read, member->id) && current &&
                      !is_checked(request, member->store);
 
         /* In a group of two, the second replica is a permanent learner. */
@@ -99,11 +92,6 @@ static void examine_groups(const struct host *host,
                            const Norikv__Internal__V1__RemovalCheckRequest *request,
                            struct nk_buf *out)
 {
-    /* Request heartbeats now, because the regular interval may be longer than a round. The
-     * heartbeat replies show which members are alive when the request is repeated. */
-    if (request->silence_limit_ms != 0) {
-        peers_request_all_heartbeats(host->peers);
-    }
     nk_buf_clear(out);
     uint8_t *findings = nk_buf_extend(out, host->shard_count);
     for (uint32_t id = 0; id < host->shard_count; id++) {

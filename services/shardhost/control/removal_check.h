@@ -15,8 +15,8 @@ struct host;
 
 enum removal_check_question {
     /* The group can make progress without the stores, because the other members follow the leader
-     * and form a quorum. A member counts only if the leader has received a frame from it since the
-     * round began, because a member remains reachable for a while after it has failed. */
+     * and form a quorum. A member counts only if it has replied to a heartbeat that was sent during
+     * the round, because a member remains reachable for a while after it has failed. */
     REMOVAL_CHECK_STORES_NOT_NEEDED,
 
     /* None of the stores is a member, and the group has its expected number of complete
@@ -41,9 +41,9 @@ struct removal_check {
 
 void removal_check_deinit(struct removal_check *check);
 
-/* Starts a new round unless a recent round is in progress. Must be called periodically, because the
- * request is resent within a round to reach shards that were changing leaders. The host must have a
- * registry.
+/* Starts a new round unless a recent round is in progress. Must be called periodically, because a
+ * leader responds to the first request of a round by sending heartbeats, and reports its findings
+ * when the request is repeated. The host must have a registry.
  *
  * Returns false if the current round concerns another question or other stores, in which case the
  * caller must ignore the findings and retry. That round is not interrupted, because concurrent

@@ -128,6 +128,14 @@ struct host {
     struct pending_table pending;
     struct nk_attempts attempts;
 
+    /* The latest rounds of replica_confirm_leadership, as a ring. `heartbeat` is the number of the
+     * last heartbeat before the round began. A request whose round was replaced starts again. */
+    struct quorum_round {
+        uint64_t id;
+        uint64_t heartbeat;
+    } quorum_rounds[64];
+    size_t quorum_round_count;
+
     /* `total_shards` is the number of data shards. `shard_count` also includes the system shard,
      * which has the highest ID. */
     uint32_t total_shards;

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/read_index.h"
 #include "services/shardhost/replica/shard_condition.h"
 
 typedef Norikv__Internal__V1__ReleaseCheckRequest check_request;
@@ -32,6 +33,13 @@ void release_check_close(struct host *host)
     nk_free(host->release_checks->by_shard);
     nk_free(host->release_checks);
     host->release_checks = NULL;
+}
+
+/* Returns the time for which a response is evidence after its request was sent. It covers several
+ * requests, which are sent once per election timeout, because a confirmation needs at least two. */
+static uint64_t validity_us(const struct host *host)
+{
+    return 8 * host->config->raft.election_timeout_max_ms * NK_US_PER_MS;
 }
 
 /* ---- The leader ---- */
@@ -101,8 +109,14 @@ static check_response evaluate_request(struct host *host, uint64_t requester,
                          ? request->index
                          : propose_entry(leader, status.commit);
 
+    /* Without a new entry, only heartbeats show that no other leader has written to the shard. The
+     * requests that a store sends within one validity period share these heartbeats. */
+    bool leads =
+        replica_is_written(leader) ||
+        replica_confirm_leadership(leader, requester + request->sent_us / validity_us(host), NULL);
+
     /* An earlier entry that closes the shard takes effect only when it is applied. */
-    response.confirmed = response.index != 0 && status.applied >= response.index &&
+    response.confirmed = leads && response.index != 0 && status.applied >= response.index &&
                          others_hold_shard(leader, requester, response.index);
     return response;
 }
@@ -132,13 +146,6 @@ void release_check_receive(struct host *host, const check_response *response)
     if (response->index != 0) {
         check->next_request_us = now_us + host->config->raft.heartbeat_ms * NK_US_PER_MS;
     }
-}
-
-/* Returns the time for which a response is evidence after its request was sent. It covers several
- * requests, which are sent once per election timeout, because a confirmation needs at least two. */
-static uint64_t validity_us(const struct host *host)
-{
-    return 8 * host->config->raft.election_timeout_max_ms * NK_US_PER_MS;
 }
 
 static bool has_valid_response(const struct host *host, const struct check *check)

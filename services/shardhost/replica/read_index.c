@@ -2,6 +2,8 @@
  * first waits until a quorum has confirmed that this replica still leads, and then until the read
  * index has been applied. */
 
+#include "services/shardhost/replica/read_index.h"
+
 #include "services/shardhost/replica/replica_internal.h"
 
 static void request_heartbeats(struct replica *replica);
@@ -42,6 +44,39 @@ enum nk_err replica_begin_read_index(struct replica *replica, struct raft_read *
         request_heartbeats(replica);
     }
     return err;
+}
+
+/* Returns the number of the last heartbeat before the round, which begins now if it is new. */
+static uint64_t join_round(struct host *host, uint64_t id, uint64_t last_heartbeat)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(host->quorum_rounds); i++) {
+        if (host->quorum_rounds[i].id == id) {
+            return host->quorum_rounds[i].heartbeat;
+        }
+    }
+    size_t oldest = host->quorum_round_count++ % NK_COUNT_OF(host->quorum_rounds);
+    host->quorum_rounds[oldest] = (struct quorum_round){id, last_heartbeat};
+    peers_request_all_heartbeats(host->peers);
+    return last_heartbeat;
+}
+
+bool replica_confirm_leadership(const struct replica *replica, uint64_t round_id,
+                                struct raft_read *out_read)
+{
+    struct raft_read read;
+    if (raft_read_begin(replica->raft, &read) != NK_OK) {
+        return false;
+    }
+    read.heartbeat = join_round(replica->host, round_id, read.heartbeat);
+    struct raft_status status;
+    raft_get_status_without_lease(replica->raft, &status);
+    if (!status.established || raft_read_check(replica->raft, &read) != NK_OK) {
+        return false;
+    }
+    if (out_read != NULL) {
+        *out_read = read;
+    }
+    return true;
 }
 
 /* Requests heartbeats to a quorum. A read index is confirmed when a quorum has responded to a

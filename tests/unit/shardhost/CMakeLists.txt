@@ -38,7 +38,7 @@ nk_unit_test(shardhost_replicas HEAVY
 nk_unit_test(shardhost_lifecycle HEAVY
   SOURCES
     test_host.c test_cluster.c
-    control/bootstrap/bootstrap_test.c control/evacuation_test.c
+    control/bootstrap/bootstrap_test.c control/evacuation_test.c control/paused_leader_test.c
     lifecycle/readiness_test.c lifecycle/startup_test.c lifecycle/replay_test.c
       lifecycle/reset_test.c lifecycle/salvage_test.c
     membership/cluster_version_test.c membership/fencing_test.c membership/membership_test.c

@@ -352,7 +352,7 @@ void test_cluster_run(struct test_cluster *cluster, uint64_t span_ms)
 {
     for (uint64_t ms = 0; ms < span_ms; ms++) {
         for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
-            fake_env_advance(&cluster->hosts[at].fake, 1);
+            fake_env_advance(&cluster->hosts[at].fake, cluster->paused[at] ? 0 : 1);
         }
         for (size_t at = 0; at < TEST_CLUSTER_HOSTS; at++) {
             deliver_from(cluster, at);

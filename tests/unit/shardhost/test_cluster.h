@@ -20,6 +20,9 @@ struct test_cluster {
     /* If set, the host's jobs do not run. */
     bool disk_stalled[TEST_CLUSTER_HOSTS];
 
+    /* If set, the host's clocks are stopped, as in a paused virtual machine. */
+    bool paused[TEST_CLUSTER_HOSTS];
+
     /* If cut[a][b] is set, frames from a to b are dropped. */
     bool cut[TEST_CLUSTER_HOSTS][TEST_CLUSTER_HOSTS];
 

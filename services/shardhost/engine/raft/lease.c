@@ -156,6 +156,12 @@ enum nk_err raft_read_check(const struct raft_node *node, const struct raft_read
     return confirmed ? NK_OK : NK_WOULD_BLOCK;
 }
 
+bool raft_read_is_acknowledged(const struct raft_node *node, const struct raft_read *read,
+                               raft_id id)
+{
+    return id == node->options.id || support_of_follower(node, id).heartbeat > read->heartbeat;
+}
+
 /* ---- Followers ---- */
 
 /* Returns whether the leader's commit index can be used for follower reads. It must have been

@@ -354,6 +354,10 @@ size_t raft_read_quorum(const struct raft_node *node, uint64_t now_ms,
  * in which they started. */
 enum nk_err raft_read_check(const struct raft_node *node, const struct raft_read *read);
 
+/* Returns whether the member `id` counts toward the confirmation of the read. */
+bool raft_read_is_acknowledged(const struct raft_node *node, const struct raft_read *read,
+                               raft_id id);
+
 /* Returns the time as of which this follower is known to be up to date, meaning that it has applied
  * all entries that were committed before that time. Returns 0 if no such time is known. */
 uint64_t raft_fresh_ms(const struct raft_node *node);
@@ -407,7 +411,7 @@ struct raft_status {
 
     /* Set if the leader holds a lease, or held one within the last two round-trip times. On a slow
      * network, this is the best indication of leadership that is available without waiting for a
-     * heartbeat. It is not sufficient for serving reads. */
+     * heartbeat. It is not sufficient for serving reads, or for a decision that cannot be undone. */
     bool confirmed;
 
     /* If `confirmed` is set, the time since the lease expired, or 0 if the lease is valid. */
