@@ -5,8 +5,9 @@
  *
  * A check uses only shardhost reports that were produced after the request arrived. While any check
  * is pending, the gateway polls the shardhosts frequently and requests that they probe their
- * network links, and that a quorum confirms each of their leaders. A check succeeds as soon as the reports show that every shard would keep its
- * quorum, and fails if they do not show this before the timeout.
+ * network links, and that a quorum confirms each of their leaders. A check succeeds as soon as the
+ * reports show that every shard would keep its quorum, and fails if they do not show this before
+ * the timeout.
  *
  * All functions must be called on the event loop thread. */
 

@@ -445,8 +445,9 @@ static void put_entry(struct call *call, const void *read)
     call->put_version = current != NULL ? current->version + 1 : 1;
 
     /* A call that is canceled after a lost put still puts its entry, because that fences the lost
-     * put and yields the revision for the deletion. However, an existing entry may belong to another
-     * call if this call has not been in the queue, or if its version exceeds that of the lost put. */
+     * put and yields the revision for the deletion. However, an existing entry may belong to
+     * another call if this call has not been in the queue, or if its version is higher than
+     * that of the lost put. */
     if (call->is_canceled && current != NULL &&
         (call->create_revision == 0 || current->version > call->lost_version)) {
         complete_call(call, NULL);

@@ -146,9 +146,9 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
     }
 }
 
-/* Returns the lowest age to report for a link. An ok-to-stop check, which is identified by its start
- * time, accepts only links that are younger than itself. The links therefore appear older until a
- * quorum has confirmed the leaders of the listed groups during the check. */
+/* Returns the lowest age to report for a link. An ok-to-stop check, which is identified by its
+ * start time, accepts only links that are younger than itself. The links therefore appear older
+ * until a quorum has confirmed the leaders of the listed groups during the check. */
 static uint64_t link_age_min_us(const struct host *host,
                                 const Norikv__Internal__V1__ReportRequest *request,
                                 const struct report_arrays *arrays)

@@ -411,7 +411,7 @@ struct raft_status {
 
     /* Set if the leader holds a lease, or held one within the last two round-trip times. On a slow
      * network, this is the best indication of leadership that is available without waiting for a
-     * heartbeat. It is not sufficient for serving reads, or for a decision that cannot be undone. */
+     * heartbeat. It is not sufficient for serving reads, or for irreversible decisions. */
     bool confirmed;
 
     /* If `confirmed` is set, the time since the lease expired, or 0 if the lease is valid. */
