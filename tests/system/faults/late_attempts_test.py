@@ -3,6 +3,7 @@ on the closed connection after the partition, when a later request has reverted 
 
 import subprocess
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
 from support import harness, network
 from support.cluster import Cluster
@@ -44,6 +45,17 @@ class LateAttempts(unittest.TestCase):
         self.deliver_late_attempts(gateway, admin)
         listed = schedule("list", via=admin)["schedules"]
         self.assertEqual([each["name"] for each in listed], ["kept"])
+
+    def test_concurrent_calls_that_invalidate_each_others_nonces_all_succeed(self):
+        target = harness.make_directory("concurrent-calls-backups")
+        cluster = self.start_cluster("--set", f"backup.target={target}")
+
+        def call(number):
+            via = cluster.nodes[number % 3]
+            cluster.json("backup", "schedule", "set", f"s{number % 16}", "@weekly", via=via)
+        with ThreadPoolExecutor(48) as pool:
+            list(pool.map(call, range(96)))
+        self.assertEqual(len(cluster.json("backup", "schedule", "list")["schedules"]), 16)
 
 
 if __name__ == "__main__":
