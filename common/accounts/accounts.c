@@ -53,6 +53,9 @@ struct nk_account {
     /* Whether `group` is on probation. It may be read without the lock. */
     _Atomic bool is_on_probation;
 
+    /* The keyspace to which the connection is bound, or 0. It needs no lock either. */
+    _Atomic uint64_t keyspace;
+
     /* The charge of the connection itself while it is open, and otherwise NULL. */
     struct nk_charge *connection;
 
@@ -728,6 +731,13 @@ nk_user_id nk_account_user(const struct nk_account *account)
     nk_user_id user = account->group->key.user;
     unlock_budget(account->budget);
     return user;
+}
+
+bool nk_account_bind_keyspace(struct nk_account *account, uint64_t keyspace)
+{
+    uint64_t bound = 0;
+    return atomic_compare_exchange_strong(&account->keyspace, &bound, keyspace) ||
+           bound == keyspace;
 }
 
 void nk_account_revoke(struct nk_account *account)

@@ -148,6 +148,10 @@ void nk_account_record_input(struct nk_account *account);
 /* Returns the user of a connection, which is unknown while it is on probation. */
 nk_user_id nk_account_user(const struct nk_account *account);
 
+/* Binds a connection to a keyspace, which a nonzero number identifies. Returns false if the
+ * connection is bound to another keyspace. */
+bool nk_account_bind_keyspace(struct nk_account *account, uint64_t keyspace);
+
 /* Puts a connection back on probation, because its credentials have been revoked. */
 void nk_account_revoke(struct nk_account *account);
 

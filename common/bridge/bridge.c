@@ -424,7 +424,7 @@ static void send_to_client(struct connection *connection, struct nk_bytes bytes)
         nk_buf_clear(&bridge->ciphertext);
         enum nk_err err = nk_tls_stream_send(connection->tls, bytes, &bridge->ciphertext);
         if (err == NK_DENIED) {
-            reject_client(connection, NK_AUDIT_TLS, NK_TLS_EXPIRED_TEXT);
+            reject_client(connection, NK_AUDIT_TLS, NK_TLS_INVALIDATED_TEXT);
         } else if (err != NK_OK) {
             close_client(connection);
         }

@@ -101,6 +101,7 @@ struct nk_config {
     } tls;
     struct {
         bool required;
+        bool shared_connections;
         const char *admin_token_file;
         const char *metrics_token_file;
         uint32_t users_max_age_ms;

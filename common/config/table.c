@@ -510,8 +510,9 @@ static const struct config_key keys[] = {
      .default_text = "",
      .min = 1,
      .max = PATH_LIMIT,
-     .help = "PEM file containing the CA certificates used to verify client certificates. If set, "
-             "clients must present a certificate"},
+     .help =
+         "PEM file containing the CA certificates used to verify client certificates. If set, "
+         "clients must present a certificate from one of these CAs or from the issuer of a user"},
 
     {.name = "auth.required",
      .type = CONFIG_BOOL,
@@ -519,6 +520,13 @@ static const struct config_key keys[] = {
      .default_text = "false",
      .help = "Reject requests without credentials, regardless of the permissions of the anonymous "
              "user"},
+    {.name = "auth.shared_connections",
+     .type = CONFIG_BOOL,
+     FIELD(auth.shared_connections),
+     .default_text = "false",
+     .help = "Allow one gRPC connection to serve several keyspaces. Enable it only for a load "
+             "balancer that does not cache responses, because etcd's gRPC proxy would return one "
+             "tenant's values to another"},
     {.name = "auth.admin_token_file",
      .type = CONFIG_PATH,
      FIELD(auth.admin_token_file),

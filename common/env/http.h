@@ -5,6 +5,7 @@
  * frontend implements a handler. */
 
 #include "common/base/buf.h"
+#include "common/base/certificate.h"
 #include "common/base/endpoint.h"
 #include "common/base/err.h"
 
@@ -90,6 +91,7 @@ struct nk_http_exchange {
 
     /* The Unix time at which that certificate expires, or 0 if there is no certificate. */
     uint64_t certificate_expires_ms;
+    struct nk_certificate_origin certificate_origin;
 
     /* The account of the connection, and the charge of the exchange, which is NULL until identify()
      * has returned. The server charges the body and the response. The handler may add to the

@@ -30,7 +30,17 @@ static bool has_metrics_token(const struct http_server_options *options,
 
 static bool check_certificate(const struct http_server_options *options, struct exchange *exchange)
 {
-    const struct nk_tls_client *certificate = &exchange->link->certificate;
+    struct link *link = exchange->link;
+    if (link->client != NULL) {
+        link->certificate = link->client->certificate;
+    }
+    const struct nk_tls_client *certificate = &link->certificate;
+    exchange->base.certificate_origin = certificate->origin;
+    if (certificate->rejection != NULL && certificate->origin.source == NK_ISSUER_POSTPONED) {
+        exchange_respond_error(exchange, MHD_HTTP_SERVICE_UNAVAILABLE, "UNAVAILABLE",
+                               certificate->rejection);
+        return false;
+    }
     if (certificate->rejection != NULL) {
         return deny_request(options, exchange, NK_AUDIT_TLS, certificate->rejection);
     }

@@ -23,6 +23,9 @@ enum nk_schema_change {
 
     /* Keyspaces have records in the user list, and instances in their shards. */
     NK_SCHEMA_KEYSPACE_RECORDS,
+
+    /* A certificate user has issuers, and may have a common name. */
+    NK_SCHEMA_ISSUERS,
 };
 
 /* Returns whether `change` applies at a cluster version, which it never does at an unknown one. */

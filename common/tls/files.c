@@ -28,6 +28,7 @@ static const char *const settings[FILE_COUNT] = {"tls.cert_file", "tls.key_file"
 
 struct nk_tls {
     struct nk_tls_options options;
+    struct nk_trust *trust;
 
     /* Protects the `files` pointer. */
     struct nk_mutex lock;
@@ -80,10 +81,11 @@ static void record_expiry(struct tls_files *files, size_t file, const X509 *cert
     }
 }
 
-static bool add_certificate(SSL_CTX *context, size_t file, X509 *certificate, bool is_first)
+static bool add_certificate(struct tls_files *files, size_t file, X509 *certificate, bool is_first)
 {
+    SSL_CTX *context = files->context;
     if (file == FILE_CLIENT_CA) {
-        return X509_STORE_add_cert(SSL_CTX_get_cert_store(context), certificate) == 1 &&
+        return X509_add_cert(files->authorities, certificate, X509_ADD_FLAG_UP_REF) == 1 &&
                SSL_CTX_add_client_CA(context, certificate) == 1;
     }
     return is_first ? SSL_CTX_use_certificate(context, certificate) == 1
@@ -105,7 +107,7 @@ static bool load_certificates(struct tls_files *files, size_t file)
     X509 *certificate;
     while (is_valid && (certificate = PEM_read_bio_X509(text, NULL, NULL, no_password)) != NULL) {
         record_expiry(files, file, certificate);
-        is_valid = add_certificate(files->context, file, certificate, count++ == 0);
+        is_valid = add_certificate(files, file, certificate, count++ == 0);
         X509_free(certificate);
     }
     BIO_free(text);
@@ -131,6 +133,7 @@ static bool load_key(struct tls_files *files)
 static enum nk_err parse_files(struct tls_files *files, struct nk_text *reason)
 {
     tls_stream_configure(files);
+    files->authorities = sk_X509_new_null();
     size_t count = files->has_client_ca ? FILE_COUNT : FILE_CLIENT_CA;
     for (size_t file = 0; file < count; file++) {
         if (file == FILE_KEY ? !load_key(files) : !load_certificates(files, file)) {
@@ -167,6 +170,9 @@ static enum nk_err reload_files(struct nk_tls *tls, struct nk_text *reason)
         return err;
     }
     files->number = previous != NULL ? previous->number + 1 : 1;
+    if (files->has_client_ca) {
+        tls_trust_set_file(tls->trust, files->authorities);
+    }
     nk_mutex_lock(&tls->lock);
     tls->files = files;
     nk_mutex_unlock(&tls->lock);
@@ -229,9 +235,11 @@ enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **ou
 {
     struct nk_tls *tls = nk_alloc_zero(1, sizeof *tls);
     tls->options = *options;
+    tls->trust = tls_trust_new();
     nk_mutex_init(&tls->lock);
     enum nk_err err = reload_files(tls, reason);
     if (err != NK_OK) {
+        tls_trust_free(tls->trust);
         nk_mutex_deinit(&tls->lock);
         nk_free(tls);
         return err;
@@ -253,10 +261,16 @@ void nk_tls_close(struct nk_tls **tls)
 {
     if (*tls != NULL) {
         tls_files_release((*tls)->files);
+        tls_trust_free((*tls)->trust);
         nk_mutex_deinit(&(*tls)->lock);
         nk_free(*tls);
         *tls = NULL;
     }
+}
+
+struct nk_trust *nk_tls_trust(const struct nk_tls *tls)
+{
+    return tls->trust;
 }
 
 void nk_tls_refresh(struct nk_tls *tls)
@@ -284,5 +298,5 @@ struct nk_tls_stream *nk_tls_stream_new(struct nk_tls *tls, enum nk_tls_protocol
     struct tls_files *files = tls->files;
     atomic_fetch_add(&files->references, 1);
     nk_mutex_unlock(&tls->lock);
-    return tls_stream_new(files, tls->options.clock, protocol);
+    return tls_stream_new(files, tls->trust, tls->options.clock, protocol);
 }

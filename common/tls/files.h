@@ -4,6 +4,8 @@
 
 #include "common/tls/tls.h"
 
+#include "verify.h"
+
 enum { FILE_CHAIN, FILE_KEY, FILE_CLIENT_CA, FILE_COUNT };
 
 /* An immutable snapshot of the TLS files. The key has been checked against the certificate. */
@@ -16,6 +18,9 @@ struct tls_files {
     /* The contents of each file. A buffer is empty if its file is not configured. */
     struct nk_buf texts[FILE_COUNT];
     bool has_client_ca;
+
+    /* The certificates of tls.client_ca_file. */
+    STACK_OF(X509) * authorities;
 
     /* The earliest expiration time of the certificates in each file. */
     int64_t expires_s[FILE_COUNT];
@@ -32,14 +37,11 @@ struct tls_files {
 void tls_files_release(struct tls_files *files);
 
 /* Implements nk_tls_stream_new, and takes over a reference to `files`. */
-struct nk_tls_stream *tls_stream_new(struct tls_files *files, struct nk_clock clock,
-                                     enum nk_tls_protocol protocol);
+struct nk_tls_stream *tls_stream_new(struct tls_files *files, struct nk_trust *trust,
+                                     struct nk_clock clock, enum nk_tls_protocol protocol);
 
 /* Creates the `context` and the `transport` of streams, without any certificates. */
 void tls_stream_configure(struct tls_files *files);
-
-/* Returns a certificate's time as seconds since the Unix epoch, or 0 if it is malformed. */
-int64_t tls_unix_time_s(const ASN1_TIME *time);
 
 /* Returns a static description of this thread's oldest OpenSSL error, and clears all errors. */
 const char *tls_take_error(void);

@@ -4,7 +4,6 @@
 #include "files.h"
 
 #include <openssl/err.h>
-#include <openssl/x509v3.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -25,23 +24,27 @@
 #define PARTIAL_HELLO_BYTES ((size_t)(176 * NK_KIB))
 
 /* The memory that OpenSSL keeps for each byte of a client's handshake messages, and in addition for
- * each byte of ASN.1 that no trusted CA has signed. Each element of two bytes is a heap object. */
+ * each byte of ASN.1 that no CA of the operator has signed. Each element of two bytes is a heap object. */
 #define MESSAGE_FACTOR      12
 #define ASN1_FACTOR         64
 
-/* The part of a verified certificate that a session ticket preserves. */
-struct identity {
-    uint64_t expires_ms;
-    char name[NK_TLS_NAME_SIZE];
+/* The part of a handshake that a session ticket preserves. Only this process can decrypt it. */
+struct ticket {
+    bool was_requested;
+    struct tls_verdict verdict;
 };
 
 struct nk_tls_stream {
     SSL *session;
     struct tls_files *files;
+    struct nk_trust *trust;
     struct nk_clock clock;
     enum nk_tls_protocol protocol;
     bool has_received;
     bool is_established;
+
+    /* `client` is derived from `verdict`. */
+    struct tls_verdict verdict;
     struct nk_tls_client client;
 
     /* The memory that depends on the client's handshake messages. */
@@ -87,117 +90,121 @@ static long control_transport(BIO *bio, int command, long number, void *pointer)
 
 /* ---- Client certificates ---- */
 
-static const char *describe_verify_error(int error)
+static bool has_certificate(const struct tls_verdict *verdict)
 {
-    switch (error) {
-    case X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT:
-    case X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY:
-    case X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE:
-    case X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT:
-    case X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN:
-    case X509_V_ERR_CERT_SIGNATURE_FAILURE:
-        return "the client certificate is signed by an unknown authority";
-    case X509_V_ERR_CERT_HAS_EXPIRED:
-    case X509_V_ERR_CERT_NOT_YET_VALID:
-        return "the client certificate has expired or is not yet valid";
-    default:
-        return "the client certificate is not valid for client authentication";
+    return verdict->expires_ms != 0 || verdict->error != X509_V_OK;
+}
+
+/* An invalid certificate excludes its client only if tls.client_ca_file is set. Otherwise, the
+ * client may still have a token. */
+static void set_verdict(struct nk_tls_stream *stream, struct tls_verdict verdict)
+{
+    stream->verdict = verdict;
+    stream->client =
+        (struct nk_tls_client){.expires_ms = verdict.expires_ms, .origin = verdict.origin};
+    memcpy(stream->client.name, verdict.name, sizeof verdict.name);
+    if (stream->files->has_client_ca && verdict.expires_ms == 0) {
+        stream->client.rejection =
+            has_certificate(&verdict) ? verdict.origin.defect : certificate_required;
     }
 }
 
-/* Returns whether a CRL distribution point is named relative to the issuer, which RFC 5280, section
- * 4.2.1.13, discourages. Verification copies the issuer's name for each such point, so a small
- * certificate could take 100 MiB. */
-static bool has_relative_crl_name(const X509 *certificate)
-{
-    CRL_DIST_POINTS *points =
-        X509_get_ext_d2i(certificate, NID_crl_distribution_points, NULL, NULL);
-    bool is_relative = false;
-    for (int i = 0; i < sk_DIST_POINT_num(points); i++) {
-        const DIST_POINT_NAME *name = sk_DIST_POINT_value(points, i)->distpoint;
-        is_relative |= name != NULL && name->type != 0;
-    }
-    CRL_DIST_POINTS_free(points);
-    return is_relative;
-}
-
-static struct identity identity_of(const STACK_OF(X509) * chain)
-{
-    struct identity identity = {.expires_ms = UINT64_MAX};
-    for (int i = 0; i < sk_X509_num(chain); i++) {
-        int64_t expires_s = tls_unix_time_s(X509_get0_notAfter(sk_X509_value(chain, i)));
-        identity.expires_ms = nk_min_u64(identity.expires_ms, (uint64_t)expires_s * NK_MS_PER_SEC);
-    }
-    const X509_NAME *subject = X509_get_subject_name(sk_X509_value(chain, 0));
-    const X509_NAME_ENTRY *entry =
-        X509_NAME_get_entry(subject, X509_NAME_get_index_by_NID(subject, NID_commonName, -1));
-    unsigned char *name = NULL;
-    int size = entry != NULL ? ASN1_STRING_to_UTF8(&name, X509_NAME_ENTRY_get_data(entry)) : 0;
-    if (size > 0 && (size_t)size < sizeof identity.name && memchr(name, 0, (size_t)size) == NULL) {
-        memcpy(identity.name, name, (size_t)size);
-    }
-    OPENSSL_free(name);
-    return identity;
-}
-
-/* Verifies the certificates of a full handshake, and stores the identity of a valid chain in the
- * session. The client has proven that it has the key only when the handshake has finished. */
+/* Verifies the certificates of a full handshake. The client has proven that it has the key only
+ * when the handshake has finished. */
 static int verify_chain(X509_STORE_CTX *store, void *)
 {
     SSL *session = X509_STORE_CTX_get_ex_data(store, SSL_get_ex_data_X509_STORE_CTX_idx());
     struct nk_tls_stream *stream = SSL_get_app_data(session);
-    const STACK_OF(X509) *sent = X509_STORE_CTX_get0_untrusted(store);
-    bool is_valid = true;
-    for (int i = 0; i < sk_X509_num(sent); i++) {
-        is_valid &= !has_relative_crl_name(sk_X509_value(sent, i));
-    }
-    if (is_valid) {
-        X509_STORE_CTX_set_time(store, 0, (time_t)(nk_wall_ms(&stream->clock) / NK_MS_PER_SEC));
-        is_valid = X509_verify_cert(store) == 1;
-    } else {
-        X509_STORE_CTX_set_error(store, X509_V_ERR_INVALID_EXTENSION);
-    }
-    const STACK_OF(X509) *chain = X509_STORE_CTX_get0_chain(store);
-    for (int i = 0; i < sk_X509_num(sent); i++) {
-        const X509 *certificate = sk_X509_value(sent, i);
-        if (!is_valid || i >= sk_X509_num(chain) ||
-            X509_cmp(certificate, sk_X509_value(chain, i)) != 0) {
-            stream->parsed_bytes += (size_t)i2d_X509(certificate, NULL) * ASN1_FACTOR;
-        }
-    }
-    if (is_valid) {
-        const struct identity identity = identity_of(chain);
-        int is_stored =
-            SSL_SESSION_set1_ticket_appdata(SSL_get_session(session), &identity, sizeof identity);
-        NK_ASSERT(is_stored == 1);
-    } else {
-        stream->client.rejection = describe_verify_error(X509_STORE_CTX_get_error(store));
-    }
-    ERR_clear_error();
-    return is_valid || (SSL_get_verify_mode(session) & SSL_VERIFY_FAIL_IF_NO_PEER_CERT) == 0;
+    set_verdict(stream,
+                tls_verify(stream->trust, stream->clock, SSL_get_security_level(session),
+                           X509_STORE_CTX_get0_cert(store), X509_STORE_CTX_get0_untrusted(store)));
+    stream->parsed_bytes += stream->verdict.foreign_bytes * ASN1_FACTOR;
+    X509_STORE_CTX_set_error(store, stream->verdict.error);
+    return stream->verdict.error == X509_V_OK ||
+           (SSL_get_verify_mode(session) & SSL_VERIFY_FAIL_IF_NO_PEER_CERT) == 0;
 }
 
-/* Returns the identity of a session, which is zeroed if it has no valid certificate. */
-static struct identity read_identity(SSL_SESSION *session)
+/* Returns the source of the issuer if the verdict holds without another verification, and otherwise
+ * NK_ISSUER_NONE. No new authority can come between a certificate and its direct signer. */
+static enum nk_issuer_source confirm_issuer(const struct nk_tls_stream *stream,
+                                            const struct tls_verdict *verdict)
 {
-    struct identity identity = {0};
+    return verdict->expires_ms != 0 && verdict->is_direct
+               ? tls_trust_source(stream->trust, verdict->origin.fingerprint)
+               : NK_ISSUER_NONE;
+}
+
+/* Updates the verdict of an established stream if the authorities have changed, so that a client
+ * that connected before its user was added need not reconnect. Returns a reason to close the
+ * connection if its open calls may rely on a verdict that no longer holds, and otherwise NULL. */
+static const char *review_verdict(struct nk_tls_stream *stream)
+{
+    uint64_t generation = tls_trust_generation(stream->trust);
+    if (!has_certificate(&stream->verdict) || stream->verdict.generation == generation) {
+        return NULL;
+    }
+    const struct tls_verdict old = stream->verdict;
+    struct tls_verdict next = old;
+    next.generation = generation;
+    next.origin.source = confirm_issuer(stream, &old);
+    if (next.origin.source == NK_ISSUER_NONE) {
+        next = tls_verify(stream->trust, stream->clock, SSL_get_security_level(stream->session),
+                          SSL_get0_peer_certificate(stream->session),
+                          SSL_get_peer_cert_chain(stream->session));
+    }
+    bool is_revoked = next.expires_ms == 0 ? stream->files->has_client_ca
+                                           : memcmp(old.origin.fingerprint, next.origin.fingerprint,
+                                                    NK_FINGERPRINT_BYTES) != 0 ||
+                                                 (nk_issuer_is_in_file(old.origin.source) &&
+                                                  !nk_issuer_is_in_file(next.origin.source));
+    if (old.expires_ms != 0 && is_revoked) {
+        return "the authority of the client certificate has changed or has been removed";
+    }
+    set_verdict(stream, next);
+    return NULL;
+}
+
+/* ---- Session tickets ---- */
+
+static int fill_ticket(SSL *session, void *)
+{
+    const struct nk_tls_stream *stream = SSL_get_app_data(session);
+    const struct ticket ticket = {(SSL_get_verify_mode(session) & SSL_VERIFY_PEER) != 0,
+                                  stream->verdict};
+    return SSL_session_reused(session) == 1 ||
+           SSL_SESSION_set1_ticket_appdata(SSL_get_session(session), &ticket, sizeof ticket) == 1;
+}
+
+static struct ticket read_ticket(SSL_SESSION *session)
+{
+    struct ticket ticket = {0};
     void *data;
     size_t size;
-    if (SSL_SESSION_get0_ticket_appdata(session, &data, &size) == 1 && size == sizeof identity) {
-        memcpy(&identity, data, size);
+    if (SSL_SESSION_get0_ticket_appdata(session, &data, &size) == 1 && size == sizeof ticket) {
+        memcpy(&ticket, data, size);
     }
-    return identity;
+    return ticket;
 }
 
-/* Requires a full handshake unless the certificate of a ticket is still valid. */
+/* Returns whether a full handshake would have the result in the ticket. A ticket lacks the
+ * intermediate certificates, so a chain that needs them could not be reviewed later. */
+static bool is_ticket_current(const struct nk_tls_stream *stream, struct ticket ticket)
+{
+    if (has_certificate(&ticket.verdict)) {
+        return nk_wall_ms(&stream->clock) < ticket.verdict.expires_ms &&
+               ticket.verdict.origin.source != NK_ISSUER_NONE &&
+               confirm_issuer(stream, &ticket.verdict) == ticket.verdict.origin.source;
+    }
+    return !stream->files->has_client_ca &&
+           (ticket.was_requested || (SSL_get_verify_mode(stream->session) & SSL_VERIFY_PEER) == 0);
+}
+
 static SSL_TICKET_RETURN check_ticket(SSL *session, SSL_SESSION *ticket, const unsigned char *key,
                                       size_t key_size, SSL_TICKET_STATUS status, void *ctx)
 {
     (void)key, (void)key_size, (void)ctx;
-    const struct nk_tls_stream *stream = SSL_get_app_data(session);
     bool is_usable = (status == SSL_TICKET_SUCCESS || status == SSL_TICKET_SUCCESS_RENEW) &&
-                     (!stream->files->has_client_ca ||
-                      nk_wall_ms(&stream->clock) < read_identity(ticket).expires_ms);
+                     is_ticket_current(SSL_get_app_data(session), read_ticket(ticket));
     return !is_usable                     ? SSL_TICKET_RETURN_IGNORE_RENEW
            : status == SSL_TICKET_SUCCESS ? SSL_TICKET_RETURN_USE
                                           : SSL_TICKET_RETURN_USE_RENEW;
@@ -222,11 +229,21 @@ static int measure_hello(SSL *session, int *out_alert, void *ctx)
     return SSL_CLIENT_HELLO_SUCCESS;
 }
 
+/* A gRPC connection lasts long, so it is asked for a certificate even before there are issuers. A
+ * browser is not, because it might prompt its user. */
 static void request_certificate(struct nk_tls_stream *stream, enum nk_tls_protocol protocol)
 {
-    if (stream->files->has_client_ca) {
-        int required = protocol == NK_TLS_HTTP2 ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
+    bool has_file = stream->files->has_client_ca;
+    bool has_issuers = tls_trust_may_have_issuers(stream->trust);
+    if (has_file || has_issuers || protocol == NK_TLS_HTTP2) {
+        int required = has_file && protocol == NK_TLS_HTTP2 ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
         SSL_set_verify(stream->session, SSL_VERIFY_PEER | required, NULL);
+    }
+
+    /* The stored issuers are too many to name, and would reveal the tenants. Some clients withhold
+     * a certificate whose authority is missing from the list, but not if the list is empty. */
+    if (has_issuers) {
+        SSL_set_client_CA_list(stream->session, sk_X509_NAME_new_null());
     }
 }
 
@@ -268,8 +285,7 @@ void tls_stream_configure(struct tls_files *files)
          SSL_CTX_set1_groups_list(context, "X25519:P-256:P-384:P-521") == 1) &&
         SSL_CTX_set_session_id_context(context, session_context, sizeof session_context) == 1 &&
         SSL_CTX_set_num_tickets(context, 1) == 1 &&
-        SSL_CTX_set_session_ticket_cb(context, NULL, check_ticket, NULL) == 1 &&
-        X509_STORE_set_flags(SSL_CTX_get_cert_store(context), X509_V_FLAG_PARTIAL_CHAIN) == 1;
+        SSL_CTX_set_session_ticket_cb(context, fill_ticket, check_ticket, NULL) == 1;
     NK_ASSERT(is_configured);
     ERR_clear_error();
     (void)SSL_CTX_set_options(context, SSL_OP_NO_RENEGOTIATION);
@@ -322,25 +338,23 @@ static const char *continue_handshake(struct nk_tls_stream *stream)
         const char *error = tls_take_error();
         return stream->client.rejection != NULL ? stream->client.rejection : error;
     }
-    if (stream->files->has_client_ca) {
-        const struct identity identity = read_identity(SSL_get_session(stream->session));
-        stream->client.expires_ms = identity.expires_ms;
-        memcpy(stream->client.name, identity.name, sizeof identity.name);
-        if (identity.expires_ms == 0 && stream->client.rejection == NULL) {
-            stream->client.rejection = certificate_required;
-        }
+    if (SSL_session_reused(stream->session) == 1) {
+        stream->verdict = read_ticket(SSL_get_session(stream->session)).verdict;
+        stream->parsed_bytes += stream->verdict.foreign_bytes * ASN1_FACTOR;
     }
+    set_verdict(stream, stream->verdict);
     stream->is_established = true;
     return NULL;
 }
 
 /* ---- Streams ---- */
 
-struct nk_tls_stream *tls_stream_new(struct tls_files *files, struct nk_clock clock,
-                                     enum nk_tls_protocol protocol)
+struct nk_tls_stream *tls_stream_new(struct tls_files *files, struct nk_trust *trust,
+                                     struct nk_clock clock, enum nk_tls_protocol protocol)
 {
     struct nk_tls_stream *stream = nk_alloc_zero(1, sizeof *stream);
     stream->files = files;
+    stream->trust = trust;
     stream->clock = clock;
     stream->protocol = protocol;
     stream->session = SSL_new(stream->files->context);
@@ -421,11 +435,12 @@ enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream, struct nk_bytes 
     stream->input = ciphertext;
     stream->output = reply;
     ERR_clear_error();
-    const char *rejection = stream->is_established ? NULL : continue_handshake(stream);
+    const char *rejection =
+        stream->is_established ? review_verdict(stream) : continue_handshake(stream);
     if (has_certificate_expired(stream)) {
         /* No alert is sent, because gRPC clients would fail their calls with UNKNOWN instead of
          * the retryable UNAVAILABLE. */
-        rejection = NK_TLS_EXPIRED_TEXT;
+        rejection = "the client certificate has expired";
     }
     if (rejection != NULL) {
         *out_rejection = rejection;
@@ -438,7 +453,8 @@ enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream, struct nk_bytes pla
                                struct nk_buf *ciphertext)
 {
     NK_ASSERT(stream->is_established);
-    if (has_certificate_expired(stream)) {
+    if (has_certificate_expired(stream) ||
+        (stream->client.expires_ms != 0 && review_verdict(stream) != NULL)) {
         return NK_DENIED;
     }
     stream->input = (struct nk_bytes){0};

@@ -3,7 +3,6 @@
 #include "files.h"
 
 #include <openssl/err.h>
-#include <time.h>
 
 #include "common/base/alloc.h"
 
@@ -14,16 +13,11 @@ const char *tls_take_error(void)
     return text != NULL ? text : "unknown TLS error";
 }
 
-int64_t tls_unix_time_s(const ASN1_TIME *time)
-{
-    struct tm fields;
-    return ASN1_TIME_to_tm(time, &fields) == 1 ? timegm(&fields) : 0;
-}
-
 void tls_files_release(struct tls_files *files)
 {
     if (files != NULL && atomic_fetch_sub(&files->references, 1) == 1) {
         SSL_CTX_free(files->context);
+        sk_X509_pop_free(files->authorities, X509_free);
         BIO_meth_free(files->transport);
         for (size_t i = 0; i < FILE_COUNT; i++) {
             nk_buf_deinit(&files->texts[i]);

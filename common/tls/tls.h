@@ -8,6 +8,7 @@
 #include "common/env/clock.h"
 #include "common/env/log.h"
 #include "common/observe/observe.h"
+#include "common/tls/trust.h"
 
 /* ---- Certificate files ---- */
 
@@ -28,7 +29,12 @@ struct nk_tls_options {
 /* Loads the configured files. Returns NK_INVALID if a file is unreadable or invalid. */
 enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **out_tls,
                         struct nk_text *reason);
+
+/* All streams must have been freed. */
 void nk_tls_close(struct nk_tls **tls);
+
+/* Returns the authorities for client certificates, which are valid until nk_tls_close. */
+struct nk_trust *nk_tls_trust(const struct nk_tls *tls);
 
 /* Reloads the files if they have changed. If they are invalid, for example because the certificate
  * has been replaced but the key has not, the previous files remain in use. Call it about once per
@@ -57,20 +63,24 @@ size_t nk_tls_probe(int fd, int timeout_ms, struct nk_bytes request, char *out_r
 /* ---- Streams ----
  *
  * A stream is the server side of a TLS 1.2 or 1.3 connection. It performs no I/O, and only one
- * thread may use it at a time. It keeps the files that were current when it was created. */
+ * thread may use it at a time. It keeps the server certificate that was current when it was
+ * created, but follows the changes of the authorities for its client. */
 
-#define NK_TLS_NAME_SIZE    ((size_t)65)
-#define NK_TLS_EXPIRED_TEXT "the client certificate has expired"
+#define NK_TLS_NAME_SIZE        (NK_COMMON_NAME_BYTES_MAX + 1)
+#define NK_TLS_INVALIDATED_TEXT "the client certificate has expired, or its authority has changed"
 
 struct nk_tls_client {
-    /* A static string that explains why the certificate was rejected, or NULL if it is valid. */
+    /* If tls.client_ca_file is set and the client has no valid certificate, a static string that
+     * explains why. Otherwise NULL. */
     const char *rejection;
 
-    /* The earliest expiration time in the chain, in milliseconds since the Unix epoch. */
+    /* The earliest expiration time in the chain, in milliseconds since the Unix epoch, or 0 if
+     * there is no valid certificate. */
     uint64_t expires_ms;
 
-    /* The first common name, or "" if it is missing or too long. */
+    /* The common name, or "" if it is missing, too long or not the only one. */
     char name[NK_TLS_NAME_SIZE];
+    struct nk_certificate_origin origin;
 };
 
 struct nk_tls_stream;
@@ -98,7 +108,7 @@ void nk_tls_stream_free(struct nk_tls_stream **stream);
  * be sent to the client, such as handshake messages and alerts, to `reply`.
  *
  * Returns NK_DENIED and sets *out_rejection to a static string if the handshake has failed, or if
- * the client certificate has expired since the handshake. Returns
+ * the client certificate has expired or lost its authority since the handshake. Returns
  * NK_UNAVAILABLE if the client has sent an invalid record or a fatal alert. After an error, the
  * caller must discard `plaintext` and free the stream. */
 enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream, struct nk_bytes ciphertext,
@@ -107,7 +117,7 @@ enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream, struct nk_bytes 
 
 /* Encrypts data and appends it to `ciphertext`. The stream must have received plaintext before.
  * Returns NK_UNAVAILABLE if the session has failed. Returns NK_DENIED if the client certificate has
- * expired since the handshake, because a client can present a renewed certificate only on a new
+ * expired or lost its authority since the handshake, because a client can present a renewed certificate only on a new
  * connection, and would treat the errors of its streams as final. */
 enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream, struct nk_bytes plaintext,
                                struct nk_buf *ciphertext);
@@ -115,6 +125,6 @@ enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream, struct nk_bytes pla
 /* Appends close_notify if the stream is established. The stream must not have failed. */
 void nk_tls_stream_end(struct nk_tls_stream *stream, struct nk_buf *ciphertext);
 
-/* Returns the result of verifying the client's certificate, once the stream is established. It is
- * zeroed if no client CAs are configured. */
+/* Returns the result of verifying the client's certificate, once the stream is established. It can
+ * change with each nk_tls_stream_receive. */
 const struct nk_tls_client *nk_tls_stream_client(const struct nk_tls_stream *stream);

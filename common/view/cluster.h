@@ -104,6 +104,11 @@ struct nk_cluster_member {
     uint64_t certificate_expires_s;
     uint64_t client_ca_expires_s;
 
+    /* Set once a gateway has announced the struct nk_authority_set of its tls.client_ca_file. */
+    bool has_client_ca_digest;
+    uint32_t client_ca_count;
+    uint8_t client_ca_digest[32];
+
     /* Set by a gossip process that cannot reach its seeds because it listens only on loopback. */
     bool loopback_only;
 

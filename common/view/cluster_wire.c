@@ -123,6 +123,12 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     out_member->leaving = message->leaving;
     out_member->certificate_expires_s = message->certificate_expires_s;
     out_member->client_ca_expires_s = message->client_ca_expires_s;
+    if (message->client_ca_digest.len == sizeof out_member->client_ca_digest) {
+        out_member->has_client_ca_digest = true;
+        out_member->client_ca_count = message->client_ca_count;
+        memcpy(out_member->client_ca_digest, message->client_ca_digest.data,
+               sizeof out_member->client_ca_digest);
+    }
     out_member->state = (enum nk_member_state)message->state;
     out_member->total_shards = message->total_shards;
     out_member->store = message->store;
@@ -219,6 +225,11 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->leaving = member->leaving;
     out_message->certificate_expires_s = member->certificate_expires_s;
     out_message->client_ca_expires_s = member->client_ca_expires_s;
+    if (member->has_client_ca_digest) {
+        out_message->client_ca_count = member->client_ca_count;
+        out_message->client_ca_digest = (ProtobufCBinaryData){sizeof member->client_ca_digest,
+                                                              (uint8_t *)member->client_ca_digest};
+    }
     out_message->http_address = (char *)member->http_address;
     out_message->state = (Norikv__Internal__V1__MemberState)member->state;
     out_message->total_shards = member->total_shards;

@@ -22,6 +22,7 @@
 #include "services/admin/backup/schedules.h"
 #include "services/admin/placement/loop.h"
 #include "services/admin/recovery/round.h"
+#include "services/admin/state/issuers.h"
 #include "services/admin/state/keyspaces.h"
 #include "services/admin/state/users.h"
 #include "services/admin/backup/manager.h"
@@ -518,6 +519,12 @@ static enum nk_err change_keyspace(struct request *request)
                             &request->text);
 }
 
+static enum nk_err change_issuers(struct request *request)
+{
+    return issuers_change(request->admin, (const void *)request->message, &request->response,
+                          &request->text);
+}
+
 static enum nk_err list_users(struct request *request)
 {
     keyspaces_migrate(request->admin);
@@ -802,6 +809,7 @@ static const struct method methods[] = {
     {"AddUser", &norikv__v1__user__descriptor, add_user, false},
     {"SetUser", &norikv__v1__user__descriptor, set_user, false},
     {"RotateUser", &norikv__v1__user__descriptor, rotate_user, false},
+    {"ChangeIssuers", &norikv__v1__change_issuers_request__descriptor, change_issuers, false},
     {"RemoveUser", &norikv__v1__user__descriptor, remove_user, false},
     {"ListUsers", &norikv__v1__list_users_request__descriptor, list_users, false},
     {"ChangeKeyspace", &norikv__internal__v1__keyspace_change__descriptor, change_keyspace, false},
@@ -938,8 +946,8 @@ bool api_uses_worker(const struct admin *admin)
 
 static bool accesses_users(const struct method *method)
 {
-    return method->type == &norikv__v1__user__descriptor || method->run == list_users ||
-           method->run == change_keyspace;
+    return method->type == &norikv__v1__user__descriptor || method->run == change_issuers ||
+           method->run == list_users || method->run == change_keyspace;
 }
 
 static void receive_recovery_counter(struct nk_call *call, enum nk_err err, const char *text,

@@ -16,12 +16,13 @@ nk_program(norikvctl
     commands/put.c commands/remove.c commands/restore.c commands/scan.c commands/schedule.c
     commands/shards.c commands/status.c commands/transfer.c commands/txn.c commands/user.c
     commands/decommission.c commands/placement.c commands/recover.c commands/accept.c
+    commands/user_issuers.c issuer_file.c
     commands/compare.c record_diff.c commands/release_data.c
     commands/idempotency.c commands/touch.c commands/version.c commands/watch.c
     commands/cluster_version.c commands/top.c commands/keyspace.c commands/import_keyspace.c
     commands/keyspace_read.c user_permissions.c
   DEPS checkpoint_reader ctl_etcd ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_registry
-    nk_service loadgen nk_proto nk_config nk_env nk_base
+    nk_tls nk_service loadgen nk_proto nk_config nk_env nk_base
   # The plain name "archive" would refer to the library in services/admin/backup.
   SYSTEM grpc gpr curl -larchive)
 install(TARGETS norikvctl)

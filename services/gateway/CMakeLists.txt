@@ -20,7 +20,8 @@ nk_library(gateway LAYER 8
     request/outcome.c request/token.c
     request/operations.c request/pipeline_calls.c request/status.c request/watch_response.c
     request/deadlines.c request/op_list.c request/txn.c request/validation.c
-  DEPS nk_accounts nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env
+    auth/issuers.c
+  DEPS nk_tls nk_accounts nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env
     placement nk_base)
 add_subdirectory(grpc)
 add_subdirectory(http)

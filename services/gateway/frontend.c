@@ -58,6 +58,12 @@ bool gateway_has_users(const struct gateway *gateway)
     return gateway->context.secret != NULL;
 }
 
+void gateway_set_trust(struct gateway *gateway, struct nk_trust *trust)
+{
+    gateway->trust = trust;
+    gateway_authorizer_set_trust(gateway->authorizer, trust);
+}
+
 bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller)
 {
     gateway_authorizer_attribute(gateway->authorizer, caller);

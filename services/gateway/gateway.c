@@ -7,6 +7,7 @@
 #include "common/base/alloc.h"
 #include "common/bus/bus.h"
 #include "common/service/cluster_id.h"
+#include "common/service/schema.h"
 #include "services/gateway/api/admin_proxy.h"
 #include "services/gateway/etcd/keyspace_change.h"
 #include "services/gateway/api/batch.h"
@@ -290,6 +291,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     struct admin_proxy_options proxy = {
         .authorizer = gateway->authorizer,
         .calls = gateway->calls,
+        .gossip_client = gateway->gossip_client,
         .timeout_us = ADMIN_TIMEOUT_US,
         .random_seed = ~context->env->random_seed,
         .completed = loop_complete_request,
@@ -354,6 +356,31 @@ static void announce_expirations(struct gateway *gateway)
         self.client_ca_expires_s = client_ca_s;
         nk_gossip_client_set_self(gateway->gossip_client, &self);
     }
+}
+
+/* Announces the authorities in tls.client_ca_file, so that the admin process can bind users to
+ * them. Reports the users that an operator must bind because there are several. */
+static void announce_client_ca(struct gateway *gateway)
+{
+    const struct nk_cluster_member *current = nk_gossip_client_self(gateway->gossip_client);
+    if (!current->has_client_ca_digest &&
+        !nk_schema_has(nk_cluster_version(nk_gossip_client_cluster(gateway->gossip_client)),
+                       NK_SCHEMA_ISSUERS)) {
+        return;
+    }
+    struct nk_authority_set file =
+        gateway->trust != NULL ? nk_trust_file(gateway->trust) : (struct nk_authority_set){0};
+    if (!current->has_client_ca_digest ||
+        memcmp(current->client_ca_digest, file.digest, sizeof file.digest) != 0) {
+        struct nk_cluster_member self = *current;
+        self.has_client_ca_digest = true;
+        self.client_ca_count = file.count;
+        memcpy(self.client_ca_digest, file.digest, sizeof file.digest);
+        nk_gossip_client_set_self(gateway->gossip_client, &self);
+    }
+    health_monitor_set_unbound_users(
+        gateway->monitor,
+        file.count > 1 ? gateway_authorizer_count_unbound(gateway->authorizer) : 0);
 }
 
 static bool is_grpc_port_healthy(struct gateway *gateway, uint64_t now)
@@ -455,6 +482,7 @@ static uint64_t gateway_tick(void *role)
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
     announce_expirations(gateway);
+    announce_client_ca(gateway);
     health_monitor_set_congestion(gateway->monitor, rpc_stats->congestion_us);
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
     health_monitor_publish(gateway->monitor, nk_gossip_client_registered(gateway->gossip_client),

@@ -59,6 +59,12 @@ enum nk_err gateway_authorize(struct gateway *gateway, const struct gateway_call
 bool gateway_must_wait(struct gateway *gateway, const struct gateway_caller *caller,
                        enum gateway_permission permission);
 
+struct nk_trust;
+
+/* Gives the gateway the authorities of its TLS ports, to which it adds the issuers of its users.
+ * Must be called before the first tick. `trust` must outlive the gateway. */
+void gateway_set_trust(struct gateway *gateway, struct nk_trust *trust);
+
 /* Returns the current time plus limits.request_timeout_ms. Thread-safe. */
 uint64_t gateway_default_deadline_us(const struct gateway *gateway);
 

@@ -12,6 +12,7 @@
 
 struct frontend {
     struct gateway_grpc *grpc;
+    struct nk_tls *tls;
 
     /* Merges the metrics of the node's processes. It is NULL if the process is not supervised or
      * metrics are disabled. */
@@ -48,6 +49,7 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
     };
     struct frontend *frontend = nk_alloc_zero(1, sizeof *frontend);
     *out_frontend = frontend;
+    frontend->tls = tls;
     if (config->server.supervised && config->telemetry.prometheus.enabled) {
         node_metrics_open(context->metrics, context->metrics_token, &frontend->metrics);
     }
@@ -56,7 +58,11 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
 
 static int frontend_serve(void *ctx, void *role)
 {
-    return gateway_grpc_serve(((struct frontend *)ctx)->grpc, role);
+    struct frontend *frontend = ctx;
+    if (frontend->tls != NULL) {
+        gateway_set_trust(role, nk_tls_trust(frontend->tls));
+    }
+    return gateway_grpc_serve(frontend->grpc, role);
 }
 
 static bool frontend_poll(void *ctx, bool is_readable)

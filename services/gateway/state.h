@@ -68,6 +68,9 @@ struct gateway {
     /* Any thread may check permissions. */
     struct gateway_authorizer *authorizer;
 
+    /* The authorities for client certificates, or NULL without TLS. */
+    struct nk_trust *trust;
+
     /* The generation of the authorizer against which the watches were last checked. */
     uint64_t authorized_generation;
     struct rate_limit rate_limit;

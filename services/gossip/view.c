@@ -14,7 +14,7 @@
 #define SHARD_BYTES_MAX  ((NK_CLUSTER_REPLICAS_MAX + 1) * (NK_NODE_ID_BYTES_MAX + 2) + 54)
 #define MEMBER_BYTES_MAX                                                                           \
     (6 * (NK_ADDRESS_BYTES_MAX + 4) + NK_NODE_ID_BYTES_MAX +                                       \
-     11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 334)
+     11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 376)
 #define MEMBERS_BYTES_MAX (NK_MEMBERS_MAX * MEMBER_BYTES_MAX)
 
 static_assert(MEMBERS_BYTES_MAX * 2 + SHARDS_PER_DELTA * SHARD_BYTES_MAX <

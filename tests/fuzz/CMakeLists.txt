@@ -19,6 +19,7 @@ function(nk_fuzz name)
 endfunction()
 
 nk_fuzz(access DEPS gateway)
+nk_fuzz(authority DEPS nk_tls)
 nk_fuzz(backup DEPS admin admin_target)
 nk_fuzz(batch SOURCES ../unit/fake_env/fake_env.c DEPS gateway sim_env)
 nk_fuzz(block DEPS lsm)

@@ -9,6 +9,7 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "common/registry/issuers.h"
 #include "services/gateway/auth/user_table.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
@@ -75,7 +76,7 @@ static bool any_may_read(const Norikv__Internal__V1__UserList *list, const char 
     bool may = false;
     for (size_t i = 0; i < list->n_users; i++) {
         const Norikv__V1__User *user = list->users[i];
-        bool is_named = user->certificate && strcmp(user->name, name) == 0;
+        bool is_named = user->certificate && strcmp(nk_user_common_name(user), name) == 0;
         may = may || (is_named && user->admin);
         for (size_t k = 0; k < user->n_read && is_named; k++) {
             may = may ||
@@ -95,8 +96,9 @@ static void try_users(struct nk_bytes bytes)
     if (nk_user_pages_set_head(&list, bytes) == NK_OK &&
         gateway_user_table_update(table, &list, &only_added) == NK_OK) {
         const struct nk_bytes key = nk_bytes_of_string("key");
-        struct gateway_user_ref ref =
-            gateway_user_table_find(table, &(struct gateway_caller){.certificate_name = "a"});
+        struct gateway_user_ref ref = gateway_user_table_find(
+            table, &(struct gateway_caller){.certificate_name = "a",
+                                            .certificate_origin.source = NK_ISSUER_ALONE_IN_FILE});
         NK_ASSERT(ref.user == NULL ||
                   !gateway_user_has_permission(ref.user, GATEWAY_PERMISSION_READ, key) ||
                   any_may_read(list.head, "a", key));

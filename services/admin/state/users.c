@@ -7,6 +7,7 @@
 #include "common/secret/secret.h"
 #include "common/registry/user_list.h"
 #include "common/registry/users.h"
+#include "services/admin/state/issuers.h"
 #include "services/admin/state/keyspaces.h"
 
 /* The list is limited because every gateway reads it twice a second. */
@@ -140,6 +141,7 @@ user_message *users_copy_without_tokens(const user_message *user)
     for (size_t i = 0; i < copy->n_previous_tokens; i++) {
         copy->previous_tokens[i]->token_sha256.len = 0;
     }
+    issuers_redact(copy);
     return copy;
 }
 
@@ -217,7 +219,7 @@ static enum nk_err validate_user(const user_message *user, struct nk_text *reaso
                               "at most 8 earlier tokens of a user can remain valid; wait until one "
                               "expires, or rotate without an overlap");
     }
-    return NK_OK;
+    return issuers_validate(user, reason);
 }
 
 /* Replaces the entry of the same name with a copy of `user`, or appends that copy. `user` may point
@@ -280,6 +282,7 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
     user.permissions_hash = user.token_fingerprint = 0;
     enum nk_err err = validate_user(&user, reason);
     err = err == NK_OK && user.keyspace != NULL ? validate_keyspace(&user, reason) : err;
+    err = err == NK_OK ? issuers_check_storable(admin, &user, reason) : err;
     size_t at = find_user_index(list, user.name);
     size_t bytes = protobuf_c_message_get_packed_size(&user.base);
     size_t count = is_anonymous(&user) ? 0 : 1;
@@ -359,7 +362,9 @@ enum nk_err users_add(struct admin *admin, const user_message *parameters, struc
     const user_message *existing = find_user(admin, parameters->name);
     user_message user = *parameters;
     Norikv__V1__KeyspaceAccess access;
+    struct issuer_storage issuers;
     enum nk_err err = set_keyspace(admin, &user, parameters, NULL, &access, reason);
+    err = err == NK_OK ? issuers_resolve(admin, parameters, NULL, &issuers, &user, reason) : err;
     if (err != NK_OK) {
         return err;
     }
@@ -470,12 +475,16 @@ enum nk_err users_rotate(struct admin *admin, const user_message *parameters,
     if (parameters->overlap_ms > DURATION_MS_MAX) {
         return reject_request(reason, NK_INVALID, "the overlap must not exceed 36500 days");
     }
-    if (parameters->overlap_ms != 0 && existing->certificate && !parameters->certificate) {
+    user_message user = *existing;
+    struct issuer_storage issuers;
+    enum nk_err err = issuers_resolve(admin, parameters, existing, &issuers, &user, reason);
+    if (err != NK_OK) {
+        return err;
+    }
+    if (parameters->overlap_ms != 0 && existing->certificate && !user.certificate) {
         return reject_request(reason, NK_CONFLICT,
                               "an overlap applies only to tokens, but the user has a certificate");
     }
-    user_message user = *existing;
-    user.certificate = parameters->certificate;
     user.token_sha256 = parameters->token_sha256;
 
     /* A repeated call does not extend the validity of the token. */
@@ -647,6 +656,7 @@ static bool prepare_review(user_message *user)
     user->n_previous_tokens = 0;
     bool valid = validate_user(user, &ignored) == NK_OK;
     user->token_sha256.len /= 2;
+    issuers_redact(user);
     return valid;
 }
 

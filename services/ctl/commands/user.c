@@ -9,6 +9,7 @@
 
 #include "services/ctl/admin_call.h"
 #include "services/ctl/client/clock.h"
+#include "services/ctl/commands/user_issuers.h"
 #include "services/ctl/user_permissions.h"
 #include "services/ctl/user_table.h"
 
@@ -20,6 +21,12 @@ static const char help[] =
     "  set NAME      change the permissions that the options name, and keep the others\n"
     "  rotate NAME   replace the user's token and print the new one\n"
     "  remove NAME   remove the user\n"
+    "\n"
+    "  add-issuer OLD        add the authority in --issuer to all users of the issuer OLD, which\n"
+    "                        is a PEM file or a fingerprint that list shows\n"
+    "  remove-issuer OLD     remove the issuer OLD from all users\n"
+    "  confirm-issuers FILE  let the unbound users of an earlier release accept all authorities\n"
+    "                        in FILE, which is a copy of tls.client_ca_file\n"
     "\n"
     "Clients that present no credentials are treated as the user \"anonymous\", which may do\n"
     "everything except manage users until the first user is added. It then has only the\n"
@@ -51,15 +58,21 @@ static const char help[] =
     "                    default, they are revoked immediately\n"
     "  --backup BACKUP   list the users in a backup, each with the beginning of the SHA-256 hash\n"
     "                    of its token\n"
-    "  --certificate     authenticate the user by a client certificate whose common name is\n"
-    "                    NAME\n" CTL_ADMIN_HELP "\n"
-    "Exit status: 0 on success; 1 if the user or its keyspace does not exist, if the user to be\n"
-    "added already exists, or if the user would move to another keyspace; 2 on any other error.\n"
+    "  --certificate     authenticate the user by a client certificate instead of a token\n"
+    "  --issuer FILE     the PEM file of the authority that signs the user's certificates; may be\n"
+    "                    given twice; by default, add uses the authority in tls.client_ca_file,\n"
+    "                    and rotate keeps the user's issuers\n"
+    "  --common-name CN  the common name in the user's certificates; default: NAME\n"
+    "  --token           with rotate, replace the user's certificate with a token\n" CTL_ADMIN_HELP
+    "\n"
+    "Exit status: 0 on success; 1 if the user, its keyspace or the issuer does not exist, or if\n"
+    "the change conflicts with an existing user; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl user add alice --admin --secret-file cluster.secret\n"
     "  norikvctl user add app --read app/ --write app/ --token-file alice.token\n"
-    "  norikvctl user add kube-a --keyspace kube-a --certificate --token-file alice.token\n"
+    "  norikvctl user add kube-a --keyspace kube-a --certificate --issuer kube-a-ca.crt\n"
+    "  norikvctl user add-issuer old-ca.pem --issuer new-ca.pem --token-file alice.token\n"
     "  norikvctl user rotate app --lifetime 90d --overlap 1h --token-file alice.token\n";
 
 static const struct verb {
@@ -120,14 +133,21 @@ static const char *format_token_hash(const Norikv__V1__User *user,
 
 void ctl_print_users(Norikv__V1__User *const *users, size_t count, FILE *stream)
 {
-    static const char *const headers[] = {"NAME",    "CREDENTIAL",   "ROLE",     "READS", "WRITES",
-                                          "EXPIRES", "OVERLAP ENDS", "KEYSPACE", "QUOTA"};
+    const char *headers[11] = {"NAME",    "CREDENTIAL",   "ROLE",     "READS", "WRITES",
+                               "EXPIRES", "OVERLAP ENDS", "KEYSPACE", "QUOTA"};
     bool has_keyspaces = false;
+    bool has_certificates = false;
     for (size_t i = 0; i < count; i++) {
         has_keyspaces |= users[i]->keyspace != NULL;
+        has_certificates |= users[i]->certificate != 0;
+    }
+    size_t column_count = has_keyspaces ? 9 : 7;
+    if (has_certificates) {
+        headers[column_count++] = "COMMON NAME";
+        headers[column_count++] = "ISSUERS";
     }
     struct ctl_table table;
-    ctl_table_init(&table, headers, NK_COUNT_OF(headers) - (has_keyspaces ? 0 : 2));
+    ctl_table_init(&table, headers, column_count);
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__User *user = users[i];
         char hash[2 * NK_TOKEN_HASH_BYTES + 1];
@@ -146,13 +166,18 @@ void ctl_print_users(Norikv__V1__User *const *users, size_t count, FILE *stream)
             add_prefix_cell(&table, user->admin, user->write, user->n_write);
         }
         char cell[CTL_CELL_SIZE];
-        ctl_table_add(&table, ctl_time(user->token_expires_ms, cell));
+        ctl_table_add(&table, ctl_time(user->certificate ? ctl_issuers_expire_ms(user)
+                                                         : user->token_expires_ms,
+                                       cell));
         ctl_table_add(&table, ctl_time(overlap_end_ms(user), cell));
         if (has_keyspaces) {
             ctl_table_add(&table, access != NULL ? access->name : "-");
             ctl_table_add(&table, access != NULL && access->quota_bytes != 0
                                       ? ctl_bytes(access->quota_bytes, cell)
                                       : "-");
+        }
+        if (has_certificates) {
+            ctl_issuers_add_cells(&table, user);
         }
     }
     ctl_table_end_on(&table, stream);
@@ -198,6 +223,7 @@ static void json_user(struct nk_json *json, const Norikv__V1__User *user)
     json_prefixes(json, "write", user->write, user->n_write);
     nk_json_name(json, "certificate");
     nk_json_bool(json, user->certificate);
+    ctl_issuers_json(json, user);
     nk_json_name(json, "operator");
     nk_json_bool(json, user->operator_);
     if (user->keyspace != NULL) {
@@ -222,12 +248,9 @@ static void json_user(struct nk_json *json, const Norikv__V1__User *user)
     }
 }
 
-static void list_users(struct ctl_admin *command, const char *backup_id)
+static void print_listing(const struct ctl_admin *command,
+                          const Norikv__V1__ListUsersResponse *found)
 {
-    Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
-    request.backup_id = backup_id != NULL ? (char *)backup_id : request.backup_id;
-    const Norikv__V1__ListUsersResponse *found = ctl_admin_call(
-        command, "ListUsers", &request.base, &norikv__v1__list_users_response__descriptor);
     if (found != NULL && command->common.json) {
         struct nk_json json;
         struct nk_buf memory;
@@ -243,6 +266,26 @@ static void list_users(struct ctl_admin *command, const char *backup_id)
         ctl_json_end(&json);
     } else if (found != NULL) {
         ctl_print_users(found->users, found->n_users, stdout);
+    }
+}
+
+static void list_users(struct ctl_admin *command, const char *backup_id)
+{
+    Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
+    request.backup_id = backup_id != NULL ? (char *)backup_id : request.backup_id;
+    print_listing(command, ctl_admin_call(command, "ListUsers", &request.base,
+                                          &norikv__v1__list_users_response__descriptor));
+}
+
+static void change_issuers(struct ctl_admin *command, char **words,
+                           const struct ctl_issuer_options *issuers)
+{
+    uint64_t start_us = ctl_now_us();
+    const Norikv__V1__ListUsersResponse *changed = ctl_issuers_change(
+        command, words[0], command->argument_count == 2 ? words[1] : NULL, issuers);
+    print_listing(command, changed);
+    if (changed != NULL) {
+        ctl_admin_await_gateways(ctl_now_us() - start_us);
     }
 }
 
@@ -285,6 +328,10 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
         request.token_sha256 = (ProtobufCBinaryData){sizeof hash, hash};
     }
 
+    /* These fields imply the flag. Without it, version 0.12.0 rejects the request instead of
+     * ignoring them. */
+    request.certificate &= !nk_user_has_issuer_fields(&request);
+
     bool is_first_user = strcmp(verb->name, "add") == 0 && is_open_without_users(command);
     if (command->exit != CTL_OK) {
         return;
@@ -321,7 +368,7 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
     }
 
     /* A node with a client CA would have rejected this call, because it had no certificate. */
-    if (request.certificate && command->common.files.cert == NULL) {
+    if (verb->has_credentials && nk_user_is_unbound(user) && command->common.files.cert == NULL) {
         (void)fprintf(stderr, "warning: %s cannot log in until the nodes set tls.client_ca_file\n",
                       user->name);
     }
@@ -334,6 +381,8 @@ enum ctl_exit ctl_user(int argc, char **argv)
     const char *backup_id = NULL;
     struct ctl_permissions permissions = {.quota_bytes = CTL_QUOTA_NOT_GIVEN};
     bool certificate = false;
+    struct ctl_issuer_options issuers = {0};
+    bool token = false;
     bool no_expiry = false;
     uint64_t lifetime_ms = 0;
     uint64_t overlap_ms = 0;
@@ -341,6 +390,9 @@ enum ctl_exit ctl_user(int argc, char **argv)
         CTL_COMMON_OPTIONS(&command.common),
         CTL_PERMISSION_OPTIONS(&permissions),
         {"--certificate", CTL_OPTION_FLAG, &certificate},
+        {"--issuer", CTL_OPTION_TEXTS, &issuers.files},
+        {"--common-name", CTL_OPTION_TEXT, &issuers.common_name},
+        {"--token", CTL_OPTION_FLAG, &token},
         {"--lifetime", CTL_OPTION_DURATION, &lifetime_ms},
         {"--no-expiry", CTL_OPTION_FLAG, &no_expiry},
         {"--overlap", CTL_OPTION_DURATION, &overlap_ms},
@@ -354,11 +406,14 @@ enum ctl_exit ctl_user(int argc, char **argv)
         verb = strcmp(verbs[i].name, argv[0]) == 0 ? &verbs[i] : verb;
     }
     int credential_options = certificate + no_expiry + (lifetime_ms != 0);
-    static const char *const subcommands[] = {"list", "add", "set", "rotate", "remove", NULL};
+    static const char *const subcommands[] = {
+        "list", "add", "set", "rotate", "remove", "add-issuer", "remove-issuer", "confirm-issuers",
+        NULL};
     const char *word = command.argument_count > 0 ? argv[0] : "";
     if (!ctl_is_subcommand(word, subcommands)) {
         command.exit = ctl_fail_subcommand(command.name, word, subcommands);
-    } else if (verb == NULL && (command.argument_count > 1 || strcmp(word, "list") != 0)) {
+    } else if (verb == NULL && !ctl_issuers_is_subcommand(word) &&
+               (command.argument_count > 1 || strcmp(word, "list") != 0)) {
         ctl_admin_usage_error(&command,
                               "expected list, add NAME, set NAME, rotate NAME or remove NAME");
     } else if (ctl_permissions_check(&permissions, word) != NULL) {
@@ -371,14 +426,25 @@ enum ctl_exit ctl_user(int argc, char **argv)
                               "--certificate, --lifetime and --no-expiry are mutually exclusive");
     } else if (overlap_ms != 0 && strcmp(argv[0], "rotate") != 0) {
         ctl_admin_usage_error(&command, "--overlap applies only to rotate");
-    } else if (backup_id != NULL && (verb != NULL || backup_id[0] == '\0')) {
+    } else if (token && (certificate || strcmp(word, "rotate") != 0)) {
+        ctl_admin_usage_error(&command, "--token applies only to rotate, without --certificate");
+    } else if ((issuers.files.count > 0 || issuers.common_name != NULL) && !certificate &&
+               !ctl_issuers_is_subcommand(word)) {
+        ctl_admin_usage_error(&command, "--issuer and --common-name require --certificate");
+    } else if (backup_id != NULL && (strcmp(word, "list") != 0 || backup_id[0] == '\0')) {
         ctl_admin_usage_error(&command, "--backup requires a backup ID, and applies only to list");
+    } else if (ctl_issuers_is_subcommand(word)) {
+        change_issuers(&command, argv, &issuers);
     } else if (verb == NULL) {
         list_users(&command, backup_id);
     } else {
         Norikv__V1__User request = NORIKV__V1__USER__INIT;
         request.name = argv[1];
+        if (!ctl_issuers_fill_request(&command, &issuers, &request)) {
+            return ctl_admin_end(&command);
+        }
         request.certificate = certificate;
+        request.replace_certificate = token;
         request.token_lifetime_ms = no_expiry ? UINT64_MAX : lifetime_ms;
         request.overlap_ms = overlap_ms;
         if (strcmp(word, "set") != 0) {

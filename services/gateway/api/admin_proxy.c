@@ -7,6 +7,7 @@
 #include "proto/binary.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "services/gateway/auth/issuers.h"
 
 /* gRPC clients accept 8 KiB of trailers, and percent-encoding can triple the size of a message. */
 #define LONG_TEXT_BYTES_MAX  ((size_t)2048)
@@ -136,6 +137,11 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
     enum nk_err err = gateway_authorizer_check_admin(proxy->options.authorizer, request, &text);
     if (err != NK_OK) {
         complete_request(proxy, request, err, memory);
+        return;
+    }
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(proxy->options.gossip_client);
+    if (gateway_issuers_precede_version(request, nk_cluster_version(cluster))) {
+        complete_request(proxy, request, NK_CONFLICT, NK_ISSUERS_VERSION_TEXT);
         return;
     }
     struct nk_buf converted = {0};

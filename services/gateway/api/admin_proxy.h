@@ -9,9 +9,10 @@
 struct admin_proxy;
 
 struct admin_proxy_options {
-    /* The authorizer and the RPC client are borrowed until admin_proxy_close. */
+    /* These objects are borrowed until admin_proxy_close. */
     struct gateway_authorizer *authorizer;
     struct nk_calls *calls;
+    const struct nk_gossip_client *gossip_client;
 
     /* The timeout of requests that have no deadline. */
     uint64_t timeout_us;

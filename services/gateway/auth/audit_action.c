@@ -3,7 +3,10 @@
 #include <inttypes.h>
 
 #include "common/base/units.h"
+#include "common/registry/issuers.h"
+#include "common/secret/secret.h"
 #include "common/service/shard_list.h"
+#include "common/tls/authority.h"
 #include "proto/binary.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "proto/wire.h"
@@ -74,6 +77,27 @@ static bool append_subject(const struct gateway_operation *operation, struct nk_
     return err == NK_NOT_FOUND;
 }
 
+static void append_fingerprint(struct nk_buf *out, const char *label, struct nk_bytes fingerprint)
+{
+    char digits[2 * NK_FINGERPRINT_BYTES + 1];
+    nk_hex_encode(
+        nk_bytes_of(fingerprint.data, nk_min_size(fingerprint.size, NK_FINGERPRINT_BYTES)), digits);
+    nk_buf_printf(out, "%s%s", label, digits);
+}
+
+static void append_issuer(struct nk_buf *out, ProtobufCBinaryData der)
+{
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    struct nk_authority authority;
+    if (nk_authority_decode(nk_bytes_of(der.data, der.len), &authority, &ignored)) {
+        append_fingerprint(out,
+                           " issuer=", nk_bytes_of(authority.fingerprint, NK_FINGERPRINT_BYTES));
+        nk_authority_deinit(&authority);
+    }
+}
+
 /* The following functions decode the message with the same parser as the admin process, because
  * that parser also accepts unusual encodings, such as a boolean with the wire type of a string.
  * They return false if the message is malformed. */
@@ -86,6 +110,13 @@ static bool append_user(struct nk_bytes message, struct nk_buf *out)
     append_number(out, " admin=", user->admin != 0);
     append_number(out, " operator=", user->operator_ != 0);
     append_number(out, " certificate=", user->certificate != 0);
+    if (user->common_name[0] != '\0') {
+        append_bytes(out, " common_name=", nk_bytes_of_string(user->common_name));
+    }
+    for (size_t i = 0; i < nk_min_size(user->n_issuers, NK_REQUEST_ISSUERS_MAX); i++) {
+        append_issuer(out, user->issuers[i]->certificate);
+    }
+    append_number(out, " replace_certificate=", user->replace_certificate != 0);
     append_number(out, " token_lifetime_ms=", user->token_lifetime_ms);
     append_number(out, " overlap_ms=", user->overlap_ms);
     append_prefixes(out, " read=", user->read, user->n_read);
@@ -98,6 +129,26 @@ static bool append_user(struct nk_bytes message, struct nk_buf *out)
         append_prefixes(out, " write=", access->write, access->n_write);
     }
     norikv__v1__user__free_unpacked(user, NULL);
+    return true;
+}
+
+static bool append_issuer_change(struct nk_bytes message, struct nk_buf *out)
+{
+    Norikv__V1__ChangeIssuersRequest *request =
+        norikv__v1__change_issuers_request__unpack(NULL, message.size, message.data);
+    if (request == NULL) {
+        return false;
+    }
+    if (request->fingerprint.len > 0) {
+        append_fingerprint(out, " ",
+                           nk_bytes_of(request->fingerprint.data, request->fingerprint.len));
+    }
+    append_issuer(out, request->added);
+    for (size_t i = 0; i < nk_min_size(request->n_confirmed, NK_USER_ISSUERS_MAX); i++) {
+        append_fingerprint(
+            out, " confirmed=", nk_bytes_of(request->confirmed[i].data, request->confirmed[i].len));
+    }
+    norikv__v1__change_issuers_request__free_unpacked(request, NULL);
     return true;
 }
 
@@ -207,6 +258,8 @@ bool audit_action_format(enum gateway_op op, struct nk_bytes message, struct nk_
     bool well_formed = append_subject(operation, message, out);
     if (well_formed && (op == GATEWAY_OP_CREATE_KEYSPACE || op == GATEWAY_OP_SET_KEYSPACE)) {
         well_formed = append_keyspace(message, out);
+    } else if (well_formed && op == GATEWAY_OP_CHANGE_ISSUERS) {
+        well_formed = append_issuer_change(message, out);
     } else if (well_formed && operation->permission == GATEWAY_PERMISSION_MANAGE_USERS) {
         well_formed = append_user(message, out);
     } else if (well_formed && op == GATEWAY_OP_RECOVER) {

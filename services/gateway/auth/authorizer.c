@@ -93,6 +93,16 @@ void gateway_authorizer_close(struct gateway_authorizer **authorizer)
     *authorizer = NULL;
 }
 
+void gateway_authorizer_set_trust(struct gateway_authorizer *authorizer, struct nk_trust *trust)
+{
+    gateway_user_table_set_trust(authorizer->table, trust);
+}
+
+size_t gateway_authorizer_count_unbound(const struct gateway_authorizer *authorizer)
+{
+    return gateway_user_table_count_unbound(authorizer->table);
+}
+
 uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authorizer)
 {
     return gateway_user_cache_generation(authorizer->cache) + authorizer->expiry_count;
@@ -380,12 +390,23 @@ void gateway_authorizer_audit_limit(struct gateway_authorizer *authorizer,
 static enum nk_err deny_certificate(const struct gateway_authorizer *authorizer,
                                     const struct access_check *check, struct nk_text *text)
 {
+    const struct nk_certificate_origin *origin = &check->caller->certificate_origin;
+    if (origin->source == NK_ISSUER_POSTPONED) {
+        nk_text_printf(text, "NOT_LEADER: %s", origin->defect);
+        return NK_UNAVAILABLE;
+    }
+    if (origin->defect != NULL) {
+        return deny_access(authorizer, check, NK_UNAUTHENTICATED, origin->defect, text);
+    }
     const char *name = check->caller->certificate_name;
     char reason[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text message;
     nk_text_init(&message, reason, sizeof reason);
     nk_text_add(&message, "no user has the certificate of ");
     nk_text_add_escaped(&message, nk_bytes_of_string(name[0] != '\0' ? name : "this client"));
+    char digits[2 * NK_FINGERPRINT_BYTES + 1];
+    nk_hex_encode(nk_bytes_of(origin->fingerprint, NK_FINGERPRINT_BYTES), digits);
+    nk_text_printf(&message, " from the issuer %.*s", NK_FINGERPRINT_SHORT_DIGITS, digits);
     enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, reason, text);
     nk_text_add(text, "; provide a token, or add the user with norikvctl user add --certificate "
                       "and --secret-file");
@@ -550,6 +571,26 @@ uint64_t gateway_authorizer_quota_bytes(struct gateway_authorizer *authorizer, c
     return gateway_authorizer_find_keyspace(authorizer, keyspace, &found) ? found.quota_bytes : 0;
 }
 
+/* etcd's gRPC proxy caches responses regardless of the user, and sends the calls of all its clients
+ * over one connection. A second tenant would receive the values of the first. Renewals of leases
+ * have no account and are exempt, because their responses are never cached. */
+static enum nk_err bind_connection(const struct gateway_authorizer *authorizer,
+                                   const struct access_check *check, const char *keyspace,
+                                   struct nk_text *text)
+{
+    const struct gateway_caller *caller = check->caller;
+    if (!caller->is_grpc || caller->account == NULL ||
+        authorizer->context->config->auth.shared_connections ||
+        nk_account_bind_keyspace(caller->account, nk_xxh64(nk_bytes_of_string(keyspace), 0) | 1)) {
+        return NK_OK;
+    }
+    (void)deny_access(authorizer, check, NK_DENIED, "this connection serves another keyspace",
+                      text);
+    nk_text_add(text, "; use a separate connection or proxy for each keyspace, or set "
+                      "auth.shared_connections if no proxy caches responses");
+    return NK_CONFLICT;
+}
+
 enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *authorizer,
                                                const struct gateway_caller *caller,
                                                enum gateway_permission permission,
@@ -561,6 +602,9 @@ enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *author
     struct gateway_identity identity = {0};
     enum nk_err err = authenticate(authorizer, &check, &identity, text);
     err = err == NK_OK ? authorize_user(authorizer, &check, &identity.ref, text) : err;
+    if (err == NK_OK) {
+        err = bind_connection(authorizer, &check, gateway_user_keyspace(identity.ref.user), text);
+    }
     if (err == NK_OK) {
         const struct gateway_user *user = identity.ref.user;
         nk_copy_string(out_tenant->keyspace, sizeof out_tenant->keyspace,

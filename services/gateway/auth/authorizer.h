@@ -48,6 +48,10 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
 /* Frees the authorizer and sets *authorizer to NULL. The caller must close `calls` first. */
 void gateway_authorizer_close(struct gateway_authorizer **authorizer);
 
+/* See gateway_user_table_set_trust and gateway_user_table_count_unbound. */
+void gateway_authorizer_set_trust(struct gateway_authorizer *authorizer, struct nk_trust *trust);
+size_t gateway_authorizer_count_unbound(const struct gateway_authorizer *authorizer);
+
 /* Returns a number that increases whenever an authorization decision may have changed, except
  * through the addition of users and keyspaces. This includes the first tick after the expiration of
  * a token or certificate that has been accepted since the previous increase. Open streams must then
@@ -92,7 +96,8 @@ enum nk_err gateway_authorizer_check_range(struct gateway_authorizer *authorizer
 
 /* Checks a caller's permission for a method of the etcd API, and selects the caller's keyspace.
  * Returns the errors of gateway_authorizer_check. Like every check of a permission for a keyspace,
- * it returns NK_DENIED if the keyspace of the caller's user no longer exists. */
+ * it returns NK_DENIED if the keyspace of the caller's user no longer exists. Returns NK_CONFLICT
+ * if the caller's gRPC connection has served another keyspace. */
 enum nk_err gateway_authorizer_select_keyspace(struct gateway_authorizer *authorizer,
                                                const struct gateway_caller *caller,
                                                enum gateway_permission permission,

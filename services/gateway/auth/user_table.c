@@ -3,6 +3,7 @@
 #include <stdatomic.h>
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/table_hash.h"
 #include "common/registry/user_list.h"
@@ -10,6 +11,7 @@
 #include "common/service/copy_string.h"
 #include "common/service/mutex.h"
 #include "proto/frame.h"
+#include "services/gateway/auth/issuers.h"
 
 /* The indexes have a fixed size, so that no update has to rehash them. */
 constexpr size_t BUCKET_COUNT = 16384;
@@ -52,6 +54,7 @@ struct gateway_user_page {
     size_t user_count;
     struct keyspace_entry *keyspaces;
     size_t keyspace_count;
+    struct gateway_issuers issuers;
 };
 
 /* The state that does not belong to a credential or a keyspace. */
@@ -67,6 +70,8 @@ struct gateway_user_table {
     enum gateway_anonymous_access access;
     struct gateway_user_page *head;
     struct nk_map pages;
+    struct nk_trust *trust;
+    size_t unbound_count;
 
     /* The lock protects the remaining fields and the links of all nodes. The updating thread reads
      * them without it. */
@@ -174,11 +179,25 @@ static struct user_entry entry_of(struct gateway_user_page *page, const struct g
     return entry;
 }
 
+/* Adds an entry for each issuer. The credential of `entry` is the hash of the common name. */
+static void add_certificate_user(struct gateway_user_page *page, struct user_entry entry,
+                                 const Norikv__V1__User *message)
+{
+    struct gateway_certificate_credentials credentials =
+        gateway_credentials_of_user(message, entry.user.credential);
+    for (size_t i = 0; i < credentials.count; i++) {
+        memcpy(entry.user.credential, credentials.items[i], NK_TOKEN_HASH_BYTES);
+        entry.node.hash = nk_get_u64(entry.user.credential);
+        page->users[page->user_count++] = entry;
+    }
+}
+
 static void add_users(struct gateway_user_page *page, const user_list *list)
 {
     size_t capacity = list->n_users;
     for (size_t i = 0; i < list->n_users; i++) {
-        capacity += list->users[i]->n_previous_tokens;
+        capacity +=
+            list->users[i]->n_previous_tokens + nk_max_size(list->users[i]->n_issuers, 1) - 1;
     }
     page->users = nk_arena_alloc(&page->arena, capacity * sizeof *page->users);
     for (size_t i = 0; i < list->n_users; i++) {
@@ -188,7 +207,11 @@ static void add_users(struct gateway_user_page *page, const user_list *list)
             continue;
         }
         struct user_entry entry = entry_of(page, &user, message);
-        page->users[page->user_count++] = entry;
+        if (message->certificate) {
+            add_certificate_user(page, entry, message);
+        } else {
+            page->users[page->user_count++] = entry;
+        }
         for (size_t k = 0; k < message->n_previous_tokens; k++) {
             if (gateway_user_use_previous_token(&entry.user, message->previous_tokens[k])) {
                 entry.node.hash = nk_get_u64(entry.user.credential);
@@ -254,6 +277,7 @@ static struct gateway_user_page *build_page(const user_list *list, bool has_reco
     atomic_init(&page->ref_count, 1);
     nk_arena_init(&page->arena, NK_KIB, 0);
     add_users(page, list);
+    page->issuers = gateway_issuers_copy(list, &page->arena);
     if (has_records) {
         add_records(page, list);
     } else {
@@ -338,6 +362,20 @@ void gateway_user_table_free(struct gateway_user_table **table)
     *table = NULL;
 }
 
+void gateway_user_table_set_trust(struct gateway_user_table *table, struct nk_trust *trust)
+{
+    NK_ASSERT(table->pages.count == 0 && table->head->issuers.count == 0);
+    table->trust = trust;
+    if (table->rules.anonymous != NULL) {
+        nk_trust_set_loaded(trust);
+    }
+}
+
+size_t gateway_user_table_count_unbound(const struct gateway_user_table *table)
+{
+    return table->unbound_count;
+}
+
 /* Puts the pages of `list` into `named`, and also adds those that had to be decoded to `added`.
  * Returns false if a page is malformed. */
 static bool collect_pages(const struct gateway_user_table *table, const struct nk_user_pages *list,
@@ -413,6 +451,11 @@ enum nk_err gateway_user_table_update(struct gateway_user_table *table,
     };
     bool only_added = rules_are_equal(&table->rules, &rules);
 
+    /* An issuer that both an added and a dropped page have remains trusted throughout. */
+    for (size_t i = 0; i < added.count; i++) {
+        gateway_issuers_add(&added.pages[i]->issuers, table->trust);
+        table->unbound_count += added.pages[i]->issuers.unbound_count;
+    }
     nk_mutex_lock(&table->lock);
     for (size_t i = 0; i < dropped.count; i++) {
         unlink_page(table, dropped.pages[i]);
@@ -422,6 +465,13 @@ enum nk_err gateway_user_table_update(struct gateway_user_table *table,
     }
     table->rules = rules;
     nk_mutex_unlock(&table->lock);
+    for (size_t i = 0; i < dropped.count; i++) {
+        gateway_issuers_drop(&dropped.pages[i]->issuers, table->trust);
+        table->unbound_count -= dropped.pages[i]->issuers.unbound_count;
+    }
+    if (table->trust != NULL) {
+        nk_trust_set_loaded(table->trust);
+    }
 
     for (size_t i = 0; i < dropped.count && only_added; i++) {
         only_added = has_entries_of(table, dropped.pages[i]);
@@ -447,17 +497,34 @@ static struct gateway_user_ref ref_of(const struct gateway_user_table *table,
     return ref;
 }
 
+static const struct user_entry *find_caller_entry(const struct gateway_user_table *table,
+                                                  const struct gateway_caller *caller,
+                                                  const uint8_t hash[NK_TOKEN_HASH_BYTES])
+{
+    if (caller->token[0] != '\0') {
+        return find_user_entry(table, hash);
+    }
+    struct gateway_certificate_credentials credentials =
+        gateway_credentials_of_certificate(&caller->certificate_origin, hash);
+    const struct user_entry *entry = NULL;
+    for (size_t i = 0; i < credentials.count && entry == NULL; i++) {
+        entry = find_user_entry(table, credentials.items[i]);
+    }
+    return entry;
+}
+
 struct gateway_user_ref gateway_user_table_find(struct gateway_user_table *table,
                                                 const struct gateway_caller *caller)
 {
     struct gateway_credential credential = gateway_credential_of(caller);
 
-    /* A certificate can lack a usable name, but it always has an expiration time. */
-    bool has_certificate =
-        caller->certificate_name[0] != '\0' || caller->certificate_expires_ms != 0;
+    /* A certificate can lack a usable name, but it has either an expiration time or a defect. */
+    bool has_certificate = caller->certificate_name[0] != '\0' ||
+                           caller->certificate_expires_ms != 0 ||
+                           caller->certificate_origin.defect != NULL;
     nk_mutex_lock(&table->lock);
     const struct user_entry *entry = credential.kind == GATEWAY_CREDENTIAL_HASHED
-                                         ? find_user_entry(table, credential.hash)
+                                         ? find_caller_entry(table, caller, credential.hash)
                                          : NULL;
     bool must_match =
         caller->token[0] != '\0' || (has_certificate && table->rules.has_had_certificates);

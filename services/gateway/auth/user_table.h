@@ -7,6 +7,7 @@
  * One thread updates the table, and any thread may search it. */
 
 #include "common/registry/user_pages.h"
+#include "common/tls/trust.h"
 #include "services/gateway/auth/users.h"
 
 struct gateway_user_table;
@@ -42,6 +43,14 @@ struct gateway_user_ref {
 struct gateway_user_table *gateway_user_table_new(enum gateway_anonymous_access access);
 void gateway_user_table_free(struct gateway_user_table **table);
 
+/* Makes every update pass the stored issuers to `trust`, which must outlive the table. The table
+ * must not have any users yet. */
+void gateway_user_table_set_trust(struct gateway_user_table *table, struct nk_trust *trust);
+
+/* Returns the number of certificate users that are not bound to an issuer. Must be called on the
+ * thread that updates the table. */
+size_t gateway_user_table_count_unbound(const struct gateway_user_table *table);
+
 /* Makes the table equal to a list of which no page is missing. Only the pages that the table lacks
  * need to have their contents. Invalid users are skipped.
  *
@@ -52,7 +61,7 @@ enum nk_err gateway_user_table_update(struct gateway_user_table *table,
                                       const struct nk_user_pages *list, bool *out_only_added);
 
 /* Finds the user that has the caller's token, or no user if the token is unknown. Without a token,
- * finds the user named by the certificate. A certificate without a user yields no user if the list
+ * finds the user that has the certificate's common name and issuer. A certificate without a user yields no user if the list
  * has had a certificate user. Other callers are the anonymous user. The caller must check
  * `expires_ms`, and release the result. Thread-safe. */
 struct gateway_user_ref gateway_user_table_find(struct gateway_user_table *table,

@@ -4,6 +4,7 @@
 
 #include "common/base/hash.h"
 #include "common/base/codec.h"
+#include "common/registry/issuers.h"
 #include "common/registry/users.h"
 #include "common/secret/secret.h"
 #include "common/service/json.h"
@@ -17,7 +18,7 @@
  * token. */
 static void hash_certificate(const char *name, uint8_t out_credential[NK_TOKEN_HASH_BYTES])
 {
-    char text[NK_USER_NAME_BYTES_MAX + sizeof "certificate "];
+    char text[NK_COMMON_NAME_BYTES_MAX + sizeof "certificate "];
     (void)snprintf(text, sizeof text, "certificate %s", name);
     nk_token_hash(nk_bytes_of_string(text), out_credential);
 }
@@ -71,6 +72,7 @@ bool gateway_user_init(struct gateway_user *user, const Norikv__V1__User *messag
                        struct nk_arena *arena)
 {
     if (message->name[0] == '\0' || strlen(message->name) > NK_USER_NAME_BYTES_MAX ||
+        strlen(message->common_name) > NK_COMMON_NAME_BYTES_MAX ||
         strcmp(message->name, NK_USER_ANONYMOUS) == 0 ||
         (!message->certificate && message->token_sha256.len != NK_TOKEN_HASH_BYTES)) {
         return false;
@@ -78,7 +80,7 @@ bool gateway_user_init(struct gateway_user *user, const Norikv__V1__User *messag
     *user = (struct gateway_user){.id = gateway_user_id_of(message->name, message->admin)};
     memcpy(user->name, message->name, strlen(message->name));
     if (message->certificate) {
-        hash_certificate(message->name, user->credential);
+        hash_certificate(nk_user_common_name(message), user->credential);
     } else {
         set_token(user, message);
     }

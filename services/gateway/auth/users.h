@@ -17,9 +17,10 @@ struct gateway_keyspace {
     uint64_t quota_bytes;
 };
 
-/* One credential of a user. During the overlap of a rotation, a user has several entries. */
+/* One credential of a user. A user has several entries during the overlap of a rotation, or if it
+ * has several issuers. */
 struct gateway_user {
-    /* The hash of the token or certificate name. */
+    /* The hash of the token, or a credential of issuers.h. */
     uint8_t credential[NK_TOKEN_HASH_BYTES];
     char name[NK_USER_NAME_BYTES_MAX + 1];
     bool admin;
@@ -51,8 +52,9 @@ struct gateway_user {
 nk_user_id gateway_user_id_of(const char *name, bool is_admin);
 bool gateway_user_id_is_admin(nk_user_id id);
 
-/* Initializes a user with its current credential, and allocates its grants in `arena`. Returns
- * false if the message is invalid or is the entry for anonymous. */
+/* Initializes a user with its current credential, and allocates its grants in `arena`. For a
+ * certificate user, the credential is the hash of the common name, which the caller must combine
+ * with each issuer. Returns false if the message is invalid or is the entry for anonymous. */
 bool gateway_user_init(struct gateway_user *user, const Norikv__V1__User *message,
                        struct nk_arena *arena);
 

@@ -75,7 +75,7 @@ struct etcd_error etcd_error_for_client(struct etcd_error error,
          * that message, which cannot help if they have only a certificate. */
         return caller->token[0] != '\0'
                    ? ETCD_ERROR(NK_UNAUTHENTICATED, "etcdserver: invalid auth token")
-               : caller->certificate_name[0] != '\0'
+               : caller->certificate_name[0] != '\0' || caller->certificate_origin.defect != NULL
                    ? ETCD_ERROR(NK_UNAUTHENTICATED, "etcdserver: user name not found")
                    : ETCD_ERROR(NK_INVALID, "etcdserver: user name is empty");
     default:

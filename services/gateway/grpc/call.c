@@ -108,6 +108,8 @@ static struct http2_connection *read_metadata(struct frontend_call *call, uint32
                       "a certificate name must fit");
         memcpy(caller->certificate_name, certificate->name, sizeof certificate->name);
         caller->certificate_expires_ms = certificate->expires_ms;
+        caller->certificate_origin = certificate->origin;
+        caller->is_grpc = true;
         caller->address = connection->base->peer;
         caller->account = connection->base->account;
     }

@@ -344,6 +344,12 @@ static const struct advice_row rows[] = {
      {{"{Its|Their} leaders move to healthier nodes if there are any. For details, run",
        RUN("norikvctl nodes")}}},
 
+    {NK_PROBLEM(ISSUERS_UNNAMED), WARNING, "tls",
+     "warning: tls.client_ca_file has several authorities, and certificate users are not bound to "
+     "one of them (users: {count})",
+     {{"Name the issuer of each unbound user with \"norikvctl user rotate NAME --certificate "
+       "--issuer FILE\". If all authorities are your own, use \"user confirm-issuers\".",
+       DO(MANUAL)}}},
     {NK_PROBLEM(CERTIFICATE_EXPIRING), WARNING, "tls",
      "warning: on {nodes}, a certificate in {detail} is about to expire (days left: {count})",
      {{"Replace the file. The gateway reloads it without a restart.", DO(MANUAL)}}},

@@ -414,6 +414,12 @@ void health_monitor_set_port_healthy(struct health_monitor *monitor, bool health
     monitor->port_unresponsive = !healthy;
 }
 
+void health_monitor_set_unbound_users(struct health_monitor *monitor, size_t count)
+{
+    monitor->changed |= monitor->facts.unbound_user_count != count;
+    monitor->facts.unbound_user_count = count;
+}
+
 void health_monitor_set_users_current(struct health_monitor *monitor, bool current)
 {
     monitor->users_unavailable = !current;

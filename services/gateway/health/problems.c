@@ -61,6 +61,9 @@ static void find_gateway_problems(const struct problem_facts *facts, struct nk_p
 static void find_certificate_problems(const struct problem_facts *facts,
                                       struct nk_problem_list *list)
 {
+    if (facts->unbound_user_count > 0) {
+        nk_problem_add(list, NK_PROBLEM(ISSUERS_UNNAMED), "")->count = facts->unbound_user_count;
+    }
     for (size_t i = 0; i < facts->certificate_count; i++) {
         const struct expiring_certificate *certificate = &facts->certificates[i];
         bool expired = facts->now_s > certificate->expires_s;

@@ -43,6 +43,7 @@ void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_cal
     } else if (count > 0) {
         nk_token_of_header(count == 1 ? value : nk_bytes_of_string(""), out_caller->token);
     }
+    out_caller->certificate_origin = exchange->certificate_origin;
     if (exchange->certificate_name != NULL) {
         (void)snprintf(out_caller->certificate_name, sizeof out_caller->certificate_name, "%s",
                        exchange->certificate_name);

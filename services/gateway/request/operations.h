@@ -380,6 +380,8 @@ struct gateway_operation {
         GATEWAY_METHOD(Admin, SetUser), .audit_field = 1) \
     ROW(ROTATE_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, RotateUser), .audit_field = 1) \
+    ROW(CHANGE_ISSUERS, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, ChangeIssuers)) \
     ROW(REMOVE_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, RemoveUser), .audit_field = 1) \
     ROW(LIST_USERS, MANAGE_USERS, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListUsers))

@@ -4,6 +4,7 @@
 
 #include "common/accounts/accounts.h"
 #include "common/base/buf.h"
+#include "common/base/certificate.h"
 #include "common/base/err.h"
 #include "common/base/heap.h"
 #include "common/base/limits.h"
@@ -73,6 +74,10 @@ struct gateway_caller {
 
     /* The Unix time at which the client certificate expires, or 0 if there is no certificate. */
     uint64_t certificate_expires_ms;
+    struct nk_certificate_origin certificate_origin;
+
+    /* Set for a gRPC connection, which serves only one keyspace by default. */
+    bool is_grpc;
 
     /* The account of the client's connection, or NULL if the work is not charged. The charge of the
      * request or watch keeps it valid. */

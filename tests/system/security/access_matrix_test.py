@@ -193,6 +193,7 @@ GRPC = (
     ("Admin/AddUser", USER_ADMINS, USER),
     ("Admin/SetUser", USER_ADMINS, USER),
     ("Admin/RotateUser", USER_ADMINS, USER),
+    ("Admin/ChangeIssuers", USER_ADMINS, {}),
     ("Admin/RemoveUser", USER_ADMINS, USER),
     ("Admin/ListUsers", USER_ADMINS, {}),
 

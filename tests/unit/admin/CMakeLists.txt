@@ -13,4 +13,5 @@ target_link_options(unit_admin_user_pages PRIVATE
   LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel)
 nk_unit_test(admin_users SOURCES state/users_test.c DEPS admin unit_fake_env)
 target_link_options(unit_admin_users PRIVATE
-  LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel)
+  LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel
+  LINKER:--wrap=nk_gossip_client_cluster LINKER:--wrap=nk_cluster_version)

@@ -312,6 +312,20 @@ static void unload_users(void)
     fake_env_close(&fixture.fake);
 }
 
+/* The cluster has version 0.12.0, in which a certificate user has no issuers. */
+const struct nk_cluster *__wrap_nk_gossip_client_cluster(const struct nk_gossip_client *client);
+uint32_t __wrap_nk_cluster_version(const struct nk_cluster *cluster);
+
+const struct nk_cluster *__wrap_nk_gossip_client_cluster(const struct nk_gossip_client *)
+{
+    return NULL;
+}
+
+uint32_t __wrap_nk_cluster_version(const struct nk_cluster *)
+{
+    return 0x000c00;
+}
+
 /* Calls a method with a token hash that starts with the byte `token`, or with a certificate if
  * `token` is 0. Checks that the response contains no hashes. */
 static enum nk_err set_credential(users_method *method, const char *name, uint8_t token,
@@ -321,6 +335,7 @@ static enum nk_err set_credential(users_method *method, const char *name, uint8_
     Norikv__V1__User request = NORIKV__V1__USER__INIT;
     request.name = (char *)name;
     request.certificate = token == 0;
+    request.replace_certificate = token != 0;
     request.token_sha256 = (ProtobufCBinaryData){token != 0 ? sizeof hash : 0, hash};
     request.token_lifetime_ms = lifetime_ms;
     request.overlap_ms = overlap_ms;

@@ -95,8 +95,9 @@ Test(gateway_users, a_range_is_allowed_if_and_only_if_each_of_its_keys_is)
         message.read = &keys[3];
         message.n_read = round % 6;
         set_only_user(table, &message);
-        struct gateway_user_ref ref =
-            gateway_user_table_find(table, &(struct gateway_caller){.certificate_name = "u"});
+        struct gateway_user_ref ref = gateway_user_table_find(
+            table, &(struct gateway_caller){.certificate_name = "u",
+                                            .certificate_origin.source = NK_ISSUER_ALONE_IN_FILE});
         const struct gateway_user *user = ref.user;
         struct nk_key_range range = {nk_bytes_of(keys[0].data, keys[0].len),
                                      nk_bytes_of(keys[1].data, keys[1].len)};
@@ -219,6 +220,7 @@ Test(gateway_users, an_unknown_certificate_is_rejected_once_there_has_been_a_cer
     const struct gateway_caller callers[] = {
         {.certificate_name = "unknown", .certificate_expires_ms = 1},
         {.certificate_name = "", .certificate_expires_ms = 1},
+        {.certificate_origin.defect = "unknown authority"},
     };
     Norikv__V1__User user = NORIKV__V1__USER__INIT;
     user.name = (char *)"billing";
@@ -234,6 +236,49 @@ Test(gateway_users, an_unknown_certificate_is_rejected_once_there_has_been_a_cer
         list.has_had_certificates = true;
         cr_expect_eq(select_user(&list, callers[i]).name[0], '\0');
         cr_expect(select_user(&list, (struct gateway_caller){0}).anonymous);
+    }
+}
+
+Test(gateway_users, a_certificate_matches_only_a_user_that_accepts_its_issuer)
+{
+    static uint8_t fingerprint[NK_FINGERPRINT_BYTES] = {1};
+
+    /* For each kind of user, the result for the sources from NK_ISSUER_NONE on. The second string
+     * is for another authority. */
+    static const struct {
+        size_t issuer_count;
+        size_t fingerprint_bytes;
+        bool stored;
+        const char *matches[2];
+    } kinds[] = {
+        {1, sizeof fingerprint, true, {"--xxx", "-----"}},
+        {1, sizeof fingerprint, false, {"---xx", "-----"}},
+        {1, 0, false, {"----x", "----x"}},
+        {0, 0, false, {"---xx", "---xx"}},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(kinds); i++) {
+        Norikv__V1__Issuer issuer = NORIKV__V1__ISSUER__INIT;
+        issuer.fingerprint = (ProtobufCBinaryData){kinds[i].fingerprint_bytes, fingerprint};
+        issuer.stored = kinds[i].stored;
+        Norikv__V1__User user = NORIKV__V1__USER__INIT;
+        user.name = (char *)"billing";
+        user.common_name = (char *)"client";
+        user.certificate = true;
+        user.issuers = (Norikv__V1__Issuer *[]){&issuer};
+        user.n_issuers = kinds[i].issuer_count;
+        Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+        list.users = (Norikv__V1__User *[]){&user};
+        list.n_users = 1;
+        for (size_t k = 0; k < 10; k++) {
+            struct gateway_caller caller = {
+                .certificate_name = "client",
+                .certificate_origin = {(enum nk_issuer_source)(k % 5), {1, (uint8_t)(k / 5)}}};
+            cr_expect_str_eq(select_user(&list, caller).name,
+                             kinds[i].matches[k / 5][k % 5] == 'x' ? "billing" : "", "%zu, %zu", i,
+                             k);
+            strcpy(caller.certificate_name, "billing");
+            cr_expect_eq(select_user(&list, caller).name[0], '\0');
+        }
     }
 }
 
@@ -259,7 +304,7 @@ static void init_tenant(struct tenant *tenant, const char *name, const char *key
 
 static struct gateway_user_ref find_tenant(struct gateway_user_table *table, const char *name)
 {
-    struct gateway_caller caller = {0};
+    struct gateway_caller caller = {.certificate_origin.source = NK_ISSUER_ALONE_IN_FILE};
     memcpy(caller.certificate_name, name, strlen(name));
     return gateway_user_table_find(table, &caller);
 }

@@ -1,0 +1,30 @@
+#pragma once
+
+/* The rules for certificate users that the admin processes, the gateways and norikvctl share. */
+
+#include "proto/norikv/v1/admin.pb-c.h"
+
+/* The number of issuers that a request can give a user, which suffices for a rotation. A user has
+ * more only if an operator has confirmed all authorities in tls.client_ca_file. */
+#define NK_REQUEST_ISSUERS_MAX ((size_t)2)
+#define NK_USER_ISSUERS_MAX    ((size_t)16)
+
+#define NK_ISSUERS_VERSION_TEXT                                                                    \
+    "issuers and common names require cluster version 0.13.0; finalize the upgrade first"
+
+static inline const char *nk_user_common_name(const Norikv__V1__User *user)
+{
+    return user->common_name[0] != '\0' ? user->common_name : user->name;
+}
+
+/* Returns whether a message has fields that version 0.12.0 would ignore. */
+static inline bool nk_user_has_issuer_fields(const Norikv__V1__User *user)
+{
+    return user->n_issuers > 0 || user->common_name[0] != '\0';
+}
+
+/* Returns whether a certificate user has not been bound to the public key of any authority. */
+static inline bool nk_user_is_unbound(const Norikv__V1__User *user)
+{
+    return user->certificate && (user->n_issuers == 0 || user->issuers[0]->fingerprint.len == 0);
+}
