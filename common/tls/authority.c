@@ -138,6 +138,11 @@ static void explain_missing_certificate(struct nk_bytes file, struct nk_bytes ot
         nk_text_add(reason, "contains a private key; use the authority's certificate instead");
         return;
     }
+    if (nk_bytes_starts_with(file, nk_bytes_of_string("\x30\x82"))) {
+        nk_text_add(reason, "is in a binary format, such as PKCS #12, but is not a single "
+                            "certificate; export the authority's certificate as PEM");
+        return;
+    }
     nk_text_add(reason, "contains no certificate in PEM format");
     if (other.size > 0) {
         nk_text_add(reason, ", but ");
