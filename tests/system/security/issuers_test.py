@@ -116,7 +116,8 @@ class ClientCaFile(IssuersTest):
         self.use_certificate(authorities[0].issue("operator"))
         self.keys = Keys()
         self.node = harness.Node(self.file.parent, "--total-shards", "1",
-                                 *self.keys.secure_flags, *settings(tls__client_ca_file=self.file))
+                                 *self.keys.secure_flags, *settings(tls__client_ca_file=self.file),
+                                 keep_ports=True)
         self.addCleanup(self.node.kill)
         self.node.start()
 
