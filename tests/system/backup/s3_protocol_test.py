@@ -3,9 +3,11 @@ interface."""
 
 import http.server
 import json
+import os
 import subprocess
 import threading
 import time
+import unittest.mock
 import urllib.parse
 
 from support import backups, harness
@@ -128,6 +130,19 @@ class Credentials(backups.Test):
         self.assertEqual(self.endpoint.form, {
             "Action": "AssumeRoleWithWebIdentity", "Version": "2011-06-15", "RoleArn": role,
             "RoleSessionName": "norikv-n0", "WebIdentityToken": "Basic second"})
+
+    def test_a_web_identity_token_does_not_pass_through_a_proxy_without_tls(self):
+        # The S3 server also serves as the proxy, and rejects the request for credentials.
+        variables = {"http_proxy": f"http://127.0.0.1:{self.s3.server_port}",
+                     "no_proxy": "127.0.0.1"}
+        cluster = self.create_cluster(
+            1, 2, *self.s3.target_settings, f"backup.s3.web_identity_token_file={self.token_file}",
+            "backup.s3.role_arn=arn",
+            f"backup.s3.sts_endpoint=http://localhost:{self.endpoint.server_port}/")
+        with unittest.mock.patch.dict(os.environ, variables):
+            cluster.start()
+        cluster.back_up()
+        self.assertEqual(self.endpoint.tokens, ["first+token"])
 
     def test_container_credentials(self):
         self.check_renewal(f"backup.s3.container_credentials_url={self.url}",

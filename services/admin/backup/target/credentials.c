@@ -187,8 +187,13 @@ static enum nk_err assume_role(struct credentials_source *source, struct nk_text
         http_append_escaped(&form, config->backup.s3.role_arn);
         nk_buf_append_string(&form, "&WebIdentityToken=");
         http_append_escaped(&form, (const char *)token.data);
-        struct http_request request = {
-            .method = "POST", .url = config->backup.s3.sts_endpoint, .body = nk_buf_bytes(&form)};
+
+        /* An endpoint without TLS is on this machine, and a proxy could read the token. */
+        const char *url = config->backup.s3.sts_endpoint;
+        struct http_request request = {.method = "POST",
+                                       .url = url,
+                                       .body = nk_buf_bytes(&form),
+                                       .bypasses_proxy = strncmp(url, "https://", 8) != 0};
         err = request_grant(source, "backup.s3.sts_endpoint", request, reason);
     }
     nk_buf_deinit(&form);

@@ -11,8 +11,8 @@
 
 struct credentials_source;
 
-/* Returns whether a container credentials endpoint uses TLS or is on this machine. Like AWS's SDKs,
- * NoriKV uses no other endpoint, because the response contains a secret key. */
+/* Returns whether an endpoint that grants credentials uses TLS or is on this machine. NoriKV uses no
+ * other endpoint, because the request contains a token and the response contains a secret key. */
 bool credentials_url_is_safe(const char *url);
 
 /* Borrows all arguments. */

@@ -1,6 +1,5 @@
 #include "services/admin/backup/target/credentials_file.h"
 
-#include <ctype.h>
 #include <strings.h>
 
 #include "common/base/alloc.h"
@@ -47,13 +46,14 @@ static bool is_visible_ascii(struct nk_bytes text)
     return visible;
 }
 
-/* The Authorization header uses "/", "," and "=" as separators. The other characters occur in CSV,
- * JSON and shell files, whose first line may contain both keys. */
+/* The Authorization header uses "/", "," and "=" as separators. The other characters start the
+ * comments and the values of configuration files. Elsewhere in an ID, they are legitimate. */
 bool credentials_init(struct nk_bytes access_key, struct nk_bytes secret,
                       struct nk_bytes session_token, struct credentials *out_credentials)
 {
     if (access_key.size == 0 || secret.size == 0 || !is_visible_ascii(access_key) ||
-        has_any_of(access_key, "/,=;#\"'[]{}") || !is_visible_ascii(session_token)) {
+        has_any_of(access_key, "/,=") || has_any_of(nk_bytes_of(access_key.data, 1), ";#\"'[{") ||
+        !is_visible_ascii(session_token)) {
         return false;
     }
     *out_credentials =
@@ -159,19 +159,55 @@ static bool is_aws_access_key(struct nk_bytes text)
                                nk_bytes_starts_with(text, nk_bytes_of_string("ASIA")));
 }
 
-/* Returns whether the secret key is evidently on another line than the second. Like AWS, most
- * servers generate access key IDs of 20 capital letters and digits, and secret keys of 40
- * characters. The password file of s3fs has a line of the form "ID:SECRET" for each bucket. */
+#define CAPITALS_AND_DIGITS "ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789"
+#define HEX_DIGITS          "0123456789abcdef"
+
+/* The forms of the keys that common services generate. The first form is that of AWS, and of most
+ * other servers. */
+static const struct {
+    const char *id_prefix;
+
+    /* The characters of the ID after its prefix. */
+    const char *id_characters;
+    size_t id_size;
+    size_t secret_size;
+} generated_keys[] = {
+    {"", CAPITALS_AND_DIGITS, 20, 40},
+    {"DO", CAPITALS_AND_DIGITS, 20, 43},
+    {"SCW", CAPITALS_AND_DIGITS, 20, 36},
+    {"GOOG", CAPITALS_AND_DIGITS, 24, 40},
+    {"GOOG", CAPITALS_AND_DIGITS, 61, 40},
+    {"GK", HEX_DIGITS, 26, 64},
+    {"", HEX_DIGITS, 32, 64},
+    {"00", HEX_DIGITS, 25, 31},
+};
+
+static bool is_generated_pair(struct nk_bytes id, struct nk_bytes secret)
+{
+    bool found = false;
+    for (size_t i = 0; i < NK_COUNT_OF(generated_keys) && !found; i++) {
+        struct nk_bytes prefix = nk_bytes_of_string(generated_keys[i].id_prefix);
+        found = id.size == generated_keys[i].id_size &&
+                secret.size == generated_keys[i].secret_size && nk_bytes_starts_with(id, prefix);
+        for (size_t at = prefix.size; at < id.size && found; at++) {
+            found = has_any_of(nk_bytes_of(id.data + at, 1), generated_keys[i].id_characters);
+        }
+    }
+    return found;
+}
+
+/* Returns whether the secret key is evidently on another line than the second. A session token is
+ * longer than both keys. The password file of s3fs and some CSV files have both keys on every line.
+ * Two swapped lines cannot be detected if an administrator has chosen the keys. */
 static bool has_misplaced_secret(const struct nk_bytes fields[FIELD_COUNT])
 {
+    struct nk_bytes first = fields[FIELD_ACCESS_KEY];
     struct nk_bytes second = fields[FIELD_SECRET];
-    bool resembles_id = second.size == 20;
-    for (size_t i = 0; i < second.size; i++) {
-        resembles_id &= isupper(second.data[i]) || isdigit(second.data[i]);
-    }
-    return (resembles_id &&
-            (fields[FIELD_ACCESS_KEY].size == 40 || fields[FIELD_SESSION_TOKEN].size == 40)) ||
-           (has_any_of(fields[FIELD_ACCESS_KEY], ":") && has_any_of(second, ":"));
+    struct nk_bytes third = fields[FIELD_SESSION_TOKEN];
+    return is_generated_pair(second, first) || is_generated_pair(second, third) ||
+           (third.size > 0 && third.size <= nk_max_size(first.size, second.size)) ||
+           (has_any_of(first, ":") && has_any_of(second, ":")) ||
+           (has_any_of(first, ";") && has_any_of(second, ";"));
 }
 
 /* Returns false if there are too many lines, or if they are evidently in the wrong order. */

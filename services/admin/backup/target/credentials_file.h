@@ -1,7 +1,7 @@
 #pragma once
 
 /* Parses backup.s3.credentials_file. The access key ID and the session token are sent in headers,
- * so the parser rejects every file in which it could mistake the secret key for one of them. */
+ * so the parser rejects every file in which the secret key is evidently in the place of either. */
 
 #include "common/base/err.h"
 #include "common/base/text.h"

@@ -407,6 +407,18 @@ static bool check_url(const char *setting, const char *url, struct nk_text *reas
     return false;
 }
 
+static bool check_credentials_url(const char *setting, const char *url, struct nk_text *reason)
+{
+    if (url[0] == '\0' || credentials_url_is_safe(url)) {
+        return check_url(setting, url, reason);
+    }
+    nk_text_printf(reason,
+                   "%s: must be an https:// URL, unless it has a loopback address or the address "
+                   "of the agent of ECS or EKS",
+                   setting);
+    return false;
+}
+
 static void set_bucket_url(struct s3 *s3, const char *bucket, int bucket_size)
 {
     const char *endpoint = s3->config->backup.s3.endpoint;
@@ -444,15 +456,9 @@ enum nk_err s3_open(const struct nk_config *config, const struct admin_target_sy
         return NK_INVALID;
     }
     if (!check_url("backup.s3.endpoint", config->backup.s3.endpoint, reason) ||
-        !check_url("backup.s3.sts_endpoint", config->backup.s3.sts_endpoint, reason) ||
-        !check_url("backup.s3.container_credentials_url",
-                   config->backup.s3.container_credentials_url, reason)) {
-        return NK_INVALID;
-    }
-    if (config->backup.s3.container_credentials_url[0] != '\0' &&
-        !credentials_url_is_safe(config->backup.s3.container_credentials_url)) {
-        nk_text_add(reason, "backup.s3.container_credentials_url: must be an https:// URL, unless "
-                            "it has a loopback address or the address of the agent of ECS or EKS");
+        !check_credentials_url("backup.s3.sts_endpoint", config->backup.s3.sts_endpoint, reason) ||
+        !check_credentials_url("backup.s3.container_credentials_url",
+                               config->backup.s3.container_credentials_url, reason)) {
         return NK_INVALID;
     }
     struct s3 *s3 = nk_alloc_zero(1, sizeof *s3);

@@ -6,12 +6,13 @@
 #include "services/admin/backup/target/http.h"
 
 /* Opening a target sends no request. */
-static enum nk_err open_target(const char *name, const char *credentials_url)
+static enum nk_err open_target(const char *name, const char *credentials_url, const char *sts_url)
 {
     struct nk_config config;
     nk_config_defaults(&config);
     config.backup.target = name;
     config.backup.s3.container_credentials_url = credentials_url;
+    config.backup.s3.sts_endpoint = sts_url;
     char memory[512];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
@@ -25,11 +26,11 @@ static enum nk_err open_target(const char *name, const char *credentials_url)
 
 Test(admin_target, a_malformed_target_is_not_quoted)
 {
-    cr_expect_eq(open_target("https://KEY:SECRET@s3.invalid/bucket", ""), NK_INVALID);
-    cr_expect_eq(open_target("s3://KEY:SECRET@bucket", ""), NK_INVALID);
+    cr_expect_eq(open_target("https://KEY:SECRET@s3.invalid/bucket", "", ""), NK_INVALID);
+    cr_expect_eq(open_target("s3://KEY:SECRET@bucket", "", ""), NK_INVALID);
 }
 
-Test(admin_target, container_credentials_leave_the_machine_only_with_tls)
+Test(admin_target, credentials_leave_the_machine_only_with_tls)
 {
     static const struct {
         const char *url;
@@ -45,7 +46,9 @@ Test(admin_target, container_credentials_leave_the_machine_only_with_tls)
         {"http://", NK_INVALID},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        cr_expect_eq(open_target("s3://bucket", cases[i].url), cases[i].err, "%s", cases[i].url);
+        const char *url = cases[i].url;
+        cr_expect_eq(open_target("s3://bucket", url, ""), cases[i].err, "%s", url);
+        cr_expect_eq(open_target("s3://bucket", "", url), cases[i].err, "STS: %s", url);
     }
 }
 
