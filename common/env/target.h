@@ -24,6 +24,10 @@ struct nk_target_progress {
     /* The wall clock time at which a lifecycle rule of the target deletes the object, or 0. It is
      * valid only after the call has returned NK_OK or NK_TOO_LARGE. */
     uint64_t expires_ms;
+
+    /* How much longer the target retains the object even if it is deleted, or 0. It is valid only
+     * after a get has returned NK_OK or NK_TOO_LARGE. */
+    uint64_t locked_for_ms;
 };
 
 /* One name in a listing. */

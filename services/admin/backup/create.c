@@ -89,6 +89,12 @@ struct backup {
     /* The reusable objects. See archive_read_reusable_objects. */
     struct nk_map reusable;
 
+    /* The lifetime of a new upload. */
+    struct archive_lifetime upload;
+
+    /* The set of the reusable objects that `previous` references and that need a lookup. */
+    struct nk_map lookups;
+
     /* The manifest of the last backup of all shards, or NULL. */
     Norikv__Internal__V1__Manifest *previous;
 
@@ -232,10 +238,9 @@ static bool require_same_directory(struct task *task)
 static void marker_run(struct task *task)
 {
     struct backup *backup = task->job->state;
-    uint64_t expires_ms;
-    task->err =
-        archive_marker_put(archive_of(task), task->job->operation->id, &expires_ms, &task->reason);
-    backup->lifecycle.expires = expires_ms != 0;
+    task->err = archive_marker_put(archive_of(task), task->job->operation->id, &backup->upload,
+                                   &task->reason);
+    backup->lifecycle.expires = backup->upload.expires_ms != 0;
 }
 
 static void write_marker(struct task *task)
@@ -308,6 +313,16 @@ static void request_marker_check(struct task *task)
               &request.base, handle_marker_result);
 }
 
+static void add_lookup(void *visitor, uint32_t, const struct archive_object *object)
+{
+    struct backup *backup = visitor;
+    struct nk_bytes hash = nk_bytes_of(object->hash, sizeof object->hash);
+    struct archive_reusable_object *found = nk_map_get(&backup->reusable, hash);
+    if (found != NULL && found->reuse == ARCHIVE_REUSE_AFTER_LOOKUP) {
+        (void)nk_map_put(&backup->lookups, hash, found);
+    }
+}
+
 /* Loads the catalog and the previous backup. Only a backup with the current key can be the previous
  * one, so that no backup needs two keys, and a forged manifest cannot contribute files to an
  * authenticated backup. */
@@ -330,6 +345,7 @@ static void load_catalog_run(struct task *task)
                                        &task->reason);
             if (err == NK_OK && strcmp(manifest->summary->key_id, key_id) == 0) {
                 backup->previous = manifest;
+                archive_manifest_visit(manifest, add_lookup, backup);
             }
             break;
         }
@@ -354,6 +370,36 @@ static void load_catalog(struct task *task)
 }
 
 /* ---- Reusing the previous backup ---- */
+
+static size_t count_lookups(struct job *job)
+{
+    return ((struct backup *)job->state)->lookups.count;
+}
+
+static struct archive_reusable_object *lookup_of(const struct task *task)
+{
+    return ((struct backup *)task->job->state)->lookups.entries[task->index].value;
+}
+
+static void look_up_run(struct task *task)
+{
+    const struct backup *backup = task->job->state;
+    task->err =
+        archive_check_reuse(archive_of(task), &backup->upload, lookup_of(task), &task->reason);
+}
+
+static void handle_lookup(struct task *task)
+{
+    ((struct backup *)task->job->state)->lifecycle.expires |= lookup_of(task)->expires;
+    task_finish(task);
+}
+
+/* Decides whether an object of the previous backup can be reused. The objects of older backups are
+ * rarely needed, so store_run looks them up on demand. */
+static void look_up_object(struct task *task)
+{
+    task_run_on_worker(task, look_up_run, handle_lookup);
+}
 
 static const archived_shard *previous_entry(const struct task *task)
 {
@@ -385,7 +431,8 @@ static bool is_usable(const struct task *task, const archived_file *file)
     for (size_t i = 0; i < file->n_objects && usable; i++) {
         const struct archive_reusable_object *found =
             reusable_object(task, file->objects[i]->hash.data);
-        usable = found != NULL && found->usable && found->operation == file->objects[i]->operation;
+        usable = found != NULL && found->reuse == ARCHIVE_REUSE_ALLOWED &&
+                 found->object.operation == file->objects[i]->operation;
     }
     return usable;
 }
@@ -680,8 +727,16 @@ static void store_run(struct task *task)
     struct nk_bytes data = nk_buf_bytes(&copy->data);
     copy->object = archive_object_for(archive, data);
     const struct archive_reusable_object *found = reusable_object(task, copy->object.hash);
-    copy->object.operation = found != NULL ? found->operation : task->job->operation->id;
-    copy->uploaded = found == NULL || !found->usable || source_of(task)->rewrite_objects;
+    struct archive_reusable_object candidate = {.object.operation = task->job->operation->id,
+                                                .reuse = ARCHIVE_REUSE_NEVER};
+    candidate = found != NULL ? *found : candidate;
+    task->err = archive_check_reuse(archive, &((struct backup *)task->job->state)->upload,
+                                    &candidate, &task->reason);
+    if (task->err != NK_OK) {
+        return;
+    }
+    copy->object.operation = candidate.object.operation;
+    copy->uploaded = candidate.reuse != ARCHIVE_REUSE_ALLOWED || source_of(task)->rewrite_objects;
     if (!copy->uploaded || (task->err = check_space(task->job->admin, &task->reason)) != NK_OK) {
         return;
     }
@@ -1110,7 +1165,7 @@ static void report_lifecycle_rule(struct job *job)
     if (expires || archives) {
         add_warning(job,
                     expires ? "a lifecycle rule of the target expires the files of backups, so "
-                              "every backup copies all data, and is lost when its files expire"
+                              "every backup copies them again, and is lost when its files expire"
                             : "a lifecycle rule of the target has archived files of older backups, "
                               "and will archive files of this backup",
                     "; exclude backup.target from the rule, and use a retention policy instead");
@@ -1176,6 +1231,7 @@ static void release_backup(struct job *job)
     nk_free(backup->admins);
     transfer_windows_free(&backup->windows);
     nk_map_deinit(&backup->reusable);
+    nk_map_deinit(&backup->lookups);
     archive_catalog_deinit(&backup->catalog);
     nk_buf_deinit(&backup->manifest);
     message_free(backup->gc.schedule);
@@ -1188,6 +1244,7 @@ static const struct step steps[] = {
     {"checking the target", STAGE_COPY, count_admins, CHECKPOINT_PARALLEL, request_marker_check,
      NULL},
     {.name = "reading the catalog", .stage = STAGE_COPY, .begin = load_catalog},
+    {"checking reusable files", STAGE_COPY, count_lookups, COPY_PARALLEL, look_up_object, NULL},
     {"taking checkpoints", STAGE_COPY, count_shards, CHECKPOINT_PARALLEL, take_checkpoint, NULL},
     {"copying shards", STAGE_COPY, count_shards, COPY_PARALLEL, copy_shard, require_serving_shard},
     {.name = "writing the manifest", .stage = STAGE_COPY, .begin = stage_manifest},

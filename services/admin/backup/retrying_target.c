@@ -69,7 +69,7 @@ struct call {
     struct nk_bytes data;
     size_t size_max;
 
-    /* Receives the expiration time of the object. May be NULL. */
+    /* Receives the expiration time and the lock of the object. May be NULL. */
     struct nk_target_progress *result;
 
     /* The maximum number of bytes that any attempt has transferred. Only exceeding this number
@@ -367,6 +367,7 @@ static enum nk_err retry_call(struct call *call, struct nk_buf *out_data)
             record_error(call, attempt->reason, false);
             if (call->result != NULL) {
                 call->result->expires_ms = attempt->progress.expires_ms;
+                call->result->locked_for_ms = attempt->progress.locked_for_ms;
             }
             if (err == NK_OK && out_data != NULL) {
                 nk_buf_deinit(out_data);

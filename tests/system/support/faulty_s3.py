@@ -135,6 +135,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         date = email.utils.formatdate(seconds, usegmt=True)
         return (("x-amz-expiration", f'expiry-date="{date}", rule-id="test"'),)
 
+    def download_headers(self, key):
+        headers = self.expiration_headers(key)
+        if key not in self.server.locked_until:
+            return headers
+        date = time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(self.server.locked_until[key]))
+        return (*headers, ("x-amz-object-lock-retain-until-date", date))
+
     def put_object(self, key, body):
         server = self.server
         checksum = self.headers["Content-MD5"]
@@ -145,6 +152,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         else:
             server.objects[key] = body
             server.modified[key] = time.time()
+            if server.retention_days:
+                server.locked_until[key] = time.time() + server.retention_days * DAY_SECONDS
+            server.tagged.discard(key)
             server.storage_classes.pop(key, None)
             server.archived_tier.discard(key)
             self.respond(200, headers=self.expiration_headers(key))
@@ -157,12 +167,12 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         elif server.storage_classes.get(key) in ARCHIVE_CLASSES or key in server.archived_tier:
             self.respond(403, code="InvalidObjectState")
         elif self.headers["Range"] is None:
-            self.respond(200, body, headers=self.expiration_headers(key))
+            self.respond(200, body, headers=self.download_headers(key))
         elif not body:
             self.respond(416, code="InvalidRange")
         else:
             first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
-            self.respond(206, body[first:last + 1], headers=self.expiration_headers(key))
+            self.respond(206, body[first:last + 1], headers=self.download_headers(key))
 
     def delete_object(self, key):
         if key in self.server.objects and self.server.object_lock and self.server.object_lock(key):
@@ -213,10 +223,16 @@ class FaultyS3(http.server.ThreadingHTTPServer):
         # Objects whose sizes are in `expiring_sizes` expire after this many days.
         self.expiration_days = None
         self.expiring_sizes = range(OBJECT_BYTES_MAX)
+        # If set, only the objects in `tagged` expire. An upload removes the tag.
+        self.expiration_needs_tag = False
+        self.tagged = set()
         self.methods_with_expiration = ("GET", "PUT")
         # If set, uploads require a checksum, and object_lock(key) returns whether to reject the
         # deletion of an object.
         self.object_lock = None
+        # The bucket's default retention period, and the Unix time at which each lock ends.
+        self.retention_days = None
+        self.locked_until = {}
         self.last_headers = ""
         self.access_key, self.secret = "key", "secret"
         self.choose_fault = lambda method, path: None
@@ -238,7 +254,8 @@ class FaultyS3(http.server.ThreadingHTTPServer):
 
     def expiration_of(self, key):
         """Returns the Unix time at which an object expires, or None."""
-        if self.expiration_days is None or len(self.objects[key]) not in self.expiring_sizes:
+        if (self.expiration_days is None or len(self.objects[key]) not in self.expiring_sizes or
+                (self.expiration_needs_tag and key not in self.tagged)):
             return None
         return self.modified[key] + self.expiration_days * DAY_SECONDS
 
@@ -246,6 +263,8 @@ class FaultyS3(http.server.ThreadingHTTPServer):
         """Makes all objects older, and deletes the objects that have expired."""
         for key in list(self.objects):
             self.modified[key] -= days * DAY_SECONDS
+            if key in self.locked_until:
+                self.locked_until[key] -= days * DAY_SECONDS
             if (self.expiration_of(key) or float("inf")) <= time.time():
                 del self.objects[key]
 

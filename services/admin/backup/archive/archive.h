@@ -104,11 +104,17 @@ enum nk_err archive_object_put(const struct archive *archive, const struct archi
 enum nk_err archive_object_get(const struct archive *archive, const struct archive_object *object,
                                size_t size_max, struct nk_buf *out_data, struct nk_text *reason);
 
+/* How long the target keeps an object. The fields are those of struct nk_target_progress. */
+struct archive_lifetime {
+    uint64_t expires_ms;
+    uint64_t locked_for_ms;
+};
+
 /* Checks that an object can be read, without downloading it. Returns NK_NOT_FOUND or
- * NK_AWAITING_RESTORE, without appending to `reason`, if the object is missing or archived. Sets
- * *out_expires_ms to the time at which the target deletes the object, or to 0. */
+ * NK_AWAITING_RESTORE, without appending to `reason`, if the object is missing or archived.
+ * *out_lifetime is zero after any error. */
 enum nk_err archive_object_find(const struct archive *archive, const char *name,
-                                uint64_t *out_expires_ms, struct nk_text *reason);
+                                struct archive_lifetime *out_lifetime, struct nk_text *reason);
 
 enum archive_mark {
     /* The object is corrupt or missing. */
@@ -122,9 +128,9 @@ enum nk_err archive_object_mark(const struct archive *archive, const char *name,
 
 /* These functions write and look up a marker file, which admin processes use to check that they
  * share the same target. The lookup returns NK_NOT_FOUND if the marker does not exist.
- * *out_expires_ms is set as by archive_object_find. */
+ * *out_lifetime receives the lifetime of a new upload. */
 enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
-                               uint64_t *out_expires_ms, struct nk_text *reason);
+                               struct archive_lifetime *out_lifetime, struct nk_text *reason);
 enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
                                 struct nk_text *reason);
 
@@ -300,23 +306,39 @@ struct archive_lifecycle {
     bool archives;
 };
 
+enum archive_reuse {
+    /* The object is missing, is marked, may be archived, is due to expire, or is not locked for
+     * long enough. It must be rewritten under the same name. */
+    ARCHIVE_REUSE_NEVER,
+
+    /* archive_check_reuse must decide, because a listing does not show lifetimes. */
+    ARCHIVE_REUSE_AFTER_LOOKUP,
+    ARCHIVE_REUSE_ALLOWED,
+};
+
 /* An object that a new backup may reuse, because it is in the catalog or an earlier attempt of the
  * same operation wrote it. archive_read_reusable_objects maps hashes to these structs, which it
  * allocates from the arena of the catalog. */
 struct archive_reusable_object {
-    uint64_t operation;
+    struct archive_object object;
+    enum archive_reuse reuse;
 
-    /* False if the object is missing, is marked, may be archived or is due to expire. It must then
-     * be rewritten under the same name. */
-    bool usable;
+    /* Set if a lookup has shown that the object is due to expire. */
+    bool expires;
 };
 
-/* Finds the objects that the backup `operation` may reuse. *lifecycle holds the rules that are
- * already known, and receives the rules that affect the objects of the catalog. */
+/* Finds the objects that the backup `operation` may reuse. *lifecycle holds the rules that affect
+ * all objects, and receives the archiving rules that affect the objects of the catalog. */
 enum nk_err archive_read_reusable_objects(const struct archive *archive,
                                           struct archive_catalog *catalog, uint64_t operation,
                                           struct archive_lifecycle *lifecycle,
                                           struct nk_map *out_reusable, struct nk_text *reason);
+
+/* Resolves ARCHIVE_REUSE_AFTER_LOOKUP, and does nothing for other objects. `upload` is the lifetime
+ * of a new upload. */
+enum nk_err archive_check_reuse(const struct archive *archive,
+                                const struct archive_lifetime *upload,
+                                struct archive_reusable_object *reusable, struct nk_text *reason);
 
 /* Checks that every object of the manifest exists, without verifying its contents. Returns
  * NK_NOT_FOUND if an object is missing, and NK_AWAITING_RESTORE if an object is archived. */

@@ -25,10 +25,13 @@ struct inventory {
     struct nk_map online;
     struct nk_map doubtful;
 
+    /* Set if the listing reports sizes. Only such a target has lifecycle rules and locks. */
+    bool has_lifetimes;
+
     /* Samples of the objects that `catalog` references. A sample has an empty name if there is no
-     * such object or `catalog` is NULL. A lifecycle rule selects objects by prefix, tags and a
-     * range of sizes, and only the size differs between objects, so the samples are the smallest
-     * and the largest online object of each size class, and one object that may be archived. */
+     * such object or `catalog` is NULL. The samples are the smallest and the largest online object
+     * of each size class, and one object that may be archived. They can miss a rule, so they serve
+     * only to warn the operator early. */
     const struct archive_catalog *catalog;
     struct sample smallest[SIZE_CLASS_COUNT];
     struct sample largest[SIZE_CLASS_COUNT];
@@ -51,6 +54,7 @@ static void add_listed_object(void *visitor, const struct nk_target_entry *entry
     struct inventory *inventory = visitor;
     (void)nk_map_put(entry->may_be_archived ? &inventory->doubtful : &inventory->online,
                      nk_bytes_of_string(entry->name), inventory);
+    inventory->has_lifetimes |= entry->size > 0;
     if (inventory->catalog == NULL || !contains(&inventory->catalog->objects, entry->name)) {
         return;
     }
@@ -58,8 +62,6 @@ static void add_listed_object(void *visitor, const struct nk_target_entry *entry
         set_sample(&inventory->doubtful_sample, entry);
         return;
     }
-
-    /* Only a target that reports sizes has lifecycle rules. */
     if (entry->size == 0) {
         return;
     }
@@ -102,8 +104,8 @@ static enum nk_err inventory_find(struct inventory *inventory, const char *name,
     if (contains(&inventory->online, name)) {
         return NK_OK;
     }
-    uint64_t expires_ms;
-    enum nk_err err = archive_object_find(inventory->archive, name, &expires_ms, reason);
+    struct archive_lifetime lifetime;
+    enum nk_err err = archive_object_find(inventory->archive, name, &lifetime, reason);
     if (err == NK_OK) {
         (void)nk_map_put(&inventory->online, nk_bytes_of_string(name), inventory);
     }
@@ -116,9 +118,9 @@ static enum nk_err look_up_sample(const struct inventory *inventory, const struc
     if (sample->name[0] == '\0') {
         return NK_OK;
     }
-    uint64_t expires_ms;
-    enum nk_err err = archive_object_find(inventory->archive, sample->name, &expires_ms, reason);
-    lifecycle->expires |= expires_ms != 0;
+    struct archive_lifetime lifetime;
+    enum nk_err err = archive_object_find(inventory->archive, sample->name, &lifetime, reason);
+    lifecycle->expires |= lifetime.expires_ms != 0;
     lifecycle->archives |= err == NK_AWAITING_RESTORE;
     return err == NK_NOT_FOUND || err == NK_AWAITING_RESTORE ? NK_OK : err;
 }
@@ -140,16 +142,16 @@ static enum nk_err find_rules(const struct inventory *inventory,
 /* ---- Reuse ---- */
 
 static void add_reusable_object(struct archive_catalog *catalog,
-                                const struct archive_object *object, bool usable,
+                                const struct archive_object *object, enum archive_reuse reuse,
                                 struct nk_map *reusable)
 {
     struct archive_reusable_object *reusable_object =
         nk_arena_alloc(&catalog->arena, sizeof *reusable_object);
-    *reusable_object = (struct archive_reusable_object){object->operation, usable};
+    *reusable_object = (struct archive_reusable_object){.object = *object, .reuse = reuse};
     (void)nk_map_put(reusable, nk_bytes_of(object->hash, sizeof object->hash), reusable_object);
 }
 
-/* If objects expire, every object of an earlier backup expires before those that the new backup
+/* If all objects expire, every object of an earlier backup expires before those that the new backup
  * writes, so none is reused. */
 enum nk_err archive_read_reusable_objects(const struct archive *archive,
                                           struct archive_catalog *catalog, uint64_t operation,
@@ -159,25 +161,53 @@ enum nk_err archive_read_reusable_objects(const struct archive *archive,
     size_t position = 0;
     const struct nk_map_entry *entry;
     while ((entry = nk_map_next(&catalog->objects, &position)) != NULL) {
-        add_reusable_object(catalog, entry->value, false, out_reusable);
+        add_reusable_object(catalog, entry->value, ARCHIVE_REUSE_NEVER, out_reusable);
     }
     struct inventory inventory;
     enum nk_err err = inventory_read(archive, catalog, &inventory, reason);
-    err = err == NK_OK ? find_rules(&inventory, lifecycle, reason) : err;
+    if (err == NK_OK) {
+        struct archive_lifecycle found = {0};
+        err = look_up_sample(&inventory, &inventory.doubtful_sample, &found, reason);
+        lifecycle->archives |= found.archives;
+    }
     position = 0;
     while ((entry = nk_map_next(&inventory.online, &position)) != NULL) {
         char name[ARCHIVE_NAME_SIZE];
         (void)snprintf(name, sizeof name, "%.*s", (int)entry->key_size, (const char *)entry->key);
-        struct archive_object object;
+        struct archive_object object = {0};
         if (archive_object_parse(name, &object) &&
             (object.operation == operation ||
              (!lifecycle->expires && contains(&catalog->objects, name))) &&
             !contains(&catalog->corrupt, name) && !contains(&catalog->archived, name)) {
-            add_reusable_object(catalog, &object, true, out_reusable);
+            bool needs_lookup = inventory.has_lifetimes && object.operation != operation;
+            add_reusable_object(catalog, &object,
+                                needs_lookup ? ARCHIVE_REUSE_AFTER_LOOKUP : ARCHIVE_REUSE_ALLOWED,
+                                out_reusable);
         }
     }
     inventory_deinit(&inventory);
     return err;
+}
+
+/* A lock starts with the upload, so a reused object is always locked for less time than a new one.
+ * Requiring half of the period causes two full copies per period. */
+enum nk_err archive_check_reuse(const struct archive *archive,
+                                const struct archive_lifetime *upload,
+                                struct archive_reusable_object *reusable, struct nk_text *reason)
+{
+    if (reusable->reuse != ARCHIVE_REUSE_AFTER_LOOKUP) {
+        return NK_OK;
+    }
+    char name[ARCHIVE_NAME_SIZE];
+    archive_object_name(&reusable->object, name);
+    struct archive_lifetime lifetime;
+    enum nk_err err = archive_object_find(archive, name, &lifetime, reason);
+    reusable->expires = lifetime.expires_ms != 0;
+    reusable->reuse =
+        err == NK_OK && !reusable->expires && lifetime.locked_for_ms >= upload->locked_for_ms / 2
+            ? ARCHIVE_REUSE_ALLOWED
+            : ARCHIVE_REUSE_NEVER;
+    return err == NK_NOT_FOUND || err == NK_AWAITING_RESTORE ? NK_OK : err;
 }
 
 /* ---- Missing and archived objects ---- */
@@ -227,8 +257,8 @@ enum nk_err archive_confirm_missing(const struct archive *archive, const char *n
         err = NK_IO;
     }
     nk_buf_deinit(&ids);
-    uint64_t expires_ms;
-    return err == NK_OK ? archive_object_find(archive, name, &expires_ms, reason) : err;
+    struct archive_lifetime lifetime;
+    return err == NK_OK ? archive_object_find(archive, name, &lifetime, reason) : err;
 }
 
 static enum nk_err survey_object(struct inventory *inventory, const char *name,

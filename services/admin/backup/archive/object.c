@@ -147,7 +147,7 @@ enum nk_err archive_object_get(const struct archive *archive, const struct archi
 }
 
 enum nk_err archive_object_find(const struct archive *archive, const char *name,
-                                uint64_t *out_expires_ms, struct nk_text *reason)
+                                struct archive_lifetime *out_lifetime, struct nk_text *reason)
 {
     char path[ARCHIVE_PATH_SIZE];
     struct nk_buf data = {0};
@@ -160,7 +160,9 @@ enum nk_err archive_object_find(const struct archive *archive, const char *name,
                          &progress, reason);
     nk_buf_deinit(&data);
     err = err == NK_TOO_LARGE ? NK_OK : err;
-    *out_expires_ms = err == NK_OK ? progress.expires_ms : 0;
+    *out_lifetime = err == NK_OK
+                        ? (struct archive_lifetime){progress.expires_ms, progress.locked_for_ms}
+                        : (struct archive_lifetime){0};
     if (err == NK_OK || err == NK_NOT_FOUND || err == NK_AWAITING_RESTORE) {
         nk_text_init(reason, reason->data, reason->capacity);
     }
@@ -190,14 +192,26 @@ static const char *marker_path(const struct archive *archive, uint64_t operation
 }
 
 enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
-                               uint64_t *out_expires_ms, struct nk_text *reason)
+                               struct archive_lifetime *out_lifetime, struct nk_text *reason)
 {
     char path[ARCHIVE_PATH_SIZE];
-    struct nk_target_progress progress = {0};
+    struct nk_target_progress upload = {0};
     const struct nk_target *target = archive->target;
     enum nk_err err = target->ops->put(target->ctx, marker_path(archive, operation, path),
-                                       (struct nk_bytes){0}, &progress, reason);
-    *out_expires_ms = err == NK_OK ? progress.expires_ms : 0;
+                                       (struct nk_bytes){0}, &upload, reason);
+
+    /* S3 reports a lock only in the response to a download. A size limit of zero would request the
+     * first byte, which the marker lacks. */
+    struct nk_target_progress download = {0};
+    struct nk_buf data = {0};
+    err = err == NK_OK ? target->ops->get(target->ctx, path, 1, &data, &download, reason) : err;
+    nk_buf_deinit(&data);
+    if (err == NK_NOT_FOUND) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        nk_text_printf(reason, "%s has disappeared from the target %s", path, target->name);
+        err = NK_IO;
+    }
+    *out_lifetime = (struct archive_lifetime){upload.expires_ms, download.locked_for_ms};
     return err;
 }
 

@@ -4,6 +4,8 @@
 #include "common/base/assert.h"
 #include "common/base/user_text.h"
 
+#include "xml.h"
+
 #define CONNECT_TIMEOUT_S 10L
 #define STALL_TIMEOUT_S   30L
 
@@ -106,6 +108,22 @@ static uint64_t header_date_ms(CURL *curl, const char *name, const char *label)
     return seconds > 0 ? (uint64_t)seconds * NK_MS_PER_SEC : 0;
 }
 
+/* Returns the time that remains of an object's retention period. The server's clock is preferred,
+ * because it determines when the lock ends. */
+static uint64_t remaining_lock_ms(CURL *curl, const struct exchange *exchange)
+{
+    struct curl_header *header;
+    if (curl_easy_header(curl, "x-amz-object-lock-retain-until-date", 0, CURLH_HEADER, -1,
+                         &header) != CURLHE_OK) {
+        return 0;
+    }
+    uint64_t until_ms = xml_parse_time_ms(header->value);
+    uint64_t now_ms = exchange->request->date_ms != 0
+                          ? exchange->request->date_ms
+                          : nk_wall_ms(&exchange->client->system->clock);
+    return until_ms > now_ms ? until_ms - now_ms : 0;
+}
+
 static void set_options(CURL *curl, struct exchange *exchange)
 {
     struct http_request *request = exchange->request;
@@ -176,6 +194,7 @@ enum nk_err http_send(struct http_client *client, struct http_request *request,
     request->date_ms = header_date_ms(curl, "Date", "");
     if (request->progress != NULL) {
         request->progress->expires_ms = header_date_ms(curl, "x-amz-expiration", "expiry-date=\"");
+        request->progress->locked_for_ms = remaining_lock_ms(curl, &exchange);
     }
     release_handle(client, curl);
     curl_slist_free_all(request->headers);
