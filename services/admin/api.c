@@ -20,6 +20,7 @@
 #include "services/admin/jobs/queue.h"
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/schedules.h"
+#include "services/admin/backup/verify.h"
 #include "services/admin/placement/loop.h"
 #include "services/admin/recovery/round.h"
 #include "services/admin/state/issuers.h"
@@ -705,8 +706,7 @@ static void add_ownership(struct request *request)
 {
     const struct admin *admin = request->admin;
     bool is_list = request->method->run == list_backups;
-    if (request->err != NK_OK || admin_state(admin) == NULL ||
-        (!is_list && request->method->run != describe_backup)) {
+    if (request->err != NK_OK || (!is_list && request->method->run != describe_backup)) {
         return;
     }
     ProtobufCMessage *response = protobuf_c_message_unpack(
@@ -715,20 +715,27 @@ static void add_ownership(struct request *request)
     Norikv__V1__Backup *described = (Norikv__V1__Backup *)response;
     Norikv__V1__Backup **backups = &described;
     size_t count = 1;
+    bool is_loaded = admin_state(admin) != NULL;
     if (is_list) {
         Norikv__V1__ListBackupsResponse *list = (Norikv__V1__ListBackupsResponse *)response;
-        list->deletion_suspended = admin_state(admin)->deletion_suspended;
-        struct archive archive = ownership_current_archive(admin);
-        locations_append_unreachable(admin, archive.cluster_id, list);
-        sort_backups(list);
+        if (is_loaded) {
+            list->deletion_suspended = admin_state(admin)->deletion_suspended;
+            struct archive archive = ownership_current_archive(admin);
+            locations_append_unreachable(admin, archive.cluster_id, list);
+            sort_backups(list);
+        }
         backups = list->backups;
         count = list->n_backups;
     }
-    struct ownership *ownership = ownership_new();
-    ownership_refresh(ownership, admin);
+    struct ownership *ownership = is_loaded ? ownership_new() : NULL;
+    if (is_loaded) {
+        ownership_refresh(ownership, admin);
+    }
     for (size_t i = 0; i < count; i++) {
-        backups[i]->own = ownership_includes(ownership, backups[i]->cluster_id, backups[i]->id);
+        backups[i]->own =
+            is_loaded && ownership_includes(ownership, backups[i]->cluster_id, backups[i]->id);
         backups[i]->retained = backups[i]->own && ownership_retains(ownership, backups[i]->id);
+        verify_correct_state(admin, ownership, backups[i]);
     }
     ownership_free(&ownership);
     nk_buf_clear(&request->response);

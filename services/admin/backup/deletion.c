@@ -20,6 +20,11 @@ static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
     return ownership_includes(ownership, ownership_archive(ownership)->cluster_id, backup->id);
 }
 
+static bool is_requested(const struct gc *gc, const char *id)
+{
+    return gc->backup_to_delete != NULL && strcmp(id, gc->backup_to_delete) == 0;
+}
+
 static void append_id(struct nk_buf *ids, const char *id)
 {
     nk_buf_append(ids, nk_bytes_of(id, strlen(id) + 1));
@@ -66,6 +71,19 @@ static void select_expired(struct task *task)
     nk_free(backups);
 }
 
+/* Confirms the backups whose files the survey has checked. The backup to delete is confirmed too,
+ * so that it keeps its objects if the deletion fails. */
+static void confirm_present_backups(struct task *task)
+{
+    const struct gc *gc = task->context;
+    for (size_t i = 0; i < gc->catalog.count; i++) {
+        const char *id = gc->catalog.backups[i]->id;
+        if (is_owned(task, gc->catalog.backups[i]) && (gc->surveyed || is_requested(gc, id))) {
+            ownership_confirm(task->job->admin->ownership, id);
+        }
+    }
+}
+
 /* Reads the catalog and selects the backups to delete. If deletion is not allowed, nothing is
  * selected, and the check that precedes the sweep reports the reason. */
 static void select_run(struct task *task)
@@ -78,6 +96,10 @@ static void select_run(struct task *task)
                              &task->reason);
         gc->surveyed = err == NK_OK;
         err = err == NK_OK && gc->survey_result.marked ? reload_catalog(task) : err;
+    }
+    if (err == NK_OK) {
+        confirm_present_backups(task);
+        ownership_search_former_directories(ownership, task->job->admin->identity.cluster_id);
     }
     if (err == NK_OK && (gc->backup_to_delete != NULL || gc->schedule != NULL)) {
         err = ownership_check_deletion(ownership, &task->reason);
@@ -105,9 +127,14 @@ static enum nk_err remove_selected(struct task *task, struct nk_text *out_protec
     size_t offset = 0;
     for (const char *id; err == NK_OK && (id = next_id(&gc->selected, &offset)) != NULL;) {
         err = ownership_remove_backup(ownership, id, &task->reason);
-        bool is_requested = gc->backup_to_delete != NULL && strcmp(id, gc->backup_to_delete) == 0;
-        gc->deleted |= err == NK_OK && is_requested;
-        gc->expired_count += err == NK_OK && !is_requested;
+        gc->deleted |= err == NK_OK && is_requested(gc, id);
+        gc->expired_count += err == NK_OK && !is_requested(gc, id);
+        if (err == NK_OK && out_protected->size == 0 && ownership_has_forgotten(ownership, id)) {
+            nk_text_printf(out_protected,
+                           "the files of %s are kept because the cluster has had more backups than "
+                           "it can record; see \"Unreachable backups\" in the manual",
+                           id);
+        }
         if (err == NK_CONFLICT) {
             nk_text_init(out_protected, out_protected->data, out_protected->capacity);
             nk_text_printf(out_protected, "%s is protected from deletion: %s", id,
@@ -135,10 +162,10 @@ static void collect_run(struct task *task)
         if (!is_owned(task, backup)) {
             continue;
         }
-        append_id(&gc->present, backup->id);
         published_through = nk_max_u64(published_through, archive_operation_of(backup->id));
         gc->corrupt_count += backup->state == NORIKV__V1__BACKUP__STATE__CORRUPT;
-        if (backup->whole && backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
+        if (backup->whole && backup->state == NORIKV__V1__BACKUP__STATE__GOOD &&
+            ownership_is_confirmed(ownership, backup->id)) {
             gc->good_backup_ms = backup->began_ms;
             gc->good_backup_bytes = backup->bytes;
         }
@@ -171,10 +198,6 @@ static void record_collection(struct task *task)
         admin_state(admin)->good_backup_ms = gc->good_backup_ms;
         admin_state(admin)->good_backup_bytes = gc->good_backup_bytes;
         admin_state(admin)->corrupt_backups = gc->corrupt_count;
-    }
-    size_t offset = 0;
-    for (const char *id; (id = next_id(&gc->present, &offset)) != NULL;) {
-        ownership_confirm(admin, id);
     }
     ownership_record(task, gc->next);
 }
@@ -216,7 +239,6 @@ void gc_start(struct task *task, struct gc *gc, task_function *next)
 void gc_deinit(struct gc *gc)
 {
     nk_buf_deinit(&gc->selected);
-    nk_buf_deinit(&gc->present);
     archive_catalog_deinit(&gc->catalog);
 }
 
@@ -390,8 +412,16 @@ static enum nk_err delete_from_former_directory(struct task *task)
     err = err == NK_OK ? archive_manifest_remove(&archive, id, &task->reason) : err;
     ((struct deletion *)task->job->state)->gc.deleted = err == NK_OK;
     err = err == NK_OK ? archive_catalog_read(&archive, &catalog, &task->reason) : err;
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text warning;
+    nk_text_init(&warning, memory, sizeof memory);
     if (err == NK_OK) {
+        ownership_check_former_catalog(ownership, &archive, id, &catalog, &warning);
         err = archive_sweep(&archive, &catalog, archive_operation_of(id), &task->reason);
+    }
+    if (err == NK_OK && warning.size > 0) {
+        nk_text_add(&task->reason, memory);
+        err = NK_CONFLICT;
     }
     archive_catalog_deinit(&catalog);
     return err;
@@ -417,6 +447,9 @@ static void report_deletion(struct task *task)
 
 static void record_former_deletion(struct task *task)
 {
+    if (((struct deletion *)task->job->state)->gc.deleted) {
+        (void)ownership_give_up(task->job->admin, task->job->operation->backup_id);
+    }
     ownership_record(task, report_deletion);
 }
 

@@ -29,10 +29,9 @@ struct gc {
     /* Set if `backup_to_delete` no longer exists. */
     bool deleted;
 
-    /* The remaining fields are private to deletion.c. The buffers hold backup IDs, each followed by
+    /* The remaining fields are private to deletion.c. `selected` holds backup IDs, each followed by
      * a NUL. */
     struct nk_buf selected;
-    struct nk_buf present;
     struct archive_catalog catalog;
     bool has_good_backup_result;
     uint64_t good_backup_ms;

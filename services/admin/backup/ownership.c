@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
+#include "services/admin/backup/former_directories.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/manager.h"
 #include "services/admin/backup/retention.h"
@@ -12,8 +13,9 @@
  * target. */
 #define TOKENS_MAX        ((size_t)64)
 
-/* The maximum number of backup IDs in the ownership record, which bounds the size of the admin
- * state. Older backups are identified by an operation number of at most `unnamed_through`. */
+/* The maximum number of backup IDs in each list of the ownership record, which bounds the size of
+ * the admin state. Older backups have an operation number of at most `unnamed_through`, and the
+ * confirmed ones are in the set `older`. */
 #define NAMED_BACKUPS_MAX ((size_t)1024)
 
 #define SUSPENDED_TEXT                                                                             \
@@ -50,11 +52,15 @@ struct ownership {
      * created from a copy of the disks must not inherit it. */
     bool has_claimed_directory;
 
-    /* Written by jobs. `removed` holds backup IDs, each followed by a NUL. */
+    /* Written by jobs. The buffers hold backup IDs, each followed by a NUL. */
     enum finding finding;
     uint64_t notice;
     uint64_t confirmed_token;
+    struct nk_buf found;
     struct nk_buf removed;
+
+    /* The set of the confirmed backups, which jobs keep up to date. */
+    struct nk_map confirmed;
 
     /* Written by jobs. `missing` is the set of the confirmed backups that any inspection or catalog
      * since the last refresh has lacked. It is valid only if `inspected` is set. */
@@ -73,6 +79,37 @@ struct ownership {
     enum nk_err saved_err;
     char saved_reason[ADMIN_TEXT_SIZE];
 };
+
+/* ---- Sets of backup IDs ---- */
+
+/* A key includes the NUL, so that it can be used as a string. */
+static struct nk_bytes key_of(const char *id)
+{
+    return nk_bytes_of(id, strlen(id) + 1);
+}
+
+static void set_add(struct nk_map *set, const char *id)
+{
+    (void)nk_map_put(set, key_of(id), set);
+}
+
+static bool set_contains(const struct nk_map *set, const char *id)
+{
+    return nk_map_get(set, key_of(id)) != NULL;
+}
+
+/* Returns the next ID in insertion order, or NULL. Initialize *position to 0. */
+static const char *set_next(const struct nk_map *set, size_t *position)
+{
+    const struct nk_map_entry *entry = nk_map_next(set, position);
+    return entry != NULL ? (const char *)entry->key : NULL;
+}
+
+static void set_clear(struct nk_map *set)
+{
+    nk_map_deinit(set);
+    nk_map_init(set);
+}
 
 /* ---- The record ---- */
 
@@ -109,6 +146,7 @@ static bool has_id(char *const *ids, size_t count, const char *id)
 /* `id` may point into record->backups. */
 static void remove_backup(ownership_message *record, const char *id)
 {
+    (void)backup_set_remove(record->older, id);
     remove_id(record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
     remove_id(record->missing_backups, &record->n_missing_backups, id);
     remove_id(record->backups, &record->n_backups, id);
@@ -116,19 +154,41 @@ static void remove_backup(ownership_message *record, const char *id)
 
 static bool is_confirmed(const ownership_message *record, const char *id)
 {
-    return has_id(record->backups, record->n_backups, id) &&
-           !has_id(record->unconfirmed_backups, record->n_unconfirmed_backups, id);
+    return backup_set_contains(record->older, id) ||
+           (has_id(record->backups, record->n_backups, id) &&
+            !has_id(record->unconfirmed_backups, record->n_unconfirmed_backups, id));
 }
 
-static void add_backup(ownership_message *record, const char *id)
+static void confirm_backup(ownership_message *record, const struct archive *archive, const char *id)
+{
+    if (archive_operation_of(id) > record->unnamed_through ||
+        has_id(record->backups, record->n_backups, id)) {
+        remove_id(record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
+        return;
+    }
+    record->older = record->older != NULL ? record->older : backup_set_new(archive);
+    backup_set_add(record->older, id);
+}
+
+static void add_backup(ownership_message *record, const struct archive *archive, const char *id)
 {
     add_id(&record->backups, &record->n_backups, id);
     add_id(&record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
     if (record->n_backups > NAMED_BACKUPS_MAX) {
-        record->unnamed_through =
-            nk_max_u64(record->unnamed_through, archive_operation_of(record->backups[0]));
-        remove_backup(record, record->backups[0]);
+        char *oldest = nk_strdup(record->backups[0]);
+        bool was_confirmed = is_confirmed(record, oldest);
+        record->unnamed_through = nk_max_u64(record->unnamed_through, archive_operation_of(oldest));
+        remove_backup(record, oldest);
+        if (was_confirmed) {
+            confirm_backup(record, archive, oldest);
+        }
+        nk_free(oldest);
     }
+}
+
+static uint64_t forgotten_through(const ownership_message *record)
+{
+    return record->older != NULL ? record->older->forgotten_through : 0;
 }
 
 static const ownership_message empty_record = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
@@ -166,16 +226,24 @@ void ownership_refresh(struct ownership *ownership, const struct admin *admin)
     ownership->may_sweep_unpublished = ownership->has_claimed_directory || !ownership->uses_tokens;
     ownership->confirmed_token = ownership->record->confirmed_token;
     ownership->finding = FINDING_SOLE_WRITER;
+    nk_buf_clear(&ownership->found);
     nk_buf_clear(&ownership->removed);
     ownership->inspected = false;
-    nk_map_deinit(&ownership->missing);
-    nk_map_init(&ownership->missing);
-    nk_map_deinit(&ownership->elsewhere);
-    nk_map_init(&ownership->elsewhere);
-    for (size_t i = 0; i < ownership->record->n_backups && !ownership->uses_tokens; i++) {
-        const char *id = ownership->record->backups[i];
-        if (locations_find_foreign(admin, id) != NULL) {
-            (void)nk_map_put(&ownership->elsewhere, nk_bytes_of_string(id), ownership);
+    set_clear(&ownership->confirmed);
+    set_clear(&ownership->missing);
+    set_clear(&ownership->elsewhere);
+    const ownership_message *record = ownership->record;
+    for (size_t i = 0; i < backup_set_count(record->older); i++) {
+        char id[ARCHIVE_NAME_SIZE];
+        set_add(&ownership->confirmed, backup_set_id(record->older, i, id));
+    }
+    for (size_t i = 0; i < record->n_backups; i++) {
+        const char *id = record->backups[i];
+        if (!has_id(record->unconfirmed_backups, record->n_unconfirmed_backups, id)) {
+            set_add(&ownership->confirmed, id);
+        }
+        if (!ownership->uses_tokens && locations_find_foreign(admin, id) != NULL) {
+            set_add(&ownership->elsewhere, id);
         }
     }
 }
@@ -189,7 +257,9 @@ void ownership_free(struct ownership **ownership)
 {
     if (*ownership != NULL) {
         message_free((*ownership)->record);
+        nk_buf_deinit(&(*ownership)->found);
         nk_buf_deinit(&(*ownership)->removed);
+        nk_map_deinit(&(*ownership)->confirmed);
         nk_map_deinit(&(*ownership)->missing);
         nk_map_deinit(&(*ownership)->elsewhere);
         nk_free(*ownership);
@@ -207,15 +277,9 @@ bool ownership_resume_deletion(struct admin *admin)
     return true;
 }
 
-void ownership_confirm(struct admin *admin, const char *id)
-{
-    ownership_message *record = writable_record(admin);
-    remove_id(record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
-}
-
 void ownership_confirm_publication(struct admin *admin, const char *id)
 {
-    ownership_confirm(admin, id);
+    confirm_backup(writable_record(admin), &admin->ownership->archive, id);
     message_set_text(&writable_record(admin)->target, admin->config->backup.target);
     ownership_refresh(admin->ownership, admin);
 }
@@ -224,12 +288,16 @@ bool ownership_give_up(struct admin *admin, const char *id)
 {
     ownership_message *record = writable_record(admin);
     if (!is_confirmed(record, id)) {
-        return false;
+        bool was_recorded = false;
+        for (size_t i = 0; i < record->n_former; i++) {
+            was_recorded |= backup_set_remove(record->former[i], id);
+        }
+        return was_recorded;
     }
-    add_id(&record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
+    if (!backup_set_remove(record->older, id)) {
+        add_id(&record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
+    }
     remove_id(record->missing_backups, &record->n_missing_backups, id);
-    ownership_message *snapshot = admin->ownership->record;
-    add_id(&snapshot->unconfirmed_backups, &snapshot->n_unconfirmed_backups, id);
     return true;
 }
 
@@ -279,6 +347,22 @@ bool ownership_includes(const struct ownership *ownership, const char *directory
             find_id(record->backups, record->n_backups, id) < record->n_backups);
 }
 
+bool ownership_is_confirmed(const struct ownership *ownership, const char *id)
+{
+    return set_contains(&ownership->confirmed, id);
+}
+
+void ownership_confirm(struct ownership *ownership, const char *id)
+{
+    set_add(&ownership->confirmed, id);
+    nk_buf_append(&ownership->found, key_of(id));
+}
+
+bool ownership_has_forgotten(const struct ownership *ownership, const char *id)
+{
+    return archive_operation_of(id) <= forgotten_through(ownership->record);
+}
+
 void ownership_retain_before_recoveries(struct ownership *ownership,
                                         Norikv__V1__Backup *const *backups, size_t count)
 {
@@ -312,13 +396,21 @@ uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t publi
 
 static bool is_expected(const struct ownership *ownership, const char *id)
 {
-    return is_confirmed(ownership->record, id) &&
-           nk_map_get(&ownership->elsewhere, nk_bytes_of_string(id)) == NULL;
+    return ownership_is_confirmed(ownership, id) && !set_contains(&ownership->elsewhere, id);
 }
 
-static bool is_missing(const struct ownership *ownership, const char *id)
+static void collect_ids(const struct archive_catalog *catalog, struct nk_map *out_ids)
 {
-    return nk_map_get(&ownership->missing, nk_bytes_of_string(id)) != NULL;
+    nk_map_init(out_ids);
+    for (size_t i = 0; i < catalog->count; i++) {
+        set_add(out_ids, catalog->backups[i]->id);
+    }
+}
+
+/* A backup references only objects of operations up to its own. */
+static void protect_objects(struct archive_catalog *catalog, uint64_t operation)
+{
+    catalog->unknown_through = nk_max_u64(catalog->unknown_through, operation);
 }
 
 enum nk_err ownership_read_catalog(struct ownership *ownership, struct archive_catalog *out_catalog,
@@ -327,22 +419,78 @@ enum nk_err ownership_read_catalog(struct ownership *ownership, struct archive_c
     const ownership_message *record = ownership->record;
     enum nk_err err = archive_catalog_read_with(&ownership->archive, record->backups,
                                                 record->n_backups, out_catalog, reason);
-    for (size_t i = 0; i < record->n_backups && err == NK_OK; i++) {
-        const char *id = record->backups[i];
-        size_t at = 0;
-        while (at < out_catalog->count && strcmp(out_catalog->backups[at]->id, id) != 0) {
-            at++;
-        }
-        if (at < out_catalog->count || !is_confirmed(record, id)) {
+    protect_objects(out_catalog, forgotten_through(record));
+    struct nk_map present;
+    collect_ids(out_catalog, &present);
+    size_t position = 0;
+    for (const char *id; err == NK_OK && (id = set_next(&ownership->confirmed, &position));) {
+        if (set_contains(&present, id)) {
             continue;
         }
-        out_catalog->unknown_through =
-            nk_max_u64(out_catalog->unknown_through, archive_operation_of(id));
+        protect_objects(out_catalog, archive_operation_of(id));
         if (is_expected(ownership, id)) {
-            (void)nk_map_put(&ownership->missing, nk_bytes_of_string(id), ownership);
+            set_add(&ownership->missing, id);
         }
     }
+    nk_map_deinit(&present);
     return err;
+}
+
+void ownership_search_former_directories(struct ownership *ownership, const uint8_t cluster_id[16])
+{
+    ownership_message *record = ownership->record;
+    if (record->directory.len == 0 || record->former_searched || ownership->missing.count > 0) {
+        return;
+    }
+
+    /* An unreadable directory of another cluster must not stop this cluster's retention. */
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    record->former_searched =
+        former_directories_search(record, &ownership->archive, cluster_id, &ignored) == NK_OK;
+}
+
+void ownership_check_former_catalog(const struct ownership *ownership,
+                                    const struct archive *archive, const char *deleted_id,
+                                    struct archive_catalog *catalog, struct nk_text *reason)
+{
+    /* A backup that the record lacks shows that the record is incomplete. */
+    const backup_set *recorded = former_directories_find(ownership->record, archive->cluster_id);
+    bool is_complete = ownership->record->former_searched &&
+                       backup_set_contains(recorded, deleted_id) &&
+                       recorded->forgotten_through == 0;
+    for (size_t i = 0; i < catalog->count && is_complete; i++) {
+        is_complete = backup_set_contains(recorded, catalog->backups[i]->id);
+    }
+    if (!is_complete) {
+        protect_objects(catalog, UINT64_MAX);
+        nk_text_printf(
+            reason,
+            "the files of the backup are kept because the cluster has no complete record "
+            "of the backups that may share them; remove directory %s from the target "
+            "when you need none of its backups",
+            archive->cluster_id);
+        return;
+    }
+    struct nk_map present;
+    collect_ids(catalog, &present);
+    char id[ARCHIVE_NAME_SIZE];
+    char newest_missing[ARCHIVE_NAME_SIZE];
+    size_t missing_count = 0;
+    for (size_t i = 0; i < backup_set_count(recorded); i++) {
+        if (!set_contains(&present, backup_set_id(recorded, i, id)) &&
+            strcmp(id, deleted_id) != 0) {
+            protect_objects(catalog, archive_operation_of(id));
+            memcpy(newest_missing, id, sizeof id);
+            missing_count++;
+        }
+    }
+    nk_map_deinit(&present);
+    if (missing_count > 0) {
+        nk_text_add(reason, "some files are kept because ");
+        add_missing_advice(newest_missing, missing_count, reason);
+    }
 }
 
 static bool is_own_token(const ownership_message *record, uint64_t token)
@@ -369,22 +517,20 @@ static enum nk_err check_token(struct ownership *ownership, enum archive_token_f
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-/* Looks up the expected backups that are not among the listed `ids`. */
-static enum nk_err find_missing_backups(struct ownership *ownership, const struct nk_buf *ids,
+/* Finds the expected backups that are not in the set `listed`. The named backups are also looked up,
+ * because a listing may lack recent manifests. */
+static enum nk_err find_missing_backups(struct ownership *ownership, const struct nk_map *listed,
                                         struct nk_text *reason)
 {
-    const ownership_message *record = ownership->record;
     enum nk_err err = NK_OK;
-    for (size_t i = 0; i < record->n_backups && err == NK_OK; i++) {
-        const char *id = record->backups[i];
-        bool exists = !is_expected(ownership, id);
-        for (size_t at = 0; at < ids->size && !exists;
-             at += strlen((const char *)ids->data + at) + 1) {
-            exists = strcmp((const char *)ids->data + at, id) == 0;
+    size_t position = 0;
+    for (const char *id; err == NK_OK && (id = set_next(&ownership->confirmed, &position));) {
+        bool exists = !is_expected(ownership, id) || set_contains(listed, id);
+        if (!exists && archive_operation_of(id) > ownership->record->unnamed_through) {
+            err = archive_manifest_exists(&ownership->archive, id, &exists, reason);
         }
-        err = exists ? NK_OK : archive_manifest_exists(&ownership->archive, id, &exists, reason);
         if (err == NK_OK && !exists) {
-            (void)nk_map_put(&ownership->missing, nk_bytes_of_string(id), ownership);
+            set_add(&ownership->missing, id);
         }
     }
     ownership->inspected |= err == NK_OK;
@@ -398,10 +544,14 @@ static enum nk_err check_manifests(struct ownership *ownership, struct nk_text *
     const struct archive *archive = &ownership->archive;
     struct nk_buf ids = {0};
     enum nk_err err = archive_list_backups(archive, &ids, reason);
-    for (size_t at = 0; at < ids.size && err == NK_OK && ownership->finding != FINDING_DISPLACED;) {
+    struct nk_map listed;
+    nk_map_init(&listed);
+    for (size_t at = 0; at < ids.size && err == NK_OK;) {
         const char *id = (const char *)ids.data + at;
+        set_add(&listed, id);
         bool exists = false;
-        if (!ownership_includes(ownership, archive->cluster_id, id)) {
+        if (ownership->finding != FINDING_DISPLACED &&
+            !ownership_includes(ownership, archive->cluster_id, id)) {
             err = archive_manifest_exists(archive, id, &exists, reason);
         }
         if (exists) {
@@ -409,7 +559,8 @@ static enum nk_err check_manifests(struct ownership *ownership, struct nk_text *
         }
         at += strlen(id) + 1;
     }
-    err = err == NK_OK ? find_missing_backups(ownership, &ids, reason) : err;
+    err = err == NK_OK ? find_missing_backups(ownership, &listed, reason) : err;
+    nk_map_deinit(&listed);
     nk_buf_deinit(&ids);
     return err;
 }
@@ -438,12 +589,11 @@ enum nk_err ownership_check_deletion(struct ownership *ownership, struct nk_text
         nk_text_add(reason, SUSPENDED_TEXT);
         return NK_CONFLICT;
     }
-    for (size_t i = 0; i < ownership->record->n_backups && err == NK_OK; i++) {
-        if (is_missing(ownership, ownership->record->backups[i])) {
-            nk_text_add(reason, "nothing is deleted because ");
-            add_missing_advice(ownership->record->backups[i], ownership->missing.count, reason);
-            return NK_CONFLICT;
-        }
+    if (err == NK_OK && ownership->missing.count > 0) {
+        nk_text_add(reason, "nothing is deleted because ");
+        add_missing_advice(set_next(&ownership->missing, &(size_t){0}), ownership->missing.count,
+                           reason);
+        return NK_CONFLICT;
     }
     return err;
 }
@@ -456,7 +606,8 @@ enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
     }
     enum nk_err err = archive_manifest_remove(&ownership->archive, id, reason);
     if (err == NK_OK) {
-        nk_buf_append(&ownership->removed, nk_bytes_of(id, strlen(id) + 1));
+        nk_buf_append(&ownership->removed, key_of(id));
+        (void)nk_map_remove(&ownership->confirmed, key_of(id));
     }
     return err;
 }
@@ -474,6 +625,18 @@ static uint64_t generate_token(const struct admin *admin, uint64_t salt)
     return nk_xxh64(nk_bytes_of(input, sizeof input), admin->env->random_seed) | 1;
 }
 
+/* Returns the confirmed backups of the directory that the cluster is leaving. */
+static backup_set *collect_former_backups(const struct ownership *ownership)
+{
+    backup_set *former = backup_set_new(&ownership->archive);
+    former->forgotten_through = forgotten_through(ownership->record);
+    size_t position = 0;
+    for (const char *id; (id = set_next(&ownership->confirmed, &position)) != NULL;) {
+        backup_set_add(former, id);
+    }
+    return former;
+}
+
 static void move_to_new_directory(struct admin *admin)
 {
     Norikv__Internal__V1__AdminState *state = admin_state(admin);
@@ -484,6 +647,8 @@ static void move_to_new_directory(struct admin *admin)
     record.directory = (ProtobufCBinaryData){sizeof directory, directory};
     message_free(state->ownership);
     state->ownership = message_copy(&record.base);
+    message_append(&state->ownership->former, &state->ownership->n_former,
+                   collect_former_backups(admin->ownership));
     state->good_backup_ms = 0;
     state->good_backup_bytes = 0;
     state->corrupt_backups = 0;
@@ -544,10 +709,11 @@ static void record_missing_backups(struct admin *admin)
     while (record->n_missing_backups > 0) {
         nk_free(record->missing_backups[--record->n_missing_backups]);
     }
-    for (size_t i = 0; i < record->n_backups; i++) {
-        if (is_missing(ownership, record->backups[i]) && is_confirmed(record, record->backups[i])) {
-            message_append(&record->missing_backups, &record->n_missing_backups,
-                           nk_strdup(record->backups[i]));
+    size_t position = 0;
+    for (const char *id; record->n_missing_backups < NAMED_BACKUPS_MAX &&
+                         (id = set_next(&ownership->missing, &position)) != NULL;) {
+        if (is_confirmed(record, id)) {
+            message_append(&record->missing_backups, &record->n_missing_backups, nk_strdup(id));
         }
     }
     if (record->n_missing_backups > previous_count) {
@@ -556,6 +722,21 @@ static void record_missing_backups(struct admin *admin)
                     NK_LOG_NUMBER("count", record->n_missing_backups),
                     NK_LOG_TEXT("oldest", record->missing_backups[0]));
     }
+}
+
+static void record_former_directories(ownership_message *record, const ownership_message *snapshot)
+{
+    if (record->former_searched || !snapshot->former_searched) {
+        return;
+    }
+    while (record->n_former > 0) {
+        message_remove(&record->former, &record->n_former, record->n_former - 1);
+    }
+    for (size_t i = 0; i < snapshot->n_former; i++) {
+        message_append(&record->former, &record->n_former,
+                       message_copy(&snapshot->former[i]->base));
+    }
+    record->former_searched = true;
 }
 
 void ownership_record(struct task *task, task_function *next)
@@ -572,6 +753,11 @@ void ownership_record(struct task *task, task_function *next)
         add_id(&record->retained_backups, &record->n_retained_backups,
                ownership->record->retained_backups[i]);
     }
+    for (size_t at = 0; at < ownership->found.size;) {
+        const char *id = (const char *)ownership->found.data + at;
+        confirm_backup(record, &ownership->archive, id);
+        at += strlen(id) + 1;
+    }
     for (size_t at = 0; at < ownership->removed.size;) {
         const char *id = (const char *)ownership->removed.data + at;
         remove_backup(record, id);
@@ -579,6 +765,7 @@ void ownership_record(struct task *task, task_function *next)
         locations_remove(admin, id);
         at += strlen(id) + 1;
     }
+    record_former_directories(record, ownership->record);
     if (ownership->inspected) {
         record_missing_backups(admin);
     }
@@ -675,7 +862,7 @@ static void save_new_token(struct task *task)
     record->tokens[record->n_tokens++] = generate_token(job->admin, 0);
     record->written_through = job->operation->id;
     if (ownership->publish) {
-        add_backup(record, job->operation->backup_id);
+        add_backup(record, &ownership->archive, job->operation->backup_id);
     }
     task_save(task, token_saved);
 }
@@ -690,11 +877,9 @@ static enum nk_err reject_emptied_target(const struct admin *admin, struct nk_te
         strcmp(record->target, admin->config->backup.target) != 0) {
         return NK_OK;
     }
-    const char *oldest = NULL;
-    for (size_t i = record->n_backups; i-- > 0;) {
-        if (is_missing(ownership, record->backups[i])) {
-            oldest = record->backups[i];
-        } else if (is_expected(ownership, record->backups[i])) {
+    size_t position = 0;
+    for (const char *id; (id = set_next(&ownership->confirmed, &position)) != NULL;) {
+        if (is_expected(ownership, id) && !set_contains(&ownership->missing, id)) {
             return NK_OK;
         }
     }
@@ -704,7 +889,8 @@ static enum nk_err reject_emptied_target(const struct admin *admin, struct nk_te
         return err;
     }
     nk_text_add(reason, "the target has lost all backups of this cluster, so it is not used: ");
-    add_missing_advice(oldest, ownership->missing.count, reason);
+    add_missing_advice(set_next(&ownership->missing, &(size_t){0}), ownership->missing.count,
+                       reason);
     return NK_CONFLICT;
 }
 

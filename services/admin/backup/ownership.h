@@ -10,7 +10,8 @@
  * operator resumes it. archive/FORMAT.md describes the protocol.
  *
  * The record also overrules the target. A backup is confirmed from its publication until its
- * deletion begins, and nothing is deleted while a confirmed backup is missing from the target.
+ * manifest has been removed, and nothing is deleted while a confirmed backup is missing from the
+ * target.
  *
  * Functions run on the event loop thread and require the loaded admin state, unless stated
  * otherwise.
@@ -35,14 +36,13 @@ struct archive ownership_current_archive(const struct admin *admin);
 /* Clears the suspension of deletion. Returns false if deletion was not suspended. */
 bool ownership_resume_deletion(struct admin *admin);
 
-/* The following functions change the admin state, which the caller must save. The first two record
- * that the manifest of an owned backup exists. ownership_confirm_publication also refreshes
- * admin->ownership. */
-void ownership_confirm(struct admin *admin, const char *id);
+/* The following functions change the admin state, which the caller must save. The first one records
+ * that the manifest of an owned backup exists, and refreshes admin->ownership. */
 void ownership_confirm_publication(struct admin *admin, const char *id);
 
-/* Records that the manifest of a backup need not exist any longer, also in admin->ownership. The
- * change must be durable before the manifest is removed. Returns false if the backup was not
+/* Records that the manifest of a backup need not exist any longer. For a backup in the current
+ * directory, the change must be durable before the manifest is removed. admin->ownership expects
+ * the manifest until ownership_remove_backup has removed it. Returns false if the backup was not
  * confirmed. */
 bool ownership_give_up(struct admin *admin, const char *id);
 
@@ -65,6 +65,14 @@ const struct archive *ownership_archive(const struct ownership *ownership);
  * `directory`. */
 bool ownership_includes(const struct ownership *ownership, const char *directory, const char *id);
 
+/* Returns whether a backup in the cluster's directory is confirmed, in which case every backup and
+ * verification checks its files. */
+bool ownership_is_confirmed(const struct ownership *ownership, const char *id);
+
+/* Confirms an owned backup whose manifest has been found. ownership_record passes the confirmation
+ * to the admin state, which also undoes ownership_give_up unless the manifest has been removed. */
+void ownership_confirm(struct ownership *ownership, const char *id);
+
 /* Exempts the last backups from before each new recovery from retention. `backups` must be the
  * cluster's backups, sorted from oldest to newest. The choice is recorded, so that deleting such a
  * backup does not exempt its predecessor. ownership_record passes it to the admin state. */
@@ -78,6 +86,22 @@ bool ownership_retains(const struct ownership *ownership, const char *id);
  * not list yet. May block. The caller deinitializes the catalog even after an error. */
 enum nk_err ownership_read_catalog(struct ownership *ownership, struct archive_catalog *out_catalog,
                                    struct nk_text *reason);
+
+/* Records the backups of the former directories, unless that has been done since the cluster last
+ * switched directories. After an error, the next call tries again. ownership_record passes the
+ * result to the admin state. May block. */
+void ownership_search_former_directories(struct ownership *ownership, const uint8_t cluster_id[16]);
+
+/* Compares the catalog of a former directory with the record of its backups, and protects the
+ * objects that an absent manifest may reference. `deleted_id` is expected to be absent. Appends
+ * an explanation to `reason` if it protects any objects. */
+void ownership_check_former_catalog(const struct ownership *ownership,
+                                    const struct archive *archive, const char *deleted_id,
+                                    struct archive_catalog *catalog, struct nk_text *reason);
+
+/* Returns whether the objects of a backup are never deleted, because the cluster has had more
+ * backups than it can record. */
+bool ownership_has_forgotten(const struct ownership *ownership, const char *id);
 
 /* Looks for a second writer and for missing backups. It does not write to the target, so it also
  * works if the target is full. May block. The caller must later pass the result to the admin state
@@ -104,7 +128,7 @@ uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t publi
  * target returns an error, the operation fails and `next` is not called. */
 void ownership_claim(struct task *task, bool publish, task_function *next);
 
-/* Writes the removed and retained backups and the result of the last inspection to the admin
+/* Writes the confirmed, removed and retained backups and the result of the last inspection to the admin
  * state, then continues with `next`. The outcome in task->err and task->reason is passed on to
  * `next`. */
 void ownership_record(struct task *task, task_function *next);

@@ -143,6 +143,47 @@ void verifier_report_shards(struct job *job, const bool *shards)
     }
 }
 
+/* ---- The state of a listed backup ---- */
+
+/* Returns the last finished verification of this backup by its ID. Returns NULL if the queue has no
+ * such operation, or if the backup has been deleted since. */
+static const Norikv__V1__Operation *find_last_verification(const struct admin *admin,
+                                                           const char *id)
+{
+    const Norikv__Internal__V1__AdminState *state = admin_state(admin);
+    for (size_t i = state->n_jobs; i-- > 0;) {
+        const Norikv__V1__Operation *operation = state->jobs[i]->operation;
+        if (strcmp(operation->backup_id, id) != 0) {
+            continue;
+        }
+        if (operation->kind == KIND(DELETE) && operation->state == STATE(DONE)) {
+            return NULL;
+        }
+        if (operation->kind == KIND(VERIFY) &&
+            (operation->state == STATE(DONE) || operation->state == STATE(FAILED))) {
+            return operation;
+        }
+    }
+    return NULL;
+}
+
+void verify_correct_state(const struct admin *admin, const struct ownership *ownership,
+                          Norikv__V1__Backup *backup)
+{
+    bool is_good = backup->state == NORIKV__V1__BACKUP__STATE__GOOD;
+    if ((!is_good && backup->state != NORIKV__V1__BACKUP__STATE__INCOMPLETE) ||
+        (backup->own && ownership_is_confirmed(ownership, backup->id))) {
+        return;
+    }
+    const Norikv__V1__Operation *verification =
+        ownership != NULL && !backup->own ? find_last_verification(admin, backup->id) : NULL;
+    if (verification != NULL && verification->n_corrupt_shards > 0) {
+        backup->state = NORIKV__V1__BACKUP__STATE__CORRUPT;
+    } else if (is_good && (verification == NULL || verification->state != STATE(DONE))) {
+        backup->state = NORIKV__V1__BACKUP__STATE__UNVERIFIED;
+    }
+}
+
 /* ---- The verify operation ---- */
 
 struct verify {

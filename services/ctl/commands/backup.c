@@ -148,8 +148,10 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
         }
     }
     ctl_table_end(&table);
+    bool has_unverified = false;
     for (size_t i = 0; i < list->n_backups; i++) {
         const Norikv__V1__Backup *backup = list->backups[i];
+        has_unverified |= backup->state == NORIKV__V1__BACKUP__STATE__UNVERIFIED;
         if (backup->state == NORIKV__V1__BACKUP__STATE__UNREACHABLE) {
             (void)fprintf(stderr, "warning: %s is not at the current target%s%s\n", backup->id,
                           backup->location[0] != '\0' ? "; it was written to " : "",
@@ -160,6 +162,11 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
                           "note: %s precedes a recovery, so it is kept until you delete it\n",
                           backup->id);
         }
+    }
+    if (has_unverified) {
+        (void)fputs("note: this cluster has not checked the files of the unverified backups; a "
+                    "restore\nor \"backup verify BACKUP\" checks them\n",
+                    stderr);
     }
 }
 
@@ -278,6 +285,7 @@ static void show_backup(struct ctl_admin *command, const Norikv__V1__BackupReque
         print_shards(backup);
     }
     bool intact = backup->state == NORIKV__V1__BACKUP__STATE__GOOD ||
+                  backup->state == NORIKV__V1__BACKUP__STATE__UNVERIFIED ||
                   backup->state == NORIKV__V1__BACKUP__STATE__INCOMPLETE;
     command->exit = intact ? CTL_OK : CTL_BAD;
 }

@@ -4,10 +4,11 @@ import random
 import re
 import shutil
 import threading
+import time
 
 from support import backups, harness
 from support.backups import Values
-from support.faulty_s3 import EMPTY, OBJECT_BYTES_MAX, FaultyS3
+from support.faulty_s3 import DAY_SECONDS, EMPTY, OBJECT_BYTES_MAX, FaultyS3
 
 STEPS = 300 if harness.LONG else 15
 
@@ -87,6 +88,37 @@ class MissingBackups(backups.Test):
         backup = cluster.json("backup", "create")
         self.assertEqual((backup["warning"], states(cluster)), ("", {backup["backup_id"]: "good"}))
 
+    def test_a_backup_of_another_cluster_is_good_only_after_a_verification(self):
+        cluster = self.start_cluster()
+        cluster.fill(Values(20, 1000))
+        backup = cluster.back_up()
+        other = self.start_cluster()
+        path = self.files("*/objects/*")[0]
+        moved = path.rename(self.target / "moved")
+        self.assertEqual(states(other), {backup: "unverified"})
+        self.assertEqual(other.json("backup", "show", backup)["state"], "unverified")
+        self.assertIn("backup verify", other.ctl("backup", "list").stderr)
+        self.expect_error(other.ctl("backup", "verify", backup), 1, "is corrupt")
+        self.assertEqual(states(other), {backup: "corrupt"})
+        moved.rename(path)
+        other.json("backup", "verify", backup)
+        self.assertEqual(states(other), {backup: "good"})
+
+    def test_a_backup_that_reappears_after_it_was_given_up_is_not_good(self):
+        cluster = self.start_cluster()
+        cluster.fill(Values(20, 1000))
+        lost = cluster.back_up()
+        manifest, = self.files("*/backups/*")
+        moved = manifest.rename(self.target / "moved")
+        cluster.json("backup", "delete", lost)
+        cluster.fill(Values(20, 2000))
+        newer = cluster.back_up()
+        moved.rename(manifest)
+        cluster.json("backup", "delete", newer)
+        self.assertEqual(states(cluster), {lost: "unverified"})
+        self.expect_error(cluster.ctl("backup", "verify"), 1, "is corrupt")
+        self.assertEqual(states(cluster), {lost: "corrupt"})
+
 
 class S3Test(backups.Test):
     def setUp(self):
@@ -151,6 +183,23 @@ class LifecycleRules(S3Test):
         self.s3.expiring_sizes = range(5000, 64_000)
         self.check_that_the_next_backup_outlives_the_objects()
 
+    def back_up_tables_of_similar_sizes(self):
+        """Returns the object that is neither the smallest nor the largest of the three tables."""
+        for index in range(3):
+            self.cluster.fill(Values(1, 70_000 + index * 10_000, b"large%d" % index))
+            self.cluster.back_up()
+        return sorted(self.objects(), key=lambda key: len(self.s3.objects[key]))[-2]
+
+    def test_a_rule_for_a_narrow_range_of_sizes_is_found(self):
+        size = len(self.s3.objects[self.back_up_tables_of_similar_sizes()])
+        self.s3.expiring_sizes = range(size, size + 1)
+        self.check_that_the_next_backup_outlives_the_objects()
+
+    def test_a_rule_that_selects_a_tag_is_found(self):
+        self.s3.tagged = {self.back_up_tables_of_similar_sizes()}
+        self.s3.expiration_needs_tag = True
+        self.check_that_the_next_backup_outlives_the_objects()
+
     def test_an_expiration_that_only_uploads_announce_prevents_reuse(self):
         self.cluster.back_up()
         self.s3.methods_with_expiration = ("PUT",)
@@ -189,6 +238,17 @@ class LifecycleRules(S3Test):
 
 
 class ObjectLock(S3Test):
+    def test_a_new_backup_is_locked_for_at_least_half_of_the_retention_period(self):
+        self.cluster.back_up()
+        for period, elapsed, copies in ((30, 0, True), (30, 14, False), (30, 2, True),
+                                        (30, 40, True), (90, 0, True), (10, 1, False)):
+            self.s3.retention_days = period
+            self.s3.pass_days(elapsed)
+            backup = self.cluster.json("backup", "create")
+            locked_until = min(self.s3.locked_until.get(key, 0) for key in self.objects())
+            self.assertGreater((locked_until - time.time()) / DAY_SECONDS, period / 2)
+            self.assertEqual((backup["bytes"] > 0, backup["warning"]), (copies, ""))
+
     def test_retention_keeps_a_locked_backup_whole_and_deletes_it_later(self):
         self.s3.object_lock = lambda key: True
         first = run_schedule(self.cluster, 1)["backup_id"]
@@ -300,6 +360,8 @@ class RandomHistory(S3Test):
         self.s3.expiration_days = self.rng.choice((None, 30))
         self.s3.expiring_sizes = range(self.rng.choice((0, 100, 5000)),
                                        self.rng.choice((8000, OBJECT_BYTES_MAX)))
+        self.s3.expiration_needs_tag = self.rng.random() < 0.3
+        self.s3.tagged = {key for key in self.objects() if self.rng.random() < 0.3}
         self.s3.pass_days(20)
 
     def archive(self):

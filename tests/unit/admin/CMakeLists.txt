@@ -15,3 +15,9 @@ nk_unit_test(admin_users SOURCES state/users_test.c DEPS admin unit_fake_env)
 target_link_options(unit_admin_users PRIVATE
   LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel
   LINKER:--wrap=nk_gossip_client_cluster LINKER:--wrap=nk_cluster_version)
+
+# This program runs the steps of a job synchronously, on an admin state in memory.
+nk_unit_test(admin_deletion SOURCES backup/deletion_test.c DEPS admin sim_fs unit_fake_env)
+target_link_options(unit_admin_deletion PRIVATE
+  LINKER:--wrap=system_record_value LINKER:--wrap=system_record_save LINKER:--wrap=backup_target
+  LINKER:--wrap=task_run_on_worker LINKER:--wrap=task_save)

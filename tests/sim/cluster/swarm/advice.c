@@ -318,6 +318,7 @@ static bool choose_backup(struct swarm *swarm, shard_set wanted, struct operator
                    &norikv__v1__list_backups_response__descriptor);
     for (size_t i = list != NULL ? list->n_backups : 0; i-- > 0 && job->shards == 0;) {
         if (list->backups[i]->state != NORIKV__V1__BACKUP__STATE__GOOD &&
+            list->backups[i]->state != NORIKV__V1__BACKUP__STATE__UNVERIFIED &&
             list->backups[i]->state != NORIKV__V1__BACKUP__STATE__INCOMPLETE) {
             continue;
         }
