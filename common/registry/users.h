@@ -10,7 +10,7 @@
 /* The key of norikv.internal.v1.UserList in the system shard. */
 #define NK_USERS_KEY "users"
 
-/* The maximum number of users, and also of keyspaces, in a list that has records. */
+/* The maximum number of users in a list that has records. */
 constexpr size_t NK_USERS_MAX = 10000;
 
 /* The interval at which gateways poll the user list. */

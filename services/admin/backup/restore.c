@@ -1386,10 +1386,8 @@ static void add_restored_users(struct task *task)
     }
     keyspaces_migrate(job->admin);
     bool has_default_permissions = nk_user_list_is_new(list);
-    for (size_t i = 0; i < restore->manifest->n_users && trusts_users(job); i++) {
-        if (strcmp(restore->manifest->users[i]->name, NK_USER_ANONYMOUS) != 0) {
-            users_restore(job->admin, restore->manifest->users[i]);
-        }
+    if (trusts_users(job)) {
+        users_restore(job->admin, restore->manifest->users, restore->manifest->n_users);
     }
 
     /* This entry comes last, so that it cannot displace a user from a full list. If it cannot be
@@ -1397,8 +1395,8 @@ static void add_restored_users(struct task *task)
     if (has_default_permissions) {
         Norikv__V1__User denied = users_denied_anonymous();
         Norikv__V1__User restored = restored_permissions(job);
-        users_restore(job->admin, &denied);
-        users_restore(job->admin, &restored);
+        users_restore_anonymous(job->admin, &denied);
+        users_restore_anonymous(job->admin, &restored);
     }
 
     /* Even if the users have not been restored, their clients must not become anonymous. */

@@ -8,6 +8,7 @@
 #include "common/service/schema.h"
 #include "common/service/version.h"
 #include "proto/binary.h"
+#include "services/admin/state/user_limits.h"
 #include "services/admin/state/users.h"
 
 typedef Norikv__V1__User user_message;
@@ -337,6 +338,24 @@ static void put_issuer(user_message *user, const issuer_message *issuer)
     sort_issuers(user);
 }
 
+/* Checks that the limits allow each selected user to receive `count` issuers like `issuer`. */
+static enum nk_err check_limits(const struct admin *admin, struct selection selection,
+                                const issuer_message *issuer, size_t count, struct nk_text *reason)
+{
+    struct user_totals totals = user_totals_of(users_stored(admin), NULL);
+    for (size_t i = 0; i < selection.count; i++) {
+        const user_message *user = selection.users[i];
+        size_t at = find_issuer(user, issuer->fingerprint);
+        if (at < user->n_issuers) {
+            user_totals_remove_issuer(&totals, user->issuers[at]);
+        }
+        for (size_t k = 0; k < count; k++) {
+            user_totals_add_issuer(&totals, issuer);
+        }
+    }
+    return user_totals_check(totals, users_stored(admin), reason);
+}
+
 /* Binds unbound users to authorities of tls.client_ca_file. This cannot give two users the same
  * identity, because no other user may have the common name of an unbound one. */
 static void bind_to_file(struct selection selection, const ProtobufCBinaryData *fingerprints,
@@ -380,8 +399,13 @@ static enum nk_err confirm_file(const struct admin *admin, struct selection sele
                               "the confirmed authorities must be those in tls.client_ca_file on "
                               "every gateway");
     }
-    bind_to_file(selection, parameters->confirmed, parameters->n_confirmed);
-    return NK_OK;
+    issuer_message issuer = NORIKV__V1__ISSUER__INIT;
+    issuer.fingerprint = parameters->confirmed[0];
+    enum nk_err err = check_limits(admin, selection, &issuer, parameters->n_confirmed, reason);
+    if (err == NK_OK) {
+        bind_to_file(selection, parameters->confirmed, parameters->n_confirmed);
+    }
+    return err;
 }
 
 /* Checks that all selected users can receive the issuer with `fingerprint`. */
@@ -422,6 +446,7 @@ static enum nk_err add_issuer(const struct admin *admin, struct selection select
     issuer_message issuer;
     enum nk_err err = decode_issuer(admin, der, &storage, &issuer, reason);
     err = err == NK_OK ? check_addition(admin, selection, issuer.fingerprint, reason) : err;
+    err = err == NK_OK ? check_limits(admin, selection, &issuer, 1, reason) : err;
     for (size_t i = 0; i < selection.count && err == NK_OK; i++) {
         put_issuer(selection.users[i], &issuer);
     }

@@ -9,10 +9,9 @@
 #include "common/registry/users.h"
 #include "services/admin/state/issuers.h"
 #include "services/admin/state/keyspaces.h"
+#include "services/admin/state/user_claims.h"
+#include "services/admin/state/user_limits.h"
 
-/* The list is limited because every gateway reads it twice a second. */
-#define USERS_MAX           ((size_t)1024)
-#define USERS_BYTES_MAX     ((size_t)(256 * NK_KIB))
 #define PREFIXES_MAX        ((size_t)64)
 
 #define PREVIOUS_TOKENS_MAX ((size_t)8)
@@ -273,22 +272,24 @@ static enum nk_err check_keyspace_is_private(const user_list *list, const user_m
     return NK_OK;
 }
 
+/* Clears the fields that are not stored, and validates the others. */
+static enum nk_err prepare_entry(user_message *user, struct nk_text *reason)
+{
+    user->base.n_unknown_fields = 0;
+    user->permissions_hash = user->token_fingerprint = 0;
+    enum nk_err err = validate_user(user, reason);
+    return err == NK_OK && user->keyspace != NULL ? validate_keyspace(user, reason) : err;
+}
+
 /* Adds a user or replaces the user of the same name. `user` may point into the replaced entry. */
 static enum nk_err store_user(struct admin *admin, user_message user, struct nk_buf *response,
                               struct nk_text *reason)
 {
     user_list *list = users_stored(admin);
-    user.base.n_unknown_fields = 0;
-    user.permissions_hash = user.token_fingerprint = 0;
-    enum nk_err err = validate_user(&user, reason);
-    err = err == NK_OK && user.keyspace != NULL ? validate_keyspace(&user, reason) : err;
+    enum nk_err err = prepare_entry(&user, reason);
     err = err == NK_OK ? issuers_check_storable(admin, &user, reason) : err;
     size_t at = find_user_index(list, user.name);
-    size_t bytes = protobuf_c_message_get_packed_size(&user.base);
-    size_t count = is_anonymous(&user) ? 0 : 1;
     for (size_t i = 0; i < list->n_users && err == NK_OK; i++) {
-        count += i != at && !is_anonymous(list->users[i]);
-        bytes += i != at ? protobuf_c_message_get_packed_size(&list->users[i]->base) : 0;
         if (i != at && share_a_token(&user, list->users[i])) {
             err = reject_request(reason, NK_EXISTS, "another user already has this token");
         }
@@ -296,9 +297,11 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
 
     /* Disabling anonymous access must succeed even if the list is full. */
     bool disables_anonymous = is_anonymous(&user) && user.n_read + user.n_write == 0;
-    if (err == NK_OK && !disables_anonymous && (bytes > USERS_BYTES_MAX || count > USERS_MAX)) {
-        err = reject_request(reason, NK_CONFLICT,
-                             "a cluster can have at most 1024 users with a total size of 256 KiB");
+    if (err == NK_OK && !disables_anonymous) {
+        struct user_totals totals =
+            user_totals_of(list, at < list->n_users ? list->users[at] : NULL);
+        user_totals_add_user(&totals, &user);
+        err = user_totals_check(totals, list, reason);
     }
     if (err != NK_OK) {
         return err;
@@ -604,31 +607,83 @@ bool users_backup_has_had_tenants(const Norikv__Internal__V1__Manifest *manifest
     return nk_user_list_has_had_tenants(&list);
 }
 
-void users_restore(struct admin *admin, const user_message *user)
+/* Adapts a user from a backup to a list in which its keyspace has `record`, which may be NULL.
+ * Returns false if the user belongs to another keyspace of that name. */
+static bool adapt_restored_user(const user_list *list, const keyspace_record *record,
+                                Norikv__V1__KeyspaceAccess *storage, user_message *user)
+{
+    /* Previous tokens are omitted, because a forged backup could otherwise add an inconspicuous
+     * credential to a genuine user. */
+    user->n_previous_tokens = 0;
+    if (user->keyspace == NULL || !list->has_records) {
+        return true;
+    }
+    *storage = *user->keyspace;
+    storage->quota_bytes = 0;
+    user->keyspace = storage;
+    return record != NULL ? storage->id == record->id
+                          : storage->id == 0 && strcmp(storage->name, NK_DEFAULT_KEYSPACE) == 0;
+}
+
+void users_restore_anonymous(struct admin *admin, const user_message *user)
 {
     char memory[1];
     struct nk_text ignored;
     nk_text_init(&ignored, memory, sizeof memory);
     struct nk_buf response = {0};
-
-    /* Previous tokens are omitted, because a forged backup could otherwise add an inconspicuous
-     * credential to a genuine user. */
     user_message restored = *user;
-    restored.n_previous_tokens = 0;
     Norikv__V1__KeyspaceAccess access;
-    if (user->keyspace != NULL && users_stored(admin)->has_records) {
-        access = *user->keyspace;
-        access.quota_bytes = 0;
-        restored.keyspace = &access;
-        if (keyspaces_bind_access(admin, &access, &ignored) != NK_OK ||
-            access.id != user->keyspace->id) {
-            return;
-        }
-    }
-    if (is_anonymous(user) || find_user(admin, user->name) == NULL) {
+    const keyspace_record *record =
+        user->keyspace != NULL ? keyspaces_find(admin, user->keyspace->name) : NULL;
+    if (adapt_restored_user(users_stored(admin), record, &access, &restored)) {
         (void)store_user(admin, restored, &response, &ignored);
     }
     nk_buf_deinit(&response);
+}
+
+void users_restore(struct admin *admin, user_message *const *users, size_t count)
+{
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    user_list *list = users_stored(admin);
+    record_restrictions(list);
+    struct user_totals totals = user_totals_of(list, NULL);
+    struct user_claims claims;
+    user_claims_init(&claims);
+    for (size_t i = 0; i < list->n_users; i++) {
+        user_claims_add(&claims, list->users[i]);
+    }
+    struct nk_map records;
+    nk_map_init(&records);
+    for (size_t i = 0; i < list->n_keyspaces; i++) {
+        (void)nk_map_put(&records, nk_bytes_of_string(list->keyspaces[i]->name),
+                         list->keyspaces[i]);
+    }
+    for (size_t i = 0; i < count; i++) {
+        user_message user = *users[i];
+        Norikv__V1__KeyspaceAccess access;
+        const keyspace_record *record =
+            user.keyspace != NULL ? nk_map_get(&records, nk_bytes_of_string(user.keyspace->name))
+                                  : NULL;
+
+        /* Issuers need the same cluster version as records. */
+        if (is_anonymous(&user) || (nk_user_has_issuer_fields(&user) && !list->has_records) ||
+            !adapt_restored_user(list, record, &access, &user) ||
+            prepare_entry(&user, &ignored) != NK_OK || user_claims_conflict(&claims, &user)) {
+            continue;
+        }
+        struct user_totals with_user = totals;
+        user_totals_add_user(&with_user, &user);
+        if (user_totals_check(with_user, list, &ignored) == NK_OK) {
+            totals = with_user;
+            user_claims_add(&claims, &user);
+            message_append(&list->users, &list->n_users, message_copy(&user.base));
+        }
+    }
+    record_restrictions(list);
+    nk_map_deinit(&records);
+    user_claims_deinit(&claims);
 }
 
 void users_restore_history(struct admin *admin, const Norikv__Internal__V1__Manifest *manifest)
@@ -644,8 +699,8 @@ user_message users_denied_anonymous(void)
     return anonymous(false);
 }
 
-/* Drops the previous tokens of a user from a backup, and truncates its token hash. Returns false if
- * the user is invalid, in which case users_restore does not add it. */
+/* Drops the previous tokens of a user from a backup, truncates its token hash and redacts its
+ * issuers. Returns false if the user is invalid, in which case users_restore does not add it. */
 static bool prepare_review(user_message *user)
 {
     char memory[1];
@@ -656,6 +711,7 @@ static bool prepare_review(user_message *user)
     user->n_previous_tokens = 0;
     bool valid = validate_user(user, &ignored) == NK_OK;
     user->token_sha256.len /= 2;
+    issuers_redact(user);
     issuers_redact(user);
     return valid;
 }

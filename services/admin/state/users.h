@@ -42,9 +42,14 @@ Norikv__V1__User users_anonymous_to_restore(const Norikv__Internal__V1__Manifest
 /* Returns whether any user of the cluster that made a backup has had a keyspace. */
 bool users_backup_has_had_tenants(const Norikv__Internal__V1__Manifest *manifest);
 
-/* Adds a user from a backup, without its previous tokens, unless it is invalid, a user with the
- * same name or token exists, or its keyspace has no record with the same instance. The entry for anonymous replaces the existing entry. */
-void users_restore(struct admin *admin, const Norikv__V1__User *user);
+/* Adds the users of a backup, without their previous tokens, in linear time. Skips anonymous, and
+ * any user that is invalid, exceeds a limit, has the name or a credential of another user, or whose
+ * keyspace has no record with the same ID. The caller must save the list. */
+void users_restore(struct admin *admin, Norikv__V1__User *const *users, size_t count);
+
+/* Replaces the entry for anonymous with one from a backup, unless that entry is invalid or its
+ * keyspace has no record with the same ID. */
+void users_restore_anonymous(struct admin *admin, const Norikv__V1__User *user);
 
 /* Records whether the cluster that made a backup has had tenants or certificate users. The caller
  * must save the list. */

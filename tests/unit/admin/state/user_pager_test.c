@@ -3,7 +3,7 @@
  * crashes the processes and rolls the shard back.
  *
  * Every version of the list contains a checksum of its users and records, so a mixture of two
- * versions is detected wherever it occurs. */
+ * versions is detected wherever it occurs. The last tests fill the list to its limits. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -16,6 +16,7 @@
 #include "common/registry/users.h"
 #include "proto/binary.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/admin/state/user_limits.h"
 #include "services/admin/state/users.h"
 #include "services/gateway/auth/user_cache.h"
 #include "tests/unit/fake_env/fake_env.h"
@@ -23,7 +24,7 @@
 TestSuite(admin_user_pages, .timeout = 120);
 
 constexpr size_t MESSAGES_MAX = 256;
-constexpr size_t SLOTS_MAX = 2048;
+constexpr size_t SLOTS_MAX = 4096;
 constexpr size_t NAME_SIZE = 32;
 
 /* The record whose quota is the checksum. */
@@ -118,8 +119,7 @@ static uint64_t checksum_of(const user_list *list)
 
 static void expect_consistent(const user_list *list)
 {
-    if (fixture.has_checksums && list->n_keyspaces > 0 &&
-        checksum_of(list) != list->keyspaces[0]->quota_bytes) {
+    if (list->n_keyspaces > 0 && checksum_of(list) != list->keyspaces[0]->quota_bytes) {
         cr_assert_fail("the list mixes several versions");
     }
 }
@@ -272,7 +272,9 @@ static bool apply_puts(Norikv__V1__PutRequest *const *puts, size_t count)
         key->version = fixture.last_version;
         fixture.pages_written += key != &fixture.shard.keys[0];
     }
-    check_stored_list();
+    if (fixture.has_checksums) {
+        check_stored_list();
+    }
     return true;
 }
 
@@ -418,7 +420,7 @@ static void tick_process(struct process *process)
         fixture.acknowledged_count += is_acknowledged;
         process->ticket = 0;
     }
-    if (list_of(process) != NULL) {
+    if (fixture.has_checksums && list_of(process) != NULL) {
         expect_consistent(list_of(process));
     }
     (void)system_record_tick(record);
@@ -705,5 +707,132 @@ Test(admin_user_pages, the_head_restricts_anonymous_as_the_whole_list_does)
     cr_expect_str_eq(head->users[0]->name, NK_USER_ANONYMOUS);
     cr_expect_null(head->users[0]->keyspace, "a user in a page has that keyspace");
     message_free(head);
+    close_fixture();
+}
+
+/* ---- Limits and restores ---- */
+
+/* The users of a backup. */
+struct backup {
+    Norikv__V1__User **users;
+    size_t count;
+};
+
+/* Adds a user with a token, or, if `issuer_bytes` is not 0, with the common name "apiserver" and a
+ * stored issuer. `credential` determines the token or the fingerprint. */
+static Norikv__V1__User *add_to_backup(struct backup *backup, uint32_t number, uint32_t credential,
+                                       size_t prefix_bytes, size_t issuer_bytes)
+{
+    static uint8_t zeros[4 * NK_KIB];
+    char name[NAME_SIZE];
+    uint8_t hash[NK_TOKEN_HASH_BYTES] = {0};
+    nk_put_u32(hash, credential);
+    Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
+    access.name = (char *)"control-plane-0";
+    access.read = &(ProtobufCBinaryData){prefix_bytes, zeros};
+    access.n_read = 1;
+    Norikv__V1__Issuer issuer = NORIKV__V1__ISSUER__INIT;
+    issuer.certificate = (ProtobufCBinaryData){issuer_bytes, zeros};
+    issuer.fingerprint = (ProtobufCBinaryData){sizeof hash, hash};
+    issuer.stored = true;
+    Norikv__V1__User user = NORIKV__V1__USER__INIT;
+    user.name = (char *)name_of(number, name);
+    user.keyspace = &access;
+    user.certificate = issuer_bytes > 0;
+    user.common_name = (char *)(user.certificate ? "apiserver" : "");
+    user.issuers = (Norikv__V1__Issuer *[]){&issuer};
+    user.n_issuers = user.certificate ? 1 : 0;
+    user.token_sha256 = (ProtobufCBinaryData){user.certificate ? 0 : sizeof hash, hash};
+    message_append(&backup->users, &backup->count, message_copy(&user.base));
+    return backup->users[backup->count - 1];
+}
+
+/* Restores and frees a backup. Returns the number of users other than anonymous. */
+static size_t restore_backup(struct process *process, struct backup *backup)
+{
+    users_restore(&process->admin, backup->users, backup->count);
+    while (backup->count > 0) {
+        message_remove(&backup->users, &backup->count, backup->count - 1);
+    }
+    nk_free(backup->users);
+    return list_of(process)->n_users - 1;
+}
+
+Test(admin_user_pages, a_full_list_can_be_stored_and_listed_but_not_extended)
+{
+    static const struct {
+        bool has_records;
+        size_t prefix_bytes;
+        size_t issuer_bytes;
+        size_t least_count;
+        const char *limit;
+    } cases[] = {
+        {false, 0, 0, 1020, "1024 users"},
+        {true, 250, 2400, NK_USERS_MAX, "10000 users"},
+        {true, 300, 0, 9500, "3.5 MiB"},
+        {true, 0, 4096, 6144, "24 MiB"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct process *process = open_fixture(1, 1, cases[i].has_records);
+        process->admin.config = &fixture.fake.config;
+        list_of(process)->keyspaces[1]->quota_bytes = UINT64_MAX - 1;
+        fixture.has_checksums = false;
+        struct backup backup = {0};
+        for (uint32_t number = 1; number <= NK_USERS_MAX; number++) {
+            (void)add_to_backup(&backup, number, number, cases[i].prefix_bytes,
+                                cases[i].issuer_bytes);
+        }
+        Norikv__V1__User *last = message_copy(&backup.users[backup.count - 1]->base);
+        size_t count = restore_backup(process, &backup);
+        cr_expect(count >= cases[i].least_count && count <= NK_USERS_MAX, "%zu: %zu", i, count);
+        char memory[256];
+        struct nk_text reason;
+        nk_text_init(&reason, memory, sizeof memory);
+        struct user_totals totals = user_totals_of(list_of(process), NULL);
+        cr_expect_eq(user_totals_check(totals, list_of(process), &reason), NK_OK);
+        user_totals_add_user(&totals, last);
+        cr_expect_eq(user_totals_check(totals, list_of(process), &reason), NK_CONFLICT);
+        cr_expect_not_null(strstr(memory, cases[i].limit), "%zu: %s", i, memory);
+        message_free(last);
+
+        struct nk_buf response = {0};
+        users_list(&process->admin, &response);
+        cr_expect_leq(response.size, NK_RESPONSE_BYTES_MAX);
+        nk_buf_deinit(&response);
+        (void)system_record_save(process->admin.users);
+        settle_process(process);
+        settle_process(&fixture.processes[1]);
+        cr_expect_eq(list_of(&fixture.processes[1])->n_users, count + 1);
+        close_fixture();
+    }
+}
+
+Test(admin_user_pages, a_restore_skips_users_that_conflict_with_others)
+{
+    /* The existing user is number 0, and has the token 0. */
+    struct process *process = open_fixture(1, 1, true);
+    struct backup backup = {0};
+    (void)add_to_backup(&backup, 0, 9, 0, 0);
+    (void)add_to_backup(&backup, 1, 0, 0, 0);
+    (void)add_to_backup(&backup, 2, 2, 0, 0);
+    (void)add_to_backup(&backup, 3, 2, 0, 0);
+    (void)add_to_backup(&backup, 4, 2, 0, 100);
+    (void)add_to_backup(&backup, 5, 2, 0, 100);
+    (void)add_to_backup(&backup, 6, 3, 0, 100);
+    add_to_backup(&backup, 7, 7, 0, 0)->keyspace->id = 1;
+    Norikv__V1__User *unbound = add_to_backup(&backup, 8, 8, 0, 100);
+    message_set_text(&unbound->name, "apiserver");
+    message_set_text(&unbound->common_name, "");
+    message_remove(&unbound->issuers, &unbound->n_issuers, 0);
+    cr_assert_eq(restore_backup(process, &backup), 4);
+    static const uint32_t expected[] = {0, 2, 4, 6};
+    size_t found = 0;
+    for (size_t i = 0; i < list_of(process)->n_users; i++) {
+        char name[NAME_SIZE];
+        const char *actual = list_of(process)->users[i]->name;
+        if (strcmp(actual, NK_USER_ANONYMOUS) != 0) {
+            cr_expect_str_eq(actual, name_of(expected[found++], name));
+        }
+    }
     close_fixture();
 }
