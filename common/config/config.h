@@ -332,6 +332,9 @@ static inline uint32_t nk_config_default_background_jobs(uint32_t cpu_count)
 /* Parses a size such as "1024", "64KiB" or "64 KiB". Returns false if it is malformed. */
 bool nk_config_size_parse(struct nk_bytes text, uint64_t *out_size);
 
+/* Parses any of YAML's spellings of a boolean. */
+bool nk_config_bool_parse(struct nk_bytes text, bool *out_value);
+
 /* Returns whether `path` starts with ~ or $, which only a shell expands. Such paths are rejected,
  * because they would be resolved against the working directory. */
 bool nk_config_path_is_unexpanded(struct nk_bytes path);

@@ -13,6 +13,7 @@
 #include "common/base/user_text.h"
 
 #include "value.h"
+#include "yaml_text.h"
 
 #define DEPTH_MAX    ((size_t)8)
 #define SECTIONS_MAX ((size_t)32)
@@ -81,15 +82,8 @@ static enum nk_err next_event(struct walk *walk, yaml_event_t *out_event)
 
 static enum nk_err yaml_problem(const struct walk *walk)
 {
-    struct config_origin origin = origin_at(walk, walk->parser.problem_mark);
-
-    /* A reader error has a byte offset instead of a line number. */
-    if (walk->parser.error == YAML_READER_ERROR) {
-        origin.line = 1;
-        for (size_t i = 0; i < walk->text.size && i < walk->parser.problem_offset; i++) {
-            origin.line += walk->text.data[i] == '\n';
-        }
-    }
+    struct config_origin origin = {CONFIG_FROM_FILE, walk->file_name,
+                                   nk_config_yaml_error_line(&walk->parser, walk->text)};
     char memory[256];
     struct nk_text what;
     nk_text_init(&what, memory, sizeof memory);
@@ -133,26 +127,13 @@ static enum nk_err reject_unsupported_yaml(const struct walk *walk, const yaml_e
 
 static enum nk_err read_stream(struct walk *walk);
 
-static bool file_contains(const struct walk *walk, const char *text)
-{
-    return walk->text.size > 0 &&
-           memmem(walk->text.data, walk->text.size, text, strlen(text)) != NULL;
-}
-
 /* Extends the error message with a likely cause that an editor does not display. */
 static void explain_invisible_cause(const struct walk *walk)
 {
     size_t size = strlen(walk->error->text);
     struct nk_text hint;
     nk_text_init(&hint, walk->error->text + size, sizeof walk->error->text - size);
-    if (walk->parser.error == YAML_READER_ERROR) {
-        nk_user_text_explain(walk->text, &hint);
-    } else if (walk->parser.error == YAML_SCANNER_ERROR && file_contains(walk, "\n\t")) {
-        nk_text_add(&hint, "; indent with spaces, not with tabs");
-    } else if (file_contains(walk, NK_NO_BREAK_SPACE)) {
-        nk_text_add(&hint, "; the file contains a no-break space (U+00A0), which YAML does not "
-                           "treat as a space");
-    }
+    nk_config_yaml_explain(&walk->parser, walk->text, &hint);
 }
 
 enum nk_err config_read_file(struct nk_settings *settings, const struct nk_config_input *input,

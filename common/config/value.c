@@ -163,19 +163,23 @@ static bool equals_ignoring_case(struct nk_bytes text, const char *word)
     return text.size == strlen(word) && strncasecmp((const char *)text.data, word, text.size) == 0;
 }
 
-static bool parse_bool(const struct config_key *key, struct nk_bytes text, struct nk_config *config)
+bool nk_config_bool_parse(struct nk_bytes text, bool *out_value)
 {
     /* These are the booleans of YAML 1.1 (https://yaml.org/type/bool.html), in pairs. */
     static const char *const words[] = {"true", "false", "yes", "no", "on", "off", "y", "n"};
     for (size_t i = 0; i < NK_COUNT_OF(words); i++) {
         if (equals_ignoring_case(text, words[i])) {
-            bool value = i % 2 == 0;
-            NK_ASSERT(key->size == sizeof value);
-            memcpy(field_address(key, config), &value, sizeof value);
+            *out_value = i % 2 == 0;
             return true;
         }
     }
     return false;
+}
+
+static bool parse_bool(const struct config_key *key, struct nk_bytes text, struct nk_config *config)
+{
+    NK_ASSERT(key->size == sizeof(bool));
+    return nk_config_bool_parse(text, (bool *)field_address(key, config));
 }
 
 static_assert(sizeof(enum nk_config_log_level) == sizeof(int) &&

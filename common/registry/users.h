@@ -42,3 +42,9 @@ constexpr size_t NK_USERS_MAX = 10000;
     "creates keyspaces and sets quotas"
 
 constexpr size_t NK_KEYSPACES_MAX = 10000;
+
+/* The maximum number of a user's read prefixes, and of its write prefixes. */
+constexpr size_t NK_USER_PREFIXES_MAX = 64;
+
+/* The maximum size of most requests to the admin process, which includes a user. */
+constexpr size_t NK_ADMIN_REQUEST_BYTES_MAX = 16 * NK_KIB;

@@ -17,6 +17,7 @@ nk_program(norikvctl
     commands/shards.c commands/status.c commands/transfer.c commands/txn.c commands/user.c
     commands/decommission.c commands/placement.c commands/recover.c commands/accept.c
     commands/user_issuers.c issuer_file.c
+    commands/apply.c apply/description.c apply/plan.c
     commands/compare.c record_diff.c commands/release_data.c
     commands/idempotency.c commands/touch.c commands/version.c commands/watch.c
     commands/cluster_version.c commands/top.c commands/keyspace.c commands/import_keyspace.c
@@ -24,5 +25,5 @@ nk_program(norikvctl
   DEPS checkpoint_reader ctl_etcd ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_registry
     nk_tls nk_service loadgen nk_proto nk_config nk_env nk_base
   # The plain name "archive" would refer to the library in services/admin/backup.
-  SYSTEM grpc gpr curl -larchive)
+  SYSTEM grpc gpr curl yaml -larchive)
 install(TARGETS norikvctl)

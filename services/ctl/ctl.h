@@ -73,6 +73,7 @@ enum ctl_exit ctl_compare(int argc, char **argv);
 
 enum ctl_exit ctl_user(int argc, char **argv);
 enum ctl_exit ctl_keyspace(int argc, char **argv);
+enum ctl_exit ctl_apply(int argc, char **argv);
 
 enum ctl_exit ctl_bench(int argc, char **argv);
 enum ctl_exit ctl_debug_bundle(int argc, char **argv);

@@ -62,6 +62,7 @@ static const struct command {
     {"operations", "[ID]", "list, wait for or cancel operations", ctl_operations},
     {"user", "add|set|list|rotate|remove", "manage users and permissions", ctl_user},
     {"keyspace", "COMMAND", "manage the keyspaces of the etcd API", ctl_keyspace},
+    {"apply", "FILE", "create or change the keyspaces and users of a file", ctl_apply},
     {"bench", "WORKLOAD...", "measure throughput and latency", ctl_bench},
     {"debug-bundle", "", "collect diagnostics from all nodes", ctl_debug_bundle},
     {"inspect", "sst|manifest|shard|log PATH", "print the contents of storage files", ctl_inspect},

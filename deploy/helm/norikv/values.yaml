@@ -152,6 +152,13 @@ backup:
   # The number of scheduled backups to retain.
   keepLast: 7
 
+tenants:
+  # The keyspaces and users that each installation and upgrade passes to "norikvctl apply".
+  keyspaces: {}
+  users: {}
+  # A Secret whose keys are the files that token_file and issuer_file name.
+  existingSecret: ""
+
 monitoring:
   # The ServiceMonitor and the alert rules require the Prometheus Operator.
   serviceMonitor:

@@ -12,8 +12,6 @@
 #include "services/admin/state/user_claims.h"
 #include "services/admin/state/user_limits.h"
 
-#define PREFIXES_MAX        ((size_t)64)
-
 #define PREVIOUS_TOKENS_MAX ((size_t)8)
 
 /* The limit for the lifetime of a token and for an overlap. */
@@ -156,7 +154,7 @@ static enum nk_err encode_user(const struct admin *admin, const user_message *us
 
 static bool prefixes_are_valid(const ProtobufCBinaryData *prefixes, size_t count)
 {
-    bool valid = count <= PREFIXES_MAX;
+    bool valid = count <= NK_USER_PREFIXES_MAX;
     for (size_t i = 0; i < count; i++) {
         valid = valid && prefixes[i].len <= NK_KEY_BYTES_MAX;
     }

@@ -4,6 +4,7 @@
 #include "common/base/assert.h"
 #include "common/base/prng.h"
 #include "common/base/utf8.h"
+#include "common/registry/users.h"
 #include "proto/binary.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/admin.pb-c.h"
@@ -11,8 +12,6 @@
 
 /* gRPC clients accept 8 KiB of trailers, and percent-encoding can triple the size of a message. */
 #define LONG_TEXT_BYTES_MAX  ((size_t)2048)
-
-#define REQUEST_BYTES_MAX    ((size_t)(16 * NK_KIB))
 
 /* A shard ID occupies up to three bytes in a packed list. */
 #define SHARD_LIST_BYTES_MAX ((size_t)3 * NK_SHARDS_MAX)
@@ -128,7 +127,7 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     size_t bytes_max =
-        REQUEST_BYTES_MAX + (request->op == GATEWAY_OP_RESTORE ? SHARD_LIST_BYTES_MAX : 0);
+        NK_ADMIN_REQUEST_BYTES_MAX + (request->op == GATEWAY_OP_RESTORE ? SHARD_LIST_BYTES_MAX : 0);
     if (request->message.size > bytes_max) {
         nk_text_printf(&text, "the request exceeds %zu bytes", bytes_max);
         complete_request(proxy, request, NK_TOO_LARGE, memory);

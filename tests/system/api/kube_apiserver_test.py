@@ -9,6 +9,7 @@ import unittest
 import unittest.mock
 
 import grpc
+import yaml
 
 from support import apiserver, clients, etcd, harness, keys, sharding
 from support.apiserver import CONFIG_MAPS, EVENTS, config_map, version_of, versions_of
@@ -171,6 +172,41 @@ class Faults(ApiServerTest):
         workload.finish(self.client())
         self.assertEqual(self.server.cache_initializations(), initializations)
         self.server.expect_only_transient_errors()
+
+
+@unittest.skipUnless(shutil.which("kubeadm"),
+                     'requires kubeadm; see "Kubernetes" in tests/README.md')
+class HostedControlPlanes(ApiServerTest):
+    def test_three_servers_keep_the_certificates_of_kubeadm(self):
+        credentials = keys.Keys()
+        cluster = Cluster(self, size=3, shards=4, credentials=credentials).start()
+        directory = harness.make_directory("planes")
+        names = ("a", "b", "c")
+        for name in names:
+            for phase in ("etcd-ca", "apiserver-etcd-client"):
+                command("kubeadm", "init", "phase", "certs", phase, "--cert-dir", directory / name,
+                        "--kubernetes-version",
+                        command("kubeadm", "version", "-o", "short").stdout.strip())
+        example = code_block(STORAGE_GUIDE, "Keep the certificates of kubeadm", "yaml")
+        description = {"keyspaces": {}, "users": {}}
+        for name in names:
+            for section, entries in yaml.safe_load(example.replace("prod", name)).items():
+                description[section].update(entries)
+        (directory / "tenants.yaml").write_text(yaml.safe_dump(description), "utf-8")
+        self.assertEqual(len(cluster.json("apply", directory / "tenants.yaml")["changes"]), 6)
+
+        servers = {}
+        for name in names:
+            servers[name] = apiserver.ApiServer(f"plane-{name}", "--advertise-address", "192.0.2.1")
+            self.addCleanup(servers[name].kill)
+            pair = directory / name / "apiserver-etcd-client"
+            servers[name].start(
+                "--etcd-servers", ",".join(f"https://{each}" for each in cluster.addresses()),
+                "--etcd-cafile", credentials.ca, "--etcd-certfile", f"{pair}.crt",
+                "--etcd-keyfile", f"{pair}.key")
+            servers[name].call("POST", CONFIG_MAPS, config_map("same", name))
+        for name, server in servers.items():
+            self.assertEqual(server.call("GET", f"{CONFIG_MAPS}/same")["data"], {"text": name})
 
 
 class Rollbacks(ApiServerTest):

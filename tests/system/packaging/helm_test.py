@@ -21,6 +21,8 @@ VARIANTS = {
     "plaintext": ("--set", "plaintext=true,monitoring.serviceMonitor.enabled=true"),
     "existing secrets": (*PRODUCTION, "--set",
                          "auth.existingSecret=own-auth,tls.existingSecret=own-tls"),
+    "tenants": ("--set", "tenants.keyspaces.shop.quota=8589934592,tenants.existingSecret=own",
+                "--set", "tenants.users.shop.keyspace=shop,tenants.users.shop.token_file=t"),
     "backup volume": ("--set", "backup.volume.enabled=true,backup.schedule=@daily"),
     "s3": ("--set", "backup.s3.url=s3://bucket/prefix,backup.s3.existingSecret=own-s3",
            "--set", "backup.s3.endpoint=https://s3.example.com,backup.existingKeySecret=own-key"),
@@ -189,6 +191,20 @@ class Chart(unittest.TestCase):
         for schedule in ("@hourly", "@weekly", "@every 10m", "30 2 * * *", r"*/5  0\,12 * * 1-5"):
             result = template("--set", f"backup.volume.enabled=true,backup.schedule={schedule}")
             self.assertEqual(result.returncode, 0, result.stderr)
+
+    def test_a_job_applies_the_tenants_beside_their_credentials(self):
+        self.assertNotIn("norikv-tenants", [each["metadata"]["name"] for each in render(())])
+        config, job = (each for each in render(VARIANTS["tenants"], "ConfigMap", "Job")
+                       if each["metadata"]["name"] == "norikv-tenants")
+        self.assertEqual(yaml.safe_load(config["data"]["tenants.yaml"]),
+                         {"keyspaces": {"shop": {"quota": 8 << 30}},
+                          "users": {"shop": {"keyspace": "shop", "token_file": "t"}}})
+        pod = job["spec"]["template"]["spec"]
+        container, = pod["containers"]
+        self.assertEqual(container["args"][:2],
+                         ["apply", container["volumeMounts"][-1]["mountPath"] + "/tenants.yaml"])
+        self.assertEqual(pod["volumes"][-1]["projected"]["sources"],
+                         [{"configMap": {"name": "norikv-tenants"}}, {"secret": {"name": "own"}}])
 
     def test_the_programs_accept_their_settings_and_find_their_files(self):
         for name, flags in VARIANTS.items():

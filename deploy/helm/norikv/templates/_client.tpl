@@ -52,6 +52,19 @@ spec:
         {{- include "norikv.componentSelector" (list $ "client") | nindent 8 }}
     spec:
       {{- include "norikv.clientPod" $ | nindent 6 }}
+        {{- if eq $name "tenants" }}
+        - name: tenants
+          projected:
+            defaultMode: 0440
+            sources:
+              - configMap: {name: {{ include "norikv.name" $ }}-tenants}
+              {{- with $.Values.tenants.existingSecret }}
+              - secret: {name: {{ quote . }}}
+              {{- end }}
+        {{- end }}
       containers:
         {{- include "norikv.clientContainer" (list $ $name (last .)) | nindent 8 }}
+            {{- if eq $name "tenants" }}
+            - {name: tenants, mountPath: /etc/norikv/tenants, readOnly: true}
+            {{- end }}
 {{- end -}}
