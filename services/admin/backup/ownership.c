@@ -517,8 +517,8 @@ static enum nk_err check_token(struct ownership *ownership, enum archive_token_f
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-/* Finds the expected backups that are not in the set `listed`. The named backups are also looked up,
- * because a listing may lack recent manifests. */
+/* Finds the expected backups that are not in the set `listed`. The named backups are also looked
+ * up, because a listing may lack recent manifests. */
 static enum nk_err find_missing_backups(struct ownership *ownership, const struct nk_map *listed,
                                         struct nk_text *reason)
 {

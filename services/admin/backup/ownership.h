@@ -128,7 +128,7 @@ uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t publi
  * target returns an error, the operation fails and `next` is not called. */
 void ownership_claim(struct task *task, bool publish, task_function *next);
 
-/* Writes the confirmed, removed and retained backups and the result of the last inspection to the admin
- * state, then continues with `next`. The outcome in task->err and task->reason is passed on to
- * `next`. */
+/* Writes the confirmed, removed and retained backups and the result of the last inspection to the
+ * admin state, then continues with `next`. The outcome in task->err and task->reason is passed on
+ * to `next`. */
 void ownership_record(struct task *task, task_function *next);

@@ -43,9 +43,9 @@ bool verifier_find_corruption(const struct verifier *verifier,
 /* Records the shards that are set in `shards` in the result of the operation. */
 void verifier_report_shards(struct job *job, const bool *shards);
 
-/* Corrects the state of a listed backup, which the catalog has derived from the marks at the target.
- * The absence of marks proves nothing unless this cluster checks the backup's files regularly or
- * has verified it. `backup->own` must be set. `ownership` is NULL if the admin state is not loaded.
- * Must be called on the event loop thread. */
+/* Corrects the state of a listed backup, which the catalog has derived from the marks at the
+ * target. The absence of marks proves nothing unless this cluster checks the backup's files
+ * regularly or has verified it. `backup->own` must be set. `ownership` is NULL if the admin state
+ * is not loaded. Must be called on the event loop thread. */
 void verify_correct_state(const struct admin *admin, const struct ownership *ownership,
                           Norikv__V1__Backup *backup);

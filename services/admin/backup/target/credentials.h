@@ -11,8 +11,9 @@
 
 struct credentials_source;
 
-/* Returns whether an endpoint that grants credentials uses TLS or is on this machine. NoriKV uses no
- * other endpoint, because the request contains a token and the response contains a secret key. */
+/* Returns whether an endpoint that grants credentials uses TLS or is on this machine. NoriKV uses
+ * no other endpoint, because the request contains a token and the response contains a secret
+ * key. */
 bool credentials_url_is_safe(const char *url);
 
 /* Borrows all arguments. */
