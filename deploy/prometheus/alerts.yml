@@ -519,6 +519,15 @@ groups:
           action: "Raise its quota, or have its clients delete keys and compact their history."
           runbook: deploy/docs/troubleshooting.md#a-keyspace-is-near-or-above-its-quota
 
+      - alert: NorikvKeyspaceUnavailable
+        expr: max by (keyspace) (norikv_keyspace_available) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "keyspace {{ $labels.keyspace }} cannot serve its clients"
+          action: "Run `norikvctl status` and `norikvctl keyspace list`."
+          runbook: deploy/docs/troubleshooting.md#the-requests-of-a-keyspace-fail-or-are-slow
+
       - alert: NorikvKeyspaceErrors
         expr: >-
           sum by (keyspace) (max without (instance) (rate(norikv_keyspace_errors_total[5m])))

@@ -870,6 +870,22 @@ tests:
         alertname: NorikvKeyspaceQuota
 
   - interval: 1m
+    name: NorikvKeyspaceUnavailable
+    input_series:
+      - {series: 'norikv_keyspace_available{keyspace="shop",instance="a"}', values: '0x20'}
+      - {series: 'norikv_keyspace_available{keyspace="blog",instance="a"}', values: '0x20'}
+      - {series: 'norikv_keyspace_available{keyspace="blog",instance="b"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvKeyspaceUnavailable
+        exp_alerts:
+          - exp_labels: {severity: warning, keyspace: shop}
+            exp_annotations:
+              summary: "keyspace shop cannot serve its clients"
+              action: "Run `norikvctl status` and `norikvctl keyspace list`."
+              runbook: deploy/docs/troubleshooting.md#the-requests-of-a-keyspace-fail-or-are-slow
+
+  - interval: 1m
     name: NorikvKeyspaceErrors
     input_series:
       - {series: 'norikv_keyspace_errors_total{keyspace="shop",node_id="n0",instance="a"}', values: '0+10x20'}

@@ -23,6 +23,7 @@
 static void send_packed(struct etcd_stream *stream, struct nk_buf *packed)
 {
     atomic_fetch_add(&stream->base->backlog_bytes, (int64_t)packed->size);
+    stream->keyspace->sent_count += !stream->is_internal;
     stream->keyspace->sent_bytes += stream->is_internal ? 0 : packed->size;
     stream->base->response_buffer = packed;
     stream->base->changed(stream->base, nk_buf_bytes(packed));

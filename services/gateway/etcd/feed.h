@@ -60,7 +60,8 @@ struct etcd_keyspace {
     /* The last time at which the shard had a leader. */
     uint64_t leader_seen_us;
 
-    /* The size of the responses to clients that has not been passed to the usage meter. */
+    /* The responses to clients that have not been passed to the usage meter, and their size. */
+    uint64_t sent_count;
     uint64_t sent_bytes;
 };
 

@@ -9,7 +9,15 @@
 #include "services/gateway/etcd/usage_counters.h"
 
 /* An update takes no further keyspaces beyond this size. They wait for the next update. */
-#define UPDATE_BYTES_MAX ((size_t)NK_MIB)
+#define UPDATE_BYTES_MAX  ((size_t)NK_MIB)
+
+/* The time in gRPC, TLS and the links between processes is shared by all tenants and cannot be
+ * measured for each, but it is most of the cost of a small request. These rates stand for it. They
+ * are the CPU time beyond the measured time that a saturated node with TLS needs for each get, for
+ * each response of a watch, and for large responses. */
+#define REQUEST_US        ((uint64_t)80)
+#define WATCH_RESPONSE_US ((uint64_t)15)
+#define READ_BYTES_PER_US ((uint64_t)200)
 
 /* The unreported usage of a keyspace. It exists only while there is something to report. */
 struct tally {
@@ -63,6 +71,16 @@ static struct tally *touch_tally(struct usage_meter *meter, const char *keyspace
     return tally;
 }
 
+static void add_work(struct tally *tally, struct usage_work work)
+{
+    uint64_t *values = tally->counters.values;
+    values[USAGE_COUNTER(TIME_US)] += work.time_us + work.watch_response_count * WATCH_RESPONSE_US +
+                                      work.read_bytes / READ_BYTES_PER_US;
+    values[USAGE_COUNTER(READ_BYTES)] += work.read_bytes;
+    values[USAGE_COUNTER(WRITTEN_BYTES)] += work.written_bytes;
+    tally->watch_count += work.watches;
+}
+
 /* A full keyspace has the same error as a response that is too large, but the message of a full
  * disk. */
 static unsigned status_of(struct etcd_error error, const struct gateway_caller *caller)
@@ -96,7 +114,7 @@ static void count_result(struct usage_meter *meter, const struct gateway_caller 
     nk_mutex_lock(&meter->lock);
     struct tally *tally = touch_tally(meter, keyspace);
     usage_counters_add_request(&tally->counters, kind, status);
-    tally->counters.values[USAGE_COUNTER(READ_BYTES)] += response_bytes;
+    add_work(tally, (struct usage_work){.time_us = REQUEST_US, .read_bytes = response_bytes});
     if (duration_us != UINT64_MAX) {
         usage_counters_add_latency(&tally->counters, duration_us);
     }
@@ -131,11 +149,7 @@ void usage_meter_count_rejection(struct usage_meter *meter, const struct gateway
 void usage_meter_add(struct usage_meter *meter, const char *keyspace, struct usage_work work)
 {
     nk_mutex_lock(&meter->lock);
-    struct tally *tally = touch_tally(meter, keyspace);
-    tally->counters.values[USAGE_COUNTER(TIME_US)] += work.time_us;
-    tally->counters.values[USAGE_COUNTER(READ_BYTES)] += work.read_bytes;
-    tally->counters.values[USAGE_COUNTER(WRITTEN_BYTES)] += work.written_bytes;
-    tally->watch_count += work.watches;
+    add_work(touch_tally(meter, keyspace), work);
     nk_mutex_unlock(&meter->lock);
 }
 

@@ -44,6 +44,7 @@ struct usage_work {
     uint64_t time_us;
     uint64_t read_bytes;
     uint64_t written_bytes;
+    uint64_t watch_response_count;
 
     /* The change of the number of open watches. */
     int watches;

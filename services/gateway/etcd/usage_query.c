@@ -170,8 +170,14 @@ static void add_listing(struct call *call, const Norikv__V1__ListKeyspacesRespon
     for (size_t i = 0; i < listing->n_keyspaces; i++) {
         const Norikv__V1__Keyspace *keyspace = listing->keyspaces[i];
         struct row *row = select_row(call, keyspace->name);
-        if (row != NULL) {
-            row->exists = true;
+        if (row == NULL) {
+            continue;
+        }
+
+        /* In the other states, the shard may have the data of another tenant. */
+        row->exists = true;
+        row->usage.unavailable = keyspace->state != NORIKV__V1__KEYSPACE__STATE__READY;
+        if (!row->usage.unavailable) {
             row->usage.revision = keyspace->revision;
             row->usage.keys = keyspace->keys;
             row->usage.leases = keyspace->leases;
@@ -205,7 +211,7 @@ static void build_response(struct call *call)
     const struct nk_map_entry *item;
     for (size_t position = 0; (item = nk_map_next(&call->rows, &position)) != NULL;) {
         struct row *row = item->value;
-        row->usage.unavailable = is_unavailable(call, row->usage.shard);
+        row->usage.unavailable |= is_unavailable(call, row->usage.shard);
         if (row->exists || row->usage.unavailable || call->is_own) {
             row->usage.quota_bytes =
                 gateway_authorizer_quota_bytes(call->calls->authorizer, row->usage.name);

@@ -55,7 +55,8 @@ static void mark_pending(struct etcd_stream *stream)
 static void count_usage(struct etcd_keyspace *keyspace, struct usage_work work)
 {
     work.read_bytes = keyspace->sent_bytes;
-    keyspace->sent_bytes = 0;
+    work.watch_response_count = keyspace->sent_count;
+    keyspace->sent_count = keyspace->sent_bytes = 0;
     usage_meter_add(keyspace->owner->options.meter, keyspace->key.name, work);
 }
 

@@ -100,8 +100,7 @@ static const struct family counter_families[] = {
     {PREFIX "request_duration_seconds",
      "Request latency in seconds, from arrival at a gateway to response.", .write = write_latency},
     {PREFIX "time_seconds_total",
-     "Total time that shard leaders and gateways have spent on the keyspace, in seconds.",
-     .write = write_time},
+     "Estimated total CPU time that the keyspace has cost, in seconds.", .write = write_time},
     {PREFIX "read_bytes_total", "Total size of the responses and watch events, in bytes.",
      offsetof(usage_counters, read_bytes), write_count},
     {PREFIX "written_bytes_total", "Total size of the accepted puts and transactions, in bytes.",
@@ -170,7 +169,7 @@ void http_usage_metrics_write(const Norikv__V1__Usage *usage, struct nk_buf *out
         write_gauge_family(&gauge_families[i], usage, out);
     }
     write_header(PREFIX "available",
-                 "Whether the shard of the keyspace could be read (1 if it could, 0 otherwise).",
+                 "Whether the data of the keyspace can be read (1 if it can, 0 otherwise).",
                  "gauge", out);
     for (size_t i = 0; i < usage->n_keyspaces; i++) {
         nk_buf_printf(out, PREFIX "available{keyspace=\"%s\"} %d\n", usage->keyspaces[i]->name,

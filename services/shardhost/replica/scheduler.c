@@ -6,9 +6,10 @@
 #include "proto/wire.h"
 #include "services/shardhost/replica/keyspace_usage.h"
 
-/* The numbers of the fields `purge` and `drop` of a KeyspaceWrite. */
+/* The numbers of the fields `purge`, `drop` and `bind` of a KeyspaceWrite. */
 #define PURGE_FIELD         14
 #define DROP_FIELD          15
+#define BIND_FIELD          22
 
 /* The usage of all tenants is halved at this interval. A tenant that has been idle can therefore
  * overtake a busy tenant for about this long. */
@@ -197,12 +198,13 @@ void scheduler_observe_result(struct host *host, const struct kv_result *result)
     if (result->keyspace_name.size == 0 || result->keyspace_id != 0) {
         return;
     }
-    bool is_deleted = false;
+    bool starts_again = false;
     struct wire_field field;
     for (size_t position = 0; wire_next(result->keyspace_request, &position, &field) == NK_OK;) {
-        is_deleted |= field.number == DROP_FIELD || field.number == PURGE_FIELD;
+        starts_again |=
+            field.number == DROP_FIELD || field.number == PURGE_FIELD || field.number == BIND_FIELD;
     }
-    if (is_deleted) {
+    if (starts_again) {
         scheduler_tenant(host, result->keyspace_name)->uncounted_us = 0;
         keyspace_usage_forget(host, result->keyspace_name);
     }

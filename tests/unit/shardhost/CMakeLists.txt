@@ -15,7 +15,7 @@ nk_unit_test(shardhost HEAVY
       api/load_test.c api/ownership_test.c api/restore_test.c api/scan_test.c
       api/keyspace_test.c api/leases_test.c api/read_test.c
       api/recovery_test.c api/scan_snapshot_test.c api/watch_poll_test.c
-    replica/scheduler_test.c
+    replica/keyspace_usage_test.c replica/scheduler_test.c
     transport/peers_test.c transport/raft_codec_test.c transport/replies_test.c
     store/condition_test.c store/disk_test.c store/group_commit_test.c
       store/sync_latency_test.c

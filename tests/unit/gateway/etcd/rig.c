@@ -35,11 +35,18 @@ static void receive_batch(struct etcd_rig *rig, const Norikv__Internal__V1__Shar
     }
     for (size_t i = 0; i < batch->n_requests; i++) {
         const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
+        cr_assert_lt(rig->request_count, NK_COUNT_OF(rig->requests));
+        if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_USAGE_UPDATE) {
+            const void *usage = nk_unpack(&norikv__internal__v1__usage_update__descriptor,
+                                          nk_bytes_of_binary(request->request), &rig->arena);
+            rig->requests[rig->request_count++] =
+                (struct etcd_rig_request){request->id, .usage = usage};
+            continue;
+        }
         bool is_write = request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE;
         const void *message = nk_unpack(is_write ? &norikv__internal__v1__keyspace_write__descriptor
                                                  : &norikv__internal__v1__keyspace_read__descriptor,
                                         nk_bytes_of_binary(request->request), &rig->arena);
-        cr_assert_lt(rig->request_count, NK_COUNT_OF(rig->requests));
         rig->requests[rig->request_count++] = (struct etcd_rig_request){
             request->id, .read = is_write ? NULL : message, .write = is_write ? message : NULL};
     }

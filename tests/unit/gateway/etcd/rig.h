@@ -4,6 +4,7 @@
  * decides when and how each request is answered. */
 
 #include "common/bus/bus.h"
+#include "proto/norikv/internal/v1/usage.pb-c.h"
 #include "services/gateway/etcd/elections.h"
 #include "tests/unit/fake_env/fake_env.h"
 #include "tests/unit/gateway/connection.h"
@@ -11,11 +12,12 @@
 #define ETCD_RIG_BYTES_MAX   (64 * NK_MIB)
 #define ETCD_RIG_PROGRESS_MS 1000
 
-/* A request that the shardhost has received. Either `read` or `write` is set. */
+/* A request that the shardhost has received. One of its messages is set. */
 struct etcd_rig_request {
     uint64_t id;
     const keyspace_read *read;
     const keyspace_write *write;
+    const Norikv__Internal__V1__UsageUpdate *usage;
 };
 
 struct etcd_rig {
