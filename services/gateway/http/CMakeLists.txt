@@ -7,7 +7,8 @@ nk_library(gateway_http LAYER 9
 set(scripts
   console/dom.js console/format.js console/bytes.js console/names.js console/route.js console/api.js
   console/feeds.js console/commands.js console/chart.js console/cluster.js console/traffic.js
-  console/shard_map.js console/keyspaces.js console/sources.js console/listing.js console/value.js
+  console/shard_map.js console/keyspace_status.js console/keyspace_summary.js console/keyspace_page.js
+  console/keyspaces.js console/sources.js console/listing.js console/value.js
   console/editor.js console/key_feed.js console/key_detail.js console/key_list.js console/main.js)
 set(module ${CMAKE_CURRENT_BINARY_DIR}/console.js)
 add_custom_command(OUTPUT ${module}

@@ -25,13 +25,6 @@ class Partition(ConsoleTest):
         self.open(view, **parameters)
         return window
 
-    def is_gray(self, selector):
-        return self.run_script("""
-            for (let node = document.querySelector(arguments[0]); node; node = node.parentElement) {
-              if (getComputedStyle(node).filter.includes("grayscale")) return true;
-            }
-            return false;""", selector)
-
     def write(self, via, value):
         """Writes the same keys through both APIs."""
         for key in ("app/listed", "other/selected"):

@@ -402,17 +402,6 @@ class OneNode(ConsoleTest):
             self.wait_for_text(status, "as of")
         self.wait_for_text("#state", "unreachable")
 
-    def open_with_responses(self, responses):
-        """Opens the overview, in which some routes return the given JSON documents."""
-        source = f"""
-            const documents = {json.dumps(responses)}, realFetch = fetch;
-            window.fetch = async (url, options) => url.slice(1) in documents
-              ? Response.json(documents[url.slice(1)]) : realFetch(url, options);"""
-        script = self.browser.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument",
-                                              {"source": source})
-        self.open()
-        self.browser.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", script)
-
     def test_remains_readable_with_50_nodes(self):
         names = [f"norikv-{i}" for i in range(50)]
         up = {"role": "follower", "sync_us": 900, "disk_free_bytes": 1 << 39, "lag_entries": 7,
@@ -575,10 +564,6 @@ class Users(ConsoleTest):
         cls.node = cls.start_node(*cls.keys.secret, node_class=harness.WildcardNode, *settings(
             auth__required="true", auth__admin_token_file=cls.keys.root_file))
 
-    def count_denials(self):
-        page = self.node.http("gateway", "GET", "/metrics", headers=bearer(self.root)).body.decode()
-        return [line for line in page.splitlines() if 'check="authorization"' in line]
-
     def test_a_restricted_user_gets_explanations_and_causes_no_denials(self):
         self.put({"app/own/a": "mine", "app/shared": "ours", "secret/hidden": "classified"})
         token = self.add_user(self.keys, "dev", "--read", "app/", "--write", "app/own/")
@@ -631,7 +616,9 @@ class Users(ConsoleTest):
         self.assertNotIn("confidential", self.text("body"))
 
     def test_lists_keyspaces_and_edits_the_keys_of_a_tenant(self):
-        tenant = self.add_user(self.keys, "shop", "--keyspace", "shop", "--quota", "1MiB")
+        result = self.keys.ctl(self.node, "keyspace", "create", "shop", "--quota", "1MiB")
+        self.assertEqual(result.returncode, 0, result)
+        tenant = self.add_user(self.keys, "shop", "--keyspace", "shop")
         operator = self.add_user(self.keys, "oncall", "--operator")
 
         def etcd(route, key=None, value=None, **fields):
@@ -643,7 +630,8 @@ class Users(ConsoleTest):
             etcd("kv/put", f"pods/{i:02}", "x" * 10000)
 
         self.open("keyspaces", token=operator)
-        self.wait_for_text("#keyspace-rows", r"shop\t\d\t47\t46\t1\t.*KiB\t\s*4\d% of 1.0 MiB")
+        self.wait_for_text("#keyspace-rows",
+                           r"shop\t.*\t\d\t47\t46\t1\t0\t.*KiB\t\s*4\d% of 1.0 MiB")
         self.expect_narrow_and_dark("keyspaces")
         self.open("keys", token=self.root, keyspace="shop", key="config/mode")
         self.wait_for_text("#list-note", "do not select the keyspace shop")
@@ -772,7 +760,7 @@ class OtherSites(ConsoleTest):
         self.node = self.start_node(*self.FLAGS, node_class=harness.WildcardNode)
         self.open("keyspaces")
         self.wait_for_text("#keyspace-note",
-                           r"There are no keyspaces yet.* --cluster \w{16} --addr norikv.test:7447")
+                           r"no tenants yet.* create NAME --cluster \w{16} --addr norikv.test:7447")
         self.click("#overview-tab")
         self.wait_for_text("#security", r"Clients without credentials have full access.* "
                                         r"--cluster \w{16} --addr norikv.test:7447")
@@ -851,6 +839,7 @@ class Upgrade(ConsoleTest):
             self.wait_for_text("#state", r"\Ahealthy")
             self.wait_for_text("#hot-keys", "app/mode")
             self.wait_for_text("#latency-scope", r"at \d gateways")
+            self.wait_for_text("#costliest-warning", "require cluster version 0.13.0")
             self.assertEqual(self.text("#problems") + self.text("#authentication"), "")
             self.screenshot("upgrade")
         self.click("#hot-keys a")

@@ -111,6 +111,33 @@ class ConsoleTest(browser.Test):
                   + urllib.parse.urlencode(parameters, quote_via=urllib.parse.quote))
         self.wait_for_text("#user", r"\A(?!Sign in)\w")
 
+    def open_with_responses(self, responses, view="", **parameters):
+        """Opens a view, in which some routes return the given JSON documents. A number is the
+        status of an error, and None is a response that never arrives."""
+        source = f"""
+            const realFetch = fetch;
+            window.responses = {json.dumps(responses)};
+            window.fetch = async (url, options) => {{
+              const response = responses[url.slice(1)];
+              if (response === undefined) return realFetch(url, options);
+              if (response === null) return new Promise(() => {{}});
+              return Response.json(response, {{status: Number(response) || 200}});
+            }};"""
+        script = self.browser.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument",
+                                              {"source": source})
+        self.open(view, **parameters)
+        self.browser.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", script)
+
+    def change_responses(self, responses):
+        self.run_script("Object.assign(responses, arguments[0])", responses)
+
+    def is_gray(self, selector):
+        return self.run_script("""
+            for (let node = document.querySelector(arguments[0]); node; node = node.parentElement) {
+              if (getComputedStyle(node).filter.includes("grayscale")) return true;
+            }
+            return false;""", selector)
+
     def open_key(self, key, **options):
         self.open("keys", prefix=key, key=key, **options)
         self.wait_for_text("#key-facts", "Size")
@@ -148,6 +175,10 @@ class ConsoleTest(browser.Test):
         self.click("#delete")
         self.click("#confirm-deletion")
         self.wait_for_text("#write-status", "was deleted")
+
+    def count_denials(self):
+        page = self.node.http("gateway", "GET", "/metrics", headers=bearer(self.root)).body.decode()
+        return [line for line in page.splitlines() if 'check="authorization"' in line]
 
     def count_scans(self):
         return self.node.metric("kv_requests_total", "gateway", operation="scan")

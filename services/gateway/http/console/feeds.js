@@ -138,6 +138,19 @@ async function readClusterView(signal) {
   return {...await requestJson("/meta/cluster", signal, {onHeaders}), clusterId};
 }
 
+/* Returns the usage of all keyspaces that the user may see. During an upgrade, the cluster version
+ * or the gateway may be too old to report usage, so an operator receives only the sizes. */
+async function readUsage(signal) {
+  try {
+    return await requestJson("/meta/usage", signal);
+  } catch (error) {
+    if (![404, 412].includes(error.status) || !isOperator()) throw error;
+    return {...await requestJson("/meta/keyspaces", signal), missing_nodes: [], hasOnlySizes: true};
+  }
+}
+
+const readSelectedUsage = signal => requestJson(`/meta/usage?keyspace=${percentEncode(route.keyspace)}`, signal);
+
 /* Polling stops once the credentials are rejected, because the browser would prompt for a password
  * after each request. For the same reason, and to keep rejections out of the audit log, the console
  * does not request data that the user may not see. */
@@ -147,6 +160,10 @@ const isAdmin = () => currentUser()?.role === "admin";
 const isOperator = () => isAdmin() || currentUser()?.role === "operator";
 const isTenant = () => Boolean(currentUser()?.keyspace) && !isAdmin();
 const isOverview = () => isSignedIn() && route.view === "overview";
+const isKeyspaceList = () => route.view === "keyspaces" && !route.keyspace;
+const isKeyspacePage = () => route.view === "keyspaces" && Boolean(route.keyspace);
+const maySeeUsage = () => isOperator() || isTenant();
+const maySeeKeyspace = name => isOperator() || name === currentUser()?.keyspace?.name;
 
 const metaFeed = (name, intervalMs, isWanted) =>
   new Feed(name, intervalMs, signal => requestJson(`/meta/${name}`, signal), isWanted);
@@ -161,10 +178,13 @@ const feeds = {
   placement: metaFeed("placement", 2000, isOverview),
   backup: metaFeed("backup", 5000, isOverview),
   metrics: new Feed("metrics", 2000, signal => requestText("/metrics", signal), isOverview),
-  hotKeys: metaFeed("hotkeys", 2000, () => isAdmin() && route.view !== "keys"),
+  hotKeys: metaFeed("hotkeys", 2000, () => isAdmin() && isOverview()),
+  selectedUsage: new Feed("selected-usage", 2000, readSelectedUsage,
+    () => isKeyspacePage() && maySeeKeyspace(route.keyspace)),
 
-  // A listing reads every shard.
-  keyspaces: metaFeed("keyspaces", 10000, () => isOperator() && route.view === "keyspaces"),
+  // These two requests read every shard. Only the listing has the states, which rarely change.
+  usage: new Feed("usage", 5000, readUsage, () => maySeeUsage() && (isOverview() || isKeyspaceList())),
+  keyspaces: metaFeed("keyspaces", 10000, () => isOperator() && route.view !== "keys"),
 };
 
 /* Calls `listener` whenever one of the feeds has changed. */

@@ -3,7 +3,7 @@
 const MISSING = "–";
 
 const sum = (items, valueOf) => items.reduce((total, item) => total + valueOf(item), 0);
-const compareNames = (a, b) => a.localeCompare(b, "en", {numeric: true});
+const compareNames = new Intl.Collator("en", {numeric: true}).compare;
 const joinFacts = (...facts) => facts.filter(Boolean).join(" · ");
 
 const formatCount = count => count.toLocaleString("en");
@@ -13,11 +13,19 @@ const formatPercent = fraction => `${(100 * fraction).toFixed(1)}%`;
 const formatMs = ms => `${ms.toFixed(ms >= 100 ? 0 : ms >= 1 ? 1 : 2)} ms`;
 const formatClock = unixMs => new Date(unixMs).toLocaleTimeString("en-GB");
 
+/**
+ * @param {number} bytes
+ * @returns {{size: number, suffix: string}} The largest unit that does not exceed the size.
+ */
+function unitOfBytes(bytes) {
+  const names = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+  const power = names.findLastIndex((_, i) => i === 0 || bytes >= 1024 ** i);
+  return {size: 1024 ** power, suffix: ` ${names[power]}`};
+}
+
 function formatBytes(bytes) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-  let unit = 0;
-  for (; bytes >= 1024 && unit < units.length - 1; unit++) bytes /= 1024;
-  return `${bytes.toFixed(unit === 0 || bytes >= 100 ? 0 : 1)} ${units[unit]}`;
+  const {size, suffix} = unitOfBytes(bytes);
+  return (bytes / size).toFixed(size === 1 || bytes / size >= 100 ? 0 : 1) + suffix;
 }
 
 function formatDuration(ms) {

@@ -10,7 +10,7 @@ function showState() {
   const state = health?.status ?? (error ? "unreachable" : "connecting");
   setChildren($("state"), state);
   $("state").className = `badge ${health?.status ?? (error ? "unhealthy" : "")}`;
-  document.title = joinFacts(VIEWS[route.view],
+  document.title = joinFacts(isKeyspacePage() && toPrintable(route.keyspace), VIEWS[route.view],
     ["healthy", "connecting"].includes(state) ? "NoriKV" : `NoriKV (${state})`);
   document.body.classList.toggle("unreachable", Boolean(error));
   setMessage("connection", error && [
@@ -25,12 +25,21 @@ function showUser() {
   const {error} = feeds.user;
   setChildren($("user"), currentUser()?.name ?? "Sign in");
   setMessage("authentication", error && `Failed to authenticate: ${error.message}.`, "degraded");
-  updateFeeds();
+  if (!redirectTenant()) updateFeeds();
+}
+
+/* Opens the page of a tenant's keyspace in place of the start page and the list of keyspaces.
+ * Returns whether the route has changed. */
+function redirectTenant() {
+  if (!isTenant() || isOperator() || (location.hash && !isKeyspaceList())) return false;
+  redirect(keyspacesUrl({keyspace: currentUser().keyspace.name}));
+  return true;
 }
 
 function showRoute() {
   const before = route;
   route = parseRoute();
+  if (redirectTenant()) return;
   for (const view of Object.keys(VIEWS)) {
     $(view).hidden = view !== route.view;
     $(`${view}-tab`).setAttribute("aria-current", view === route.view && "page");
@@ -38,9 +47,14 @@ function showRoute() {
   setMessage("write-status", "");
   showState();
   showKeys();
-  showKeyspaces();
+  showKeyspaceList();
+  showKeyspacePage();
   drawShardMap();
   updateFeeds();
+
+  if (route.view === "keyspaces" && before.view !== "keys" && route.keyspace !== before.keyspace) {
+    moveKeyspaceFocus(before.keyspace);
+  }
 
   // Move the focus to a key that has been opened, and back to the list when the key is closed.
   if (route.view !== "keys" || before.view !== "keys") return;
@@ -57,7 +71,7 @@ function switchUser(event) {
   token = $("token").value.trim();
   $("token").value = "";
   $("sign-in").close();
-  for (const feed of [feeds.user, feeds.hotKeys, feeds.keyspaces]) feed.reset();
+  for (const feed of [feeds.user, feeds.hotKeys, feeds.keyspaces, feeds.usage]) feed.reset();
 }
 
 function start() {

@@ -1,4 +1,4 @@
-/* Keeps the view, the prefix, the page and the selected key in the fragment of the URL, as in
+/* Keeps the view and its parameters, such as the selected key, in the fragment of the URL, as in
  * #/keys?prefix=users/&key=users/alice. Browsers do not send the fragment, so keys do not appear in
  * the logs of a proxy because of a shared link. */
 
@@ -9,7 +9,13 @@ const VIEWS = {overview: "Overview", keys: "Keys", keyspaces: "Keyspaces"};
 const FIRST_PAGE = {page: "1", start: "", pageToken: ""};
 
 /* The parameters of a route are byte strings. An empty `keyspace` selects the native keys. */
-const ROUTE_DEFAULTS = {keyspace: "", prefix: "", separator: "/", ...FIRST_PAGE, key: ""};
+const KEYS_DEFAULTS = {keyspace: "", prefix: "", separator: "/", ...FIRST_PAGE, key: ""};
+
+/* In the Keyspaces view, `keyspace` selects the page of a keyspace instead of the list. `order` is
+ * "asc", "desc", or empty for the usual order of the column. */
+const KEYSPACES_DEFAULTS = {keyspace: "", filter: "", sort: "time", order: "", page: "1"};
+
+const ROUTE_DEFAULTS = {...KEYS_DEFAULTS, ...KEYSPACES_DEFAULTS};
 
 function parseRoute() {
   const [, view, query] = location.hash.match(/^#?\/?(\w*)\??(.*)/);
@@ -18,20 +24,24 @@ function parseRoute() {
     if (Object.hasOwn(ROUTE_DEFAULTS, name)) parsed[name] = percentDecode(encodeUtf8(value));
   }
   if (!["", ":"].includes(parsed.separator)) parsed.separator = "/";
-  if (!parsed.start && !parsed.pageToken) parsed.page = "1";
+  if (view === "keyspaces") parsed.page = parsed.page.match(/^[1-9]\d*$/)?.[0] ?? "1";
+  else if (!parsed.start && !parsed.pageToken) parsed.page = "1";
   else if (!/^([2-9]|[1-9]\d{1,8})$/.test(parsed.page)) parsed.page = "2";
   return parsed;
 }
 
 let route = parseRoute();
 
-/* Returns the URL of the Keys view. Omitted parameters have their default values. */
-function keysUrl(parameters) {
-  const query = Object.entries(ROUTE_DEFAULTS)
+/* Returns the URL of a view. Omitted parameters have their default values. */
+function viewUrl(view, defaults, parameters) {
+  const query = Object.entries(defaults)
     .filter(([name, byDefault]) => (parameters[name] ?? byDefault) !== byDefault)
     .map(([name]) => `${name}=${percentEncode(parameters[name])}`).join("&");
-  return query ? `#/keys?${query}` : "#/keys";
+  return query ? `#/${view}?${query}` : `#/${view}`;
 }
+
+const keysUrl = parameters => viewUrl("keys", KEYS_DEFAULTS, parameters);
+const keyspacesUrl = parameters => viewUrl("keyspaces", KEYSPACES_DEFAULTS, parameters);
 
 /* Returns the part of a key up to and including its last separator. */
 const folderOf = (key, separator) => separator ? key.slice(0, key.lastIndexOf(separator) + 1) : "";
@@ -42,3 +52,8 @@ function navigate(url) {
   dispatchEvent(new HashChangeEvent("hashchange"));
 }
 
+/* Works like navigate, but replaces the current history entry. */
+function redirect(url) {
+  history.replaceState(null, "", url);
+  dispatchEvent(new HashChangeEvent("hashchange"));
+}

@@ -121,6 +121,7 @@ subscribe([feeds.hotKeys, feeds.user], () => {
   }));
   setChildren($("hot-key-note"), currentUser() && !isAdmin()
     ? "Only administrators can see hot keys, because the list reveals the names of keys."
-    : load && hotKeys.length === 0 && "No key stands out in the recent requests.");
+    : load && hotKeys.length === 0 &&
+      "No key of the native API stands out in the recent requests. The keys of keyspaces are not sampled.");
 });
 
