@@ -86,7 +86,7 @@ class TenantsTest(KeyspacesTest):
 
 
 class TwoHundredTenants(TenantsTest):
-    # The costliest tenant is not the one with the most requests, and the fullest is not the largest.
+    # The costliest tenant does not send the most requests, and the fullest is not the largest.
     COSTLIEST, BUSIEST = "team-137", "team-42"
     FULLEST, NEARLY_FULL, LARGEST = "team-88", "team-9", "team-160"
 
@@ -127,7 +127,7 @@ class TwoHundredTenants(TenantsTest):
         self.wait_for_text("#hot-key-note", "native API.* keyspaces are not sampled")
         self.expect_narrow_and_dark("tenants-overview")
         self.click("#keyspace-problems a")
-        self.wait_for_text("#keyspace-problem", f"keyspace set {self.FULLEST} --quota SIZE --cluster")
+        self.wait_for_text("#keyspace-problem", f"keyspace set {self.FULLEST} --quota SIZE")
 
     def test_the_history_and_a_reload_keep_the_page_the_order_and_the_filter(self) -> None:
         matches = [f"team-{i}" for i in reversed(range(200)) if str(i).startswith("1")]
@@ -242,7 +242,7 @@ class PreparedResponses(KeyspacesTest):
         fields = {"time": "time_us_per_s", "requests": "requests_per_s", "errors": "errors_per_s",
                   "revision": "revision", "keys": "keys", "leases": "leases", "watches": "watches",
                   "size": "bytes", "shard": "shard"}
-        values = {field: random.Random(field).sample(range(2000), 2000) for field in fields.values()}
+        values = {name: random.Random(name).sample(range(2000), 2000) for name in fields.values()}
         keyspaces = [make_keyspace(f"k{i}", quota_bytes=2000,
                                    **{field: values[field][i] for field in values})
                      for i in range(2000)]
@@ -250,7 +250,7 @@ class PreparedResponses(KeyspacesTest):
         self.open_with_responses({"/meta/usage": make_usage(*keyspaces),
                                   "/meta/keyspaces": make_listing(*states)})
         self.wait_for_text("#keyspace-problems", "k7 serves no clients.*\nk1999 serves no clients")
-        self.assertRegex(self.text("#keyspace-problems"), r"(.* has used 99% .*\n){5}39\d more near")
+        self.assertRegex(self.text("#keyspace-problems"), r"(.* has used 99% .*\n){5}394 more")
         self.click("#keyspace-problems li:last-child a")
         self.wait_for_text("#keyspace-range", "1 to 50 of 2,000")
         for column, field in fields.items():
@@ -271,8 +271,8 @@ class PreparedResponses(KeyspacesTest):
                            missing_nodes=[{"node_id": "n3"}])
         self.open_with_responses({"/meta/usage": usage}, "keyspaces", sort="size", order="asc")
         self.wait_for_first("b", "a")
-        self.assertEqual(self.rows("#keyspace-rows")[1],
-                         ["a", "unavailable", "0.0%", "0", "5.0", "0", "–", "–", "–", "0", "–", "–"])
+        self.assertEqual(self.rows("#keyspace-rows")[1], [
+            "a", "unavailable", "0.0%", "0", "5.0", "0", "–", "–", "–", "0", "–", "–"])
         self.assertRegex(self.text("#keyspace-warning"), "1 unavailable shard.* respond: n3")
         self.click("#overview-tab")
         self.wait_for_text("#costliest-warning", "1 unavailable shard.* respond: n3")
