@@ -134,7 +134,7 @@ static void write_value(struct nk_json *json, const ProtobufCFieldDescriptor *fi
         nk_json_number(json, *(const uint32_t *)member);
         break;
     default:
-        NK_ASSERT(field->type == PROTOBUF_C_TYPE_UINT64);
+        NK_ASSERT(field->type == PROTOBUF_C_TYPE_UINT64 || field->type == PROTOBUF_C_TYPE_FIXED64);
         nk_json_number(json, *(const uint64_t *)member);
     }
 }
