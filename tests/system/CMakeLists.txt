@@ -44,7 +44,8 @@ set(frontend_subjects access_matrix budget cluster_view connections contract dat
 # These tests form the slow tier, which .ci/run omits in the debug build. Most of them wait for
 # faults and recoveries.
 set(slow_subjects backup_clone backup_faults backup_target bandwidth client_api client_faults
-  client_locks client_scale containers corruption degraded_node disaster_recovery disk_space
+  client_locks client_scale console_keyspaces containers corruption degraded_node
+  disaster_recovery disk_space
   false_divergence key_watch_faults large_shard latency manual memory memory_limit monitoring
   overwrites placement random_operations salvage usage_cluster)
 

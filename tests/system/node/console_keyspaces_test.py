@@ -1,6 +1,6 @@
 """Tests how the console shows keyspaces, in headless Chromium.
 
-The long run also saves screenshots, including the images of the manual."""
+The long run also saves screenshots, including an image of the manual."""
 
 import hashlib
 import os
@@ -26,8 +26,7 @@ class KeyspacesTest(ConsoleTest):
         return [row[0] for row in self.rows("#keyspace-rows")]
 
     def wait_for_first(self, *names: str) -> None:
-        harness.wait_for(lambda: self.text("#keyspace-rows")
-                         and self.listed()[:len(names)] == list(names), f"{names} to come first")
+        self.wait_for_text("#keyspace-rows", r"\A" + "".join(rf"{name}\t.*\n" for name in names))
 
     def sort_by(self, column: str) -> None:
         self.click(f"#keyspace-columns [value={column}]")
@@ -270,7 +269,7 @@ class PreparedResponses(KeyspacesTest):
                            make_keyspace("b", bytes=KIB), unavailable_shards=[0],
                            missing_nodes=[{"node_id": "n3"}])
         self.open_with_responses({"/meta/usage": usage}, "keyspaces", sort="size", order="asc")
-        self.wait_for_first("b", "a")
+        self.wait_for_first("b")
         self.assertEqual(self.rows("#keyspace-rows")[1], [
             "a", "unavailable", "0.0%", "0", "5.0", "0", "–", "–", "–", "0", "–", "–"])
         self.assertRegex(self.text("#keyspace-warning"), "1 unavailable shard.* respond: n3")
@@ -325,34 +324,26 @@ class PreparedResponses(KeyspacesTest):
 
 @harness.long_only("console-keyspaces")
 class Screenshots(TenantsTest):
-    """Saves the images of the manual. Reduce them with pngquant."""
+    """Saves the image of the manual. Reduce it with pngquant."""
 
-    # The quota in MiB, the number of keys, and the usual number of reads in each round.
-    TENANTS = {"kube-prod-eu": (64, 4200, 6), "kube-prod-us": (64, 3100, 4),
-               "kube-staging": (4, 3400, 2), "patroni": (8, 40, 1), "apisix": (16, 600, 3),
-               "ci-runners": (16, 1500, 1), "coredns": (0, 250, 2)}
+    TENANT = "kube-staging"
 
     def send_traffic(self) -> None:
-        for name, (_, _, reads) in self.TENANTS.items():
-            for _ in range(random.randint(0, 2 * reads)):
-                self.read(name)
-        self.count_keys("kube-staging", 1)
-        self.fill("kube-staging", 1, 200)
+        for _ in range(random.randint(0, 4)):
+            self.read(self.TENANT)
+        self.fill(self.TENANT, 1, 1)
 
-    def test_saves_the_images_of_the_manual(self) -> None:
-        self.start_tenants({name: quota * MIB for name, (quota, _, _) in self.TENANTS.items()})
-        for name, (_, count, _) in self.TENANTS.items():
-            self.fill(name, count, 950)
+    def test_saves_the_image_of_the_manual(self) -> None:
+        self.start_tenants({self.TENANT: 4 * MIB})
+        self.fill(self.TENANT, 3300, 950)
         self.emulate(scale=1.5)
         with harness.repeating(self.send_traffic):
             # Let the rates forget the initial writes, and then fill the charts.
             time.sleep(10)
-            self.open("keyspaces", token=self.root, keyspace="kube-staging")
+            self.open("keyspaces", token=self.root, keyspace=self.TENANT)
             time.sleep(62)
+            self.wait_for_text("#keyspace-problem", "has used")
             self.screenshot("console-tenant")
-            self.click("#all-keyspaces")
-            self.wait_for_first("kube-staging")
-            self.screenshot("console-keyspaces")
 
 
 if __name__ == "__main__":
