@@ -35,7 +35,7 @@ struct call {
     struct part parts[PARTS_MAX];
     struct keyspace_change change;
 
-    /* For a listing, the shards that remain to be read, and arrays for the fields of the response. */
+    /* For a listing, the remaining shards, and arrays for the fields of the response. */
     uint32_t next_shard;
     uint32_t first_shard;
     uint32_t end_shard;

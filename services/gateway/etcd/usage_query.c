@@ -266,8 +266,8 @@ static void handle_listing_done(struct gateway_request *listing)
 
 /* ---- Requests ---- */
 
-/* Authorizes the call and selects its keyspace. A caller that may not list the keyspaces is confined
- * to its own keyspace, and its error does not reveal whether another one exists. */
+/* Authorizes the call and selects its keyspace. A caller that may not list the keyspaces is
+ * confined to its own keyspace, and its error does not reveal whether another one exists. */
 static enum nk_err authorize_call(struct call *call, const char *name, struct nk_text *text)
 {
     struct gateway_authorizer *authorizer = call->calls->authorizer;

@@ -617,8 +617,8 @@ static void report_busy_keyspace(struct host *host, struct tenant *tenant, struc
     }
 }
 
-/* Counts the new usage of the keyspaces, halves the usage `count` times, and forgets the tenants that
- * have become idle. */
+/* Counts the new usage of the keyspaces, halves the usage `count` times, and forgets the tenants
+ * that have become idle. */
 static void decay_usage(struct host *host, uint64_t count)
 {
     struct scheduler *scheduler = host->scheduler;

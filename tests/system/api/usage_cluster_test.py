@@ -2,6 +2,7 @@
 of the servers. The long test reports the cost of the counters for many keyspaces."""
 
 import base64
+import hashlib
 import itertools
 import json
 import os
@@ -11,10 +12,10 @@ import time
 
 import grpc
 
-from support import harness
+from support import etcd, harness
 from support.etcd import ALL_KEYS
 from support.keys import bearer
-from support.keyspace_usage import Tenant, UsageTest, add_tenant, counts_of
+from support.keyspace_usage import Tenant, UsageTest, counts_of
 
 
 # ---- Workloads ----
@@ -186,16 +187,26 @@ class ThreeNodes(UsageTest):
 
 @harness.long_only("keyspace-usage")
 class ManyKeyspaces(UsageTest):
+    def add_tenant(self, name: str) -> str:
+        """Calls the Admin service directly, because norikvctl would take most of the time."""
+        token = os.urandom(16).hex()
+        self.cluster.admin("CreateKeyspace", name=name)
+        self.cluster.admin("AddUser", name=name,
+                           token_sha256=hashlib.sha256(token.encode()).digest(),
+                           keyspace={"name": name, "read": [b""], "write": [b""]})
+        return token
+
     def use_keyspace(self, token: str) -> None:
-        for route in ("kv/put", "kv/range", "kv/deleterange", "kv/txn"):
-            response = self.cluster.nodes[0].http("gateway", "POST", f"/v3/{route}",
-                                                  '{"key": "aw=="}', bearer(token))
-            self.assertEqual(response.status, 200, response.body)
+        with self.keys.channel(self.cluster.nodes[0].endpoint, token) as channel:
+            client = etcd.Client(self, "", connect=lambda _: channel)
+            for method in ("Put", "Range", "DeleteRange"):
+                client.call(method, key=b"k")
+            client.call("Txn")
 
     def measure(self, count: int) -> list:
         """Adds tenants until there are `count`, and returns the sizes of both pages."""
         names = {f"tenant-{number:04}" for number in range(count)} - self.usage().keys()
-        tokens = harness.concurrently(lambda name: add_tenant(self.cluster, name), names)
+        tokens = harness.concurrently(self.add_tenant, names, threads=4)
         harness.wait_for(lambda: all(self.get("/meta/user", token).status == 200
                                      for token in tokens[-16:]), "the last users")
         harness.concurrently(self.use_keyspace, tokens, threads=4)
