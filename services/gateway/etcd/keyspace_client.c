@@ -92,6 +92,12 @@ void keyspace_client_write(struct keyspace_client *client, struct keyspace_call 
     call->internal.has_idempotency_key =
         write->command_case == KEYSPACE_PB(WRITE__COMMAND_RENEW_LEASE) || write->copy_id != 0;
 
+    /* A late chunk is harmless, because it can only add its keys to its own copy again. */
+    call->internal.is_administrative =
+        write->command_case == KEYSPACE_PB(WRITE__COMMAND_DROP) ||
+        write->command_case == KEYSPACE_PB(WRITE__COMMAND_BIND) ||
+        (write->copy_id != 0 && write->command_case != KEYSPACE_PB(WRITE__COMMAND_CHUNK));
+
     /* Persistent writes maintain the key of a waiter, which must leave its queue at a shutdown. */
     call->internal.is_cleanup = call->is_persistent;
     start_call(client, call, GATEWAY_OP_KEYSPACE_WRITE, &write->base);

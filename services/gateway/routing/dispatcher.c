@@ -586,8 +586,7 @@ static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_en
 {
     /* Repeating an administrative call is harmless only until another call has reverted it. */
     if (gateway_op_is_admin(entry->request->op) ||
-        client_request_of(entry)->op == GATEWAY_OP_IMPORT_KEYSPACE ||
-        client_request_of(entry)->op == GATEWAY_OP_DELETE_KEYSPACE) {
+        (entry->internal != NULL && entry->internal->is_administrative)) {
         entry->rpc.token = nk_prng_next(&dispatcher->prng);
     }
     if (entry->rpc.deadline_us <= dispatcher->now_us) {

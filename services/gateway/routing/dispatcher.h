@@ -80,6 +80,9 @@ struct gateway_internal_request {
     /* Set for a write that is attempted once even after gateway_dispatcher_stop. */
     bool is_cleanup;
 
+    /* Set for a write that must not be executed after a later administrative call. */
+    bool is_administrative;
+
     /* Set by gateway_dispatcher_stop_retrying. */
     bool is_last_attempt;
 

@@ -57,8 +57,11 @@ void keyspace_review_schedule(struct replica *replica)
         replica_expect_collection(replica);
     }
 
-    /* The purge starts at once, because the space is often needed for a repeated restore. */
-    state->history_due_ms = has_discarded ? 0 : state->history_due_ms;
+    /* The purge starts at once, because the space is often needed for a repeated restore. A new
+     * keyspace is reviewed at once too, so that the metrics include it. */
+    if (kv_take_first_write(replica->kv) || has_discarded) {
+        state->history_due_ms = 0;
+    }
     if (!replica->is_leader || !kv_has_keyspaces(replica->kv)) {
         return;
     }

@@ -46,7 +46,8 @@ class Apply(clients.Assertions):
         return self.cluster.json("keyspace", "list"), self.cluster.json("user", "list")
 
     def connect(self, token: str | None = None, pair: tuple = ()) -> etcd.Client:
-        return etcd.Client(self, self.cluster.nodes[0].endpoint, [("token", token)] if token else (),
+        metadata = [("token", token)] if token else ()
+        return etcd.Client(self, self.cluster.nodes[0].endpoint, metadata,
                            lambda address: self.keys.channel(address, None, pair))
 
     def test_a_file_is_applied_repeated_and_changed(self) -> None:

@@ -54,6 +54,7 @@ struct kv {
     /* See kv_take_compaction and kv_take_discard. */
     bool has_compacted;
     bool has_discarded;
+    bool has_first_write;
 
     /* See kv_added_keyspace_key_count. */
     int64_t added_keyspace_key_count;

@@ -161,6 +161,7 @@ static enum nk_err plan_request(const struct kv_reader *reader, enum lsm_reach r
                                !plan.view.has_record);
         }
         plan.outcome.meta = plan.view.meta;
+        plan.outcome.is_first_write = plan.changes_meta && before.id == 0 && plan.view.meta.id != 0;
         plan.outcome.added_key_count = (int64_t)(plan.view.meta.key_count - before.key_count);
         plan.outcome.work = plan.view.work;
         plan.outcome.result_count = plan.results.size / sizeof(struct keyspace_result);
@@ -260,6 +261,7 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     kv->has_compacted |= request->command_case == KEYSPACE_COMMAND(COMPACT) &&
                          outcome->error == KEYSPACE_ERROR(NONE);
     kv->has_discarded |= outcome->has_discarded;
+    kv->has_first_write |= outcome->is_first_write;
     kv->added_keyspace_key_count += outcome->added_key_count;
     kv->expire_max_ms = nk_max_u64(kv->expire_max_ms, outcome->lease.deadline_ms);
     keyspace_report_leases(kv, version, outcome, batch);
@@ -360,6 +362,13 @@ bool kv_take_discard(struct kv *kv)
     bool has_discarded = kv->has_discarded;
     kv->has_discarded = false;
     return has_discarded;
+}
+
+bool kv_take_first_write(struct kv *kv)
+{
+    bool has_first_write = kv->has_first_write;
+    kv->has_first_write = false;
+    return has_first_write;
 }
 
 int64_t kv_revision_floor(const struct kv *kv)

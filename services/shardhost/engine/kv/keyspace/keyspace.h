@@ -76,6 +76,9 @@ int64_t kv_added_keyspace_key_count(const struct kv *kv);
 /* Returns whether a keyspace or a copy has been discarded since the previous call. */
 bool kv_take_discard(struct kv *kv);
 
+/* Returns whether a keyspace has received its first write since the previous call. */
+bool kv_take_first_write(struct kv *kv);
+
 /* Returns the revision floor (struct kv_keyspaces), which rises with every restore and recovery. */
 int64_t kv_revision_floor(const struct kv *kv);
 

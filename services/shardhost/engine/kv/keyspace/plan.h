@@ -36,6 +36,9 @@ struct keyspace_outcome {
     /* Set if the command has marked an ID as garbage. */
     bool has_discarded;
 
+    /* Set if the keyspace had no data before the command. */
+    bool is_first_write;
+
     /* The change in the number of the keyspace's keys. */
     int64_t added_key_count;
 
