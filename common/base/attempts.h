@@ -7,7 +7,11 @@
  * A receiver executes an attempt only if the attempt carries a nonce that this receiver has issued.
  * Otherwise, it returns a new nonce, with which the caller repeats the attempt. A nonce becomes
  * invalid when the receiver executes an attempt with a newer nonce, or when another process may
- * have executed a call. */
+ * have executed a call.
+ *
+ * A stream of calls from a nearby caller would invalidate every nonce of a distant one. A caller
+ * that has been overtaken therefore gets priority, and the callers with newer nonces must repeat
+ * their attempts until it has returned. */
 
 #include <stdint.h>
 
@@ -27,6 +31,10 @@ struct nk_attempts {
     /* Identifies the attempt that was admitted last. */
     uint64_t admitted_sequence;
     uint32_t admitted_number;
+
+    /* No newer nonce than this one is admitted before that monotonic time. */
+    uint64_t priority_sequence;
+    uint64_t priority_until_us;
 };
 
 /* Returns whether the receiver may execute `attempt` now. If not, sets *out_nonce to the nonce that
@@ -35,4 +43,5 @@ struct nk_attempts {
  * `receiver` is a random number that identifies this process. `term` must change whenever another
  * process may have modified the state on which the call operates. */
 [[nodiscard]] bool nk_attempts_admit(struct nk_attempts *attempts, uint64_t receiver, uint64_t term,
-                                     struct nk_attempt attempt, uint64_t *out_nonce);
+                                     uint64_t now_us, struct nk_attempt attempt,
+                                     uint64_t *out_nonce);

@@ -24,6 +24,9 @@ enum nk_schema_change {
     /* Keyspaces have records in the user list, and instances in their shards. */
     NK_SCHEMA_KEYSPACE_RECORDS,
 
+    /* The admin state records the backups beyond the newest 1,024. */
+    NK_SCHEMA_OLDER_BACKUPS,
+
     /* A certificate user has issuers, and may have a common name. */
     NK_SCHEMA_ISSUERS,
 };

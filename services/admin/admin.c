@@ -317,6 +317,7 @@ static uint64_t admin_tick(void *ctx)
     update_instability(role);
     uint64_t next_us =
         nk_min_u64(nk_gossip_client_tick(admin->gossip_client), now_us + TICK_INTERVAL_US);
+    admin->cluster_version = nk_cluster_version(nk_gossip_client_cluster(admin->gossip_client));
     update_identity(role);
     update_active_state(role);
     if (admin_state(admin) != NULL && !role->stopping && now_us >= role->next_schedule_check_us) {

@@ -1020,7 +1020,7 @@ static void advance_state_request(struct request *request)
         /* The epoch of the refreshed record shows whether another admin process has written it. */
         if (request->needs_nonce &&
             !nk_attempts_admit(&admin->api->attempts, admin->env->random_seed,
-                               system_record_epoch(record), request->attempt,
+                               system_record_epoch(record), admin_now_us(admin), request->attempt,
                                &request->new_nonce)) {
             request->state = COMPLETE;
             return;

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
+#include "common/service/schema.h"
 #include "services/admin/backup/former_directories.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/manager.h"
@@ -159,18 +160,23 @@ static bool is_confirmed(const ownership_message *record, const char *id)
             !has_id(record->unconfirmed_backups, record->n_unconfirmed_backups, id));
 }
 
-static void confirm_backup(ownership_message *record, const struct archive *archive, const char *id)
+static void confirm_backup(const struct admin *admin, ownership_message *record, const char *id)
 {
     if (archive_operation_of(id) > record->unnamed_through ||
         has_id(record->backups, record->n_backups, id)) {
         remove_id(record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
         return;
     }
-    record->older = record->older != NULL ? record->older : backup_set_new(archive);
-    backup_set_add(record->older, id);
+
+    /* Release 0.12.0 would delete backups without removing them from the set. */
+    if (nk_schema_has(admin->cluster_version, NK_SCHEMA_OLDER_BACKUPS)) {
+        record->older =
+            record->older != NULL ? record->older : backup_set_new(&admin->ownership->archive);
+        backup_set_add(record->older, id);
+    }
 }
 
-static void add_backup(ownership_message *record, const struct archive *archive, const char *id)
+static void add_backup(const struct admin *admin, ownership_message *record, const char *id)
 {
     add_id(&record->backups, &record->n_backups, id);
     add_id(&record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
@@ -180,7 +186,7 @@ static void add_backup(ownership_message *record, const struct archive *archive,
         record->unnamed_through = nk_max_u64(record->unnamed_through, archive_operation_of(oldest));
         remove_backup(record, oldest);
         if (was_confirmed) {
-            confirm_backup(record, archive, oldest);
+            confirm_backup(admin, record, oldest);
         }
         nk_free(oldest);
     }
@@ -279,7 +285,7 @@ bool ownership_resume_deletion(struct admin *admin)
 
 void ownership_confirm_publication(struct admin *admin, const char *id)
 {
-    confirm_backup(writable_record(admin), &admin->ownership->archive, id);
+    confirm_backup(admin, writable_record(admin), id);
     message_set_text(&writable_record(admin)->target, admin->config->backup.target);
     ownership_refresh(admin->ownership, admin);
 }
@@ -755,7 +761,7 @@ void ownership_record(struct task *task, task_function *next)
     }
     for (size_t at = 0; at < ownership->found.size;) {
         const char *id = (const char *)ownership->found.data + at;
-        confirm_backup(record, &ownership->archive, id);
+        confirm_backup(admin, record, id);
         at += strlen(id) + 1;
     }
     for (size_t at = 0; at < ownership->removed.size;) {
@@ -862,7 +868,7 @@ static void save_new_token(struct task *task)
     record->tokens[record->n_tokens++] = generate_token(job->admin, 0);
     record->written_through = job->operation->id;
     if (ownership->publish) {
-        add_backup(record, &ownership->archive, job->operation->backup_id);
+        add_backup(job->admin, record, job->operation->backup_id);
     }
     task_save(task, token_saved);
 }

@@ -26,6 +26,9 @@ struct admin {
 
     /* Whether this is the one admin process that serves requests and runs operations. */
     bool active;
+
+    /* The cluster version as of the latest tick. */
+    uint32_t cluster_version;
     uint64_t active_since_us;
 
     struct system_record *state;

@@ -202,7 +202,7 @@ static bool admit_attempt(struct host *host, struct caller caller,
     const struct replica *replica = shard < host->shard_count ? host->by_shard[shard] : NULL;
     uint64_t nonce;
     if (nk_attempts_admit(&host->attempts, host->env->random_seed,
-                          replica != NULL ? replica->term : 0,
+                          replica != NULL ? replica->term : 0, host_now_us(host),
                           (struct nk_attempt){request->nonce, request->attempt}, &nonce)) {
         return true;
     }

@@ -147,8 +147,8 @@ static void add_group(const struct replica *replica, uint64_t now_ms, struct rep
 }
 
 /* Returns the lowest age to report for a link. An ok-to-stop check, which is identified by its
- * start time, accepts only links that are younger than itself. The links therefore appear older
- * until a quorum has confirmed the leaders of the listed groups during the check. */
+ * start time, accepts only links that are younger than itself. The links therefore appear too old
+ * for any check until a quorum has confirmed the leaders of the listed groups during the latest. */
 static uint64_t link_age_min_us(const struct host *host,
                                 const Norikv__Internal__V1__ReportRequest *request,
                                 const struct report_arrays *arrays)
@@ -158,7 +158,7 @@ static uint64_t link_age_min_us(const struct host *host,
     uint64_t started_us = request->request_sent_us - request->probe_age_max_us;
     for (size_t i = 0; i < count && request->probe_age_max_us != 0; i++) {
         if (!replica_confirm_leadership(host->by_shard[shards[i]], started_us | 1, NULL)) {
-            return request->probe_age_max_us;
+            return UINT64_MAX;
         }
     }
     return 0;

@@ -6,6 +6,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/alloc.h"
+#include "common/service/version.h"
 #include "services/admin/backup/backup_set.h"
 #include "services/admin/backup/job_types.h"
 #include "services/admin/backup/ownership.h"
@@ -77,6 +78,7 @@ static void open_fixture(void)
     fixture.config.node_id = "n0";
     fixture.config.backup.target = "target";
     fixture.admin = (struct admin){.env = &fixture.fake.env,
+                                   .cluster_version = nk_version_current(),
                                    .config = &fixture.config,
                                    .identity.cluster_id = {0x1a, 0x2b, 0x3c, 0x4d},
                                    .ownership = ownership_new()};
