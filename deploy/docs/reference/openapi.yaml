@@ -1117,7 +1117,7 @@ components:
         writes_per_s: {type: number}
     Keyspace:
       type: object
-      required: [name, shard, revision, keys, leases, bytes, quota_bytes]
+      required: [name, shard, revision, keys, leases, bytes, quota_bytes, state, id, written]
       properties:
         name: {type: string}
         shard: {type: integer}
@@ -1126,6 +1126,11 @@ components:
         leases: {type: integer}
         bytes: {type: integer, description: "The size of the keys and values, including the history."}
         quota_bytes: {type: integer, description: "The limit on bytes, or 0 if there is no limit."}
+        state:
+          description: Whether the keyspace's record matches its shard. Only a ready keyspace serves clients.
+          enum: [ready, no_record, no_data, other_data]
+        id: {type: integer, description: "Distinguishes keyspaces of the same name. It can exceed 2^53."}
+        written: {type: boolean, description: Whether the keyspace has ever been written.}
     User:
       type: object
       required: [name, role, read_base64, write_base64]

@@ -1,12 +1,14 @@
 """Tests that tenants are isolated from each other and from native keys, and tests their prefixes
 and quotas. access_matrix_test.py checks which methods and routes a tenant may call."""
 
+import json
+
 import grpc
 
 from support import clients, etcd, harness
 from support.cluster import Cluster
 from support.etcd import ALL_KEYS, prefix
-from support.keys import Keys, audit
+from support.keys import Keys, audit, bearer
 
 DENIED = ("PERMISSION_DENIED", "etcdserver: permission denied")
 
@@ -149,7 +151,11 @@ class Tenants(clients.Assertions):
             result = self.cluster.ctl(*words)
             self.assertEqual((result.returncode, text in result.stderr), (1, True), result)
         self.assertEqual(client.call("Range", key=b"k").count, 1)
-        self.assertNotIn("prd", self.cluster.ctl("keyspace", "list").stdout)
+        page = self.node.http("gateway", "GET", "/meta/keyspaces", headers=bearer(self.keys.root))
+        listed = {each["name"]: (each["state"].lower(), each["written"])
+                  for each in json.loads(page.body)["keyspaces"]}
+        self.assertEqual([listed.get(name) for name in ("prod", "staging", "prd")],
+                         [("ready", True), ("ready", False), None])
 
     def test_an_administrator_reads_the_keys_of_a_tenant(self):
         client = self.add_tenant("read")
