@@ -26,7 +26,8 @@ nk_library(shardhost LAYER 8
     maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
       maintenance/disk_space.c maintenance/expiration.c maintenance/keyspace_review.c
       maintenance/lease_expiration.c maintenance/lease_handover.c maintenance/lease_load.c
-      maintenance/lease_table.c
+      maintenance/lease_table.c maintenance/tenant_margin.c maintenance/tenant_sizes.c
+      maintenance/tenant_space.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/startup.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
       lifecycle/lost_data.c lifecycle/remains.c

@@ -64,6 +64,8 @@
 #include "services/shardhost/control/bootstrap/initial_replicas.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/maintenance/scrub.h"
+#include "services/shardhost/maintenance/tenant_margin.h"
+#include "services/shardhost/maintenance/tenant_sizes.h"
 #include "services/shardhost/maintenance/expiration.h"
 #include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/maintenance/lease_table.h"
@@ -370,6 +372,8 @@ static const struct module modules[] = {
     {.tick = check_fencing},
     {.tick = check_disk},
     {.tick = disk_space_tick},
+    {.open = tenant_sizes_open, .close = tenant_sizes_close},
+    {.open = tenant_margin_open, .tick = tenant_margin_tick, .close = tenant_margin_close},
     {.open = evacuation_open, .tick = evacuation_tick, .close = evacuation_close},
     {.tick = peer_messages_tick, .deadline = peer_messages_next_tick_us},
     {.tick = run_timers, .deadline = work_queues_next_timer_us, .close = lifecycle_close},

@@ -3,6 +3,7 @@
 #include "services/shardhost/api/release_data.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/lifecycle/lost_data.h"
+#include "services/shardhost/maintenance/tenant_margin.h"
 #include "services/shardhost/membership/former_peers.h"
 #include "services/shardhost/repair/verification.h"
 #include "services/shardhost/replica/replica.h"
@@ -73,6 +74,9 @@ static void find_space_shortages(const struct host *host, struct nk_problem_list
     add_obsolete_data(list, NK_PROBLEM(OUTDATED_TABLES_RETAINED), data.replica_bytes,
                       &data.replica_shards);
     release_data_deinit(&data);
+    if (tenant_margin_of(host).is_used && !host->disk.full) {
+        (void)nk_problem_add(list, NK_PROBLEM(TENANTS_NEED_SPACE), "");
+    }
     uint64_t needed_bytes = lost_data_needed_bytes(host);
     if (needed_bytes > 0) {
         nk_problem_add(list, NK_PROBLEM(LOST_DATA_NEEDED), "")->bytes = needed_bytes;

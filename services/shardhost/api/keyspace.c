@@ -17,7 +17,7 @@
 #include "services/shardhost/api/read.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/maintenance/lease_table.h"
-#include "services/shardhost/replica/disk_pressure.h"
+#include "services/shardhost/maintenance/tenant_space.h"
 #include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/replica/table_read.h"
 
@@ -100,13 +100,12 @@ static bool is_above_quota(const struct request *write)
 
 void keyspace_api_serve_write(const struct request *write)
 {
-    if (!admit_request(write) || leases_intercept_write(write)) {
+    if (!admit_request(write) || leases_intercept_write(write) ||
+        !tenant_space_admit_deletions(write)) {
         return;
     }
     const char *message = NULL;
-    enum nk_err err = is_above_quota(write)
-                          ? NK_NO_SPACE
-                          : disk_pressure_check_write(write->replica, true, &message);
+    enum nk_err err = is_above_quota(write) ? NK_NO_SPACE : tenant_space_check_put(write, &message);
     if (err == NK_OK) {
         write_serve(write);
     } else {
@@ -143,7 +142,7 @@ static struct request build_step(struct replica *replica, const struct lease_key
     Norikv__Internal__V1__KeyspaceDeletionStep admission =
         NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__INIT;
     step.continue_deletion = &admission;
-    admission.space_bytes = disk_pressure_deletion_space_bytes(replica);
+    admission.space_bytes = tenant_space_deletion_bytes(replica, keyspace);
     if (keyspace->state.deletion_phase == KEYSPACE_MEASURED) {
         /* Of two concurrent deletions, at least the later one takes the other into account. */
         admission.is_admitted = measured_bytes_of(replica->host) <= admission.space_bytes;

@@ -19,6 +19,8 @@
 #include "services/shardhost/api/renewals.h"
 #include "services/shardhost/api/retry_window.h"
 #include "services/shardhost/maintenance/lease_table.h"
+#include "services/shardhost/maintenance/tenant_margin.h"
+#include "services/shardhost/maintenance/tenant_space.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/disk_pressure.h"
@@ -56,7 +58,8 @@ struct write {
 static enum nk_err check_write_admission(const struct request *write, const char **out_message);
 static bool host_accepts_write(struct host *host);
 static bool shard_accepts_write(const struct replica *replica);
-static void defer_write(const struct request *write, void (*enqueue)(const struct request *write));
+static void defer_write(const struct request *write, size_t divisor,
+                        void (*enqueue)(const struct request *write));
 static void reject_deferred_writes(struct host *host);
 static bool resume_writes_with_space(struct host *host, void (*serve)(const struct request *write));
 static void propose_write(const struct request *write);
@@ -153,7 +156,7 @@ void write_serve(const struct request *write)
     } else if (request_is_for_keyspace(write)) {
         scheduler_enqueue(write, SCHEDULER_LOG);
     } else {
-        defer_write(write, replica_defer_write);
+        defer_write(write, 1, replica_defer_write);
     }
 }
 
@@ -168,7 +171,11 @@ void write_await_space(const struct request *write)
     /* These writes have their own limit, and must not delay the deletions of their keyspace. */
     struct request uncounted = *write;
     uncounted.total = NULL;
-    defer_write(&uncounted, replica_await_space);
+
+    /* A tenant that waits alone leaves half of that limit to the others. */
+    const char *message;
+    bool waits_alone = disk_pressure_check_write(write->replica, true, &message) == NK_OK;
+    defer_write(&uncounted, waits_alone ? 2 : 1, replica_await_space);
 }
 
 bool write_resume(struct host *host, void (*serve)(const struct request *write))
@@ -255,7 +262,8 @@ static enum nk_err check_disk_space(const struct request *write, const char **ou
     enum kv_op op = op_of(write);
     bool may_add_data = op != KV_OP_DELETE && op != KV_OP_KEYSPACE &&
                         replica->shard_id != replica->host->total_shards;
-    enum nk_err err = disk_pressure_check_write(replica, may_add_data, out_message);
+    enum nk_err err = may_add_data ? tenant_space_check_put(write, out_message)
+                                   : disk_pressure_check_write(replica, false, out_message);
 
     /* The write is decoded only as a last resort, because every tick checks all deferred writes. */
     struct kv_request decoded;
@@ -295,8 +303,9 @@ static enum nk_err check_write_admission(const struct request *write, const char
     if (err != NK_OK && op_of(write) != KV_OP_RESTORE) {
         return err;
     }
-    err =
-        disk_pressure_may_delay_puts(write->replica) ? check_disk_space(write, out_message) : NK_OK;
+    err = disk_pressure_may_delay_puts(write->replica) || tenant_margin_is_active(host)
+              ? check_disk_space(write, out_message)
+              : NK_OK;
     if (err == NK_OK) {
         err = group_commit_check_writable(host->group_commit, out_message);
     }
@@ -335,14 +344,17 @@ static bool shard_accepts_write(const struct replica *replica)
 
 /* ---- Deferred writes ---- */
 
-static void defer_write(const struct request *write, void (*enqueue)(const struct request *write))
+/* Rejects the write instead if the limits, divided by `divisor`, have been reached. */
+static void defer_write(const struct request *write, size_t divisor,
+                        void (*enqueue)(const struct request *write))
 {
     struct host *host = write->replica->host;
 
     /* The queues of the tenants have their own limit. */
     struct scheduler_backlog queued = scheduler_backlog(host);
-    if (host->pending.count - queued.count >= NK_DEFER_REQUESTS_MAX ||
-        host_bytes(host) - queued.bytes >= host->config->memory.pending_bytes / NK_DEFER_DIVISOR) {
+    if (host->pending.count - queued.count >= NK_DEFER_REQUESTS_MAX / divisor ||
+        host_bytes(host) - queued.bytes >=
+            host->config->memory.pending_bytes / NK_DEFER_DIVISOR / divisor) {
         reject_write(write, NK_BUSY, "OVERLOADED: too many pending writes");
     } else {
         enqueue(write);
@@ -370,13 +382,16 @@ static bool resume_writes_with_space(struct host *host, void (*serve)(const stru
     bool resumed = false;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_SPACE) {
         const char *message;
-        struct pending *pending;
-        while ((pending = pending_first(&replica->requests.awaiting_space)) != NULL &&
-               (host->stopping || disk_pressure_check_write(replica, true, &message) != NK_BUSY)) {
-            serve_again(pending, serve);
-            resumed = true;
+        NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.awaiting_space, link) {
+            if (host->stopping || tenant_space_check_put(&pending->request, &message) != NK_BUSY) {
+                serve_again(pending, serve);
+                resumed = true;
+            } else if (disk_pressure_check_write(replica, true, &message) == NK_BUSY) {
+                /* The writes of the other tenants must wait too. */
+                break;
+            }
         }
-        work_queue_set(replica, WORK_SPACE, pending != NULL);
+        work_queue_set(replica, WORK_SPACE, !nk_list_empty(&replica->requests.awaiting_space));
     }
     return resumed;
 }
@@ -400,7 +415,7 @@ static void reject_inadmissible_writes(struct replica *replica)
 static void reject_deferred_writes(struct host *host)
 {
     const char *message;
-    if (host->stopping || disk_pressure_is_restricted(host) ||
+    if (host->stopping || disk_pressure_is_restricted(host) || tenant_margin_is_active(host) ||
         group_commit_check_writable(host->group_commit, &message) != NK_OK) {
         WORK_QUEUE_FOR_EACH (replica, host, WORK_PROPOSE) {
             reject_inadmissible_writes(replica);
@@ -436,7 +451,7 @@ static bool admit_touches(const struct request *write, const struct kv_request *
     }
     struct replica *replica = write->replica;
     const char *message;
-    enum nk_err err = disk_pressure_check_write(replica, true, &message);
+    enum nk_err err = tenant_space_check_put(write, &message);
     enum disk_state state = disk_pressure_state_after_flushes(replica);
     if ((err == NK_OK && state == DISK_AVAILABLE) ||
         renewals_admit(&replica->host->write->renewals, write, decoded, state)) {
@@ -482,6 +497,7 @@ static void propose_write(const struct request *write)
     enum nk_err err = replica_propose(write, &decoded, &stamp, &index);
     if (err == NK_OK) {
         scheduler_add_entry(write, index, record_count);
+        tenant_space_charge(write);
     } else {
         /* The caller has already checked that the shard has capacity for the entry. */
         NK_ASSERT(err != NK_BUSY);

@@ -40,7 +40,7 @@ bool write_admits_step(const struct request *step);
 /* Proposes a step. Returns false, with no effect, if the step is not admitted. */
 bool write_propose_step(const struct request *step);
 
-/* Defers a write for which disk_pressure_check_write has returned NK_BUSY. When that result
+/* Defers a write for which tenant_space_check_put has returned NK_BUSY. When that result
  * changes, write_resume serves the write again. */
 void write_await_space(const struct request *write);
 

@@ -8,6 +8,7 @@
 #include "services/shardhost/control/group_plan.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/maintenance/tenant_margin.h"
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 
@@ -377,6 +378,7 @@ uint64_t evacuation_tick(struct host *host)
         .rebuild_requested = rebuild_is_requested(host),
         .rebuild_store = rebuild_granted_store(host),
         .disk_reclaiming = disk_is_reclaiming(&host->disk),
+        .margin = tenant_margin_of(host),
     };
     copy_space_describe(host, &state);
     peers_set_local_state(host->peers, state);

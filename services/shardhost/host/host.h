@@ -217,6 +217,8 @@ struct host {
     struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;
+    struct tenant_margin *tenant_margin;
+    struct tenant_sizes *tenant_sizes;
     struct expiration *expiration;
     struct verification *verification;
     struct watch_poll *watch_poll;

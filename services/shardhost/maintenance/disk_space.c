@@ -4,6 +4,7 @@
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/maintenance/keyspace_review.h"
 #include "services/shardhost/maintenance/log_truncation.h"
+#include "services/shardhost/maintenance/tenant_margin.h"
 #include "services/shardhost/repair/data_hash.h"
 #include "services/shardhost/repair/rebuild.h"
 #include "services/shardhost/replica/copy_space.h"
@@ -36,6 +37,7 @@ void disk_space_update(struct host *host)
         .pinned_bytes = space.pinned_bytes + log_truncation_pinned_bytes(host) + held_log_bytes,
         .held_log_bytes = held_log_bytes,
         .uninspected_bytes = keyspace_review_awaits_collection(host) ? space.table_bytes : 0,
+        .tenant_margin_bytes = tenant_margin_of(host).bytes,
     };
     snapshot_installer_add_usage(host, &usage);
     copy_space_add_usage(host, &usage);

@@ -8,6 +8,8 @@
 
 #include "common/base/alloc.h"
 #include "services/shardhost/maintenance/expiration.h"
+#include "services/shardhost/maintenance/tenant_margin.h"
+#include "services/shardhost/maintenance/tenant_space.h"
 #include "services/shardhost/replica/disk_pressure.h"
 
 struct keyspace_review {
@@ -102,7 +104,12 @@ static bool follow_review(struct replica *replica, const struct kv_keyspace_revi
     state->base_key_count =
         (int64_t)review->key_count - replica->host->keyspace_review->added_key_count;
     state->history_due_ms = nk_min_u64(state->history_due_ms, review->history_due_ms);
-    for (size_t i = 0; i < review->command_count; i++) {
+    size_t count = review->command_count;
+    if (count > 0 && tenant_space_paces_collections(replica)) {
+        count = 1;
+        state->retry_us = host_now_us(replica->host) + EXPIRATION_INTERVAL_US;
+    }
+    for (size_t i = 0; i < count; i++) {
         if (!expiration_may_propose(replica) ||
             replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&review->commands[i]),
                                      &state->proposed_index) != NK_OK) {
@@ -158,7 +165,8 @@ bool keyspace_review_awaits_collection(const struct host *host)
 /* Returns whether early_bytes_min might be nonzero for any shard. This check is cheap. */
 static bool may_collect_early(const struct host *host)
 {
-    return lsm_engine_is_filling_up(host->engine) || disk_pressure_is_restricted(host);
+    return lsm_engine_is_filling_up(host->engine) || disk_pressure_is_restricted(host) ||
+           tenant_margin_is_active(host);
 }
 
 /* Returns the size from which a keyspace is collected early, or 0 for no keyspace. An early
@@ -172,7 +180,10 @@ static uint64_t early_bytes_min(const struct replica *replica)
     if (host->disk.headroom_bytes <= 0 || disk_pressure_restricts_member(replica)) {
         return 1;
     }
-    return lsm_engine_is_filling_up(host->engine) ? (uint64_t)host->disk.headroom_bytes : 0;
+    uint64_t bytes = nk_min_u64(
+        tenant_space_restricted_bytes_min(replica),
+        lsm_engine_is_filling_up(host->engine) ? (uint64_t)host->disk.headroom_bytes : UINT64_MAX);
+    return bytes != UINT64_MAX ? bytes : 0;
 }
 
 /* Makes the reviews due that may find a collection. */

@@ -6,6 +6,7 @@
 #include "common/base/alloc.h"
 #include "proto/binary.h"
 #include "services/shardhost/maintenance/expiration.h"
+#include "services/shardhost/maintenance/tenant_space.h"
 
 /* The tables are checked several times within LEASE_OUTAGE_US, so that one failed or late check
  * is not mistaken for an outage. */
@@ -100,7 +101,8 @@ static bool check_table(struct replica *replica, struct lease_table *table)
             bool may_revoke = is_available &&
                               keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING &&
                               expiration_may_propose(replica) &&
-                              replica_applied(replica).index >= keyspace->expiration_index;
+                              replica_applied(replica).index >= keyspace->expiration_index &&
+                              tenant_space_may_delete(replica, keyspace);
             expire_leases(replica, keyspace, may_revoke, now_us);
         }
         is_loaded &= keyspace->is_loaded;

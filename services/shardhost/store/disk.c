@@ -25,10 +25,6 @@
 /* The disk is DISK_CRITICAL when less than the reserve divided by this value is free. */
 #define CRITICAL_DIVISOR    2
 
-/* If a disk has had no space for puts and its data has not shrunk for this long, for example
- * because a quarantined replica pins the log, the disk is reported as full. */
-#define RECLAIM_TIMEOUT_US  (30 * NK_US_PER_SEC)
-
 /* The data has shrunk only if it has fallen by the reserve divided by this value. */
 #define PROGRESS_DIVISOR    1024
 
@@ -145,7 +141,7 @@ static bool track_reclaiming(struct disk *disk)
     if (!lacks_space(disk, disk->usage.pinned_bytes + disk->usage.repair_bytes)) {
         disk->reclaim_deadline_us = 0;
     } else if (disk->reclaim_deadline_us == 0 || has_progressed) {
-        disk->reclaim_deadline_us = now_us + RECLAIM_TIMEOUT_US;
+        disk->reclaim_deadline_us = now_us + DISK_RECLAIM_TIMEOUT_US;
     }
     return disk->reclaim_deadline_us != 0 && now_us >= disk->reclaim_deadline_us;
 }
@@ -188,7 +184,8 @@ static void apply_space_measurement(struct disk *disk)
     uint64_t spare_bytes =
         disk->headroom_bytes < 0 || usage->copy_is_blocked
             ? 0
-            : nk_subtract_or_zero((uint64_t)disk->headroom_bytes, usage->reserved_bytes);
+            : nk_subtract_or_zero((uint64_t)disk->headroom_bytes,
+                                  usage->reserved_bytes + usage->tenant_margin_bytes);
     lsm_engine_set_space(disk->engine, disk->free_bytes, spare_bytes);
     disk->below_reserve = track_reclaiming(disk) || live_data_exceeds_reserve(disk);
     update_full_state(disk);

@@ -31,6 +31,10 @@ enum disk_state {
     DISK_UNRESPONSIVE = 4,
 };
 
+/* If a disk has had no space for puts and its data has not shrunk for this long, for example
+ * because a quarantined replica pins the log, the disk is reported as full. */
+#define DISK_RECLAIM_TIMEOUT_US (30 * NK_US_PER_SEC)
+
 /* The space that the shardhost uses or has promised. */
 struct disk_usage {
     /* The size of the replicas' tables and memtables, and of the memtables alone. */
@@ -58,6 +62,9 @@ struct disk_usage {
      * cannot be canceled, and stopped replicas because their log cannot be dropped until they have
      * been repaired. */
     uint64_t repair_bytes;
+
+    /* The space that the largest tenant must leave free, so that dead records must not take it. */
+    uint64_t tenant_margin_bytes;
 
     /* Set if a snapshot or a repair is waiting for space. */
     bool copy_is_blocked;

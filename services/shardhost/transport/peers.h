@@ -62,6 +62,22 @@ uint64_t peers_store_at(const struct peers *peers, size_t position);
 /* A host that is shutting down reports at least this penalty. */
 #define PEERS_PENALTY_STOPPING 1000000
 
+/* The space that a nearly full disk keeps for its smaller tenants (tenant_margin.h). */
+struct peers_margin {
+    /* The size of the margin. If it is 0, the other fields are too, and no tenant is restricted. */
+    uint64_t bytes;
+
+    /* The space above the reserve that is neither used nor reserved. It includes the margin. */
+    int64_t spare_bytes;
+
+    /* The footprints of the largest tenant and of the native tenant. */
+    uint64_t largest_tenant_bytes;
+    uint64_t native_bytes;
+
+    /* Set if live data occupies a part of the margin. */
+    bool is_used;
+};
+
 struct peers_state {
     /* A value of enum disk_state. */
     uint32_t disk_state;
@@ -107,6 +123,7 @@ struct peers_state {
     uint64_t capacity_bytes;
     uint64_t used_bytes;
     uint32_t replica_count;
+    struct peers_margin margin;
 };
 
 /* Sets the state that this host reports in its heartbeats. */

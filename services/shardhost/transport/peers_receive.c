@@ -311,7 +311,10 @@ static void receive_heartbeat(struct peers *peers, uint64_t from,
                                            state->spare_bytes,
                                            state->capacity_bytes,
                                            state->used_bytes,
-                                           state->replica_count};
+                                           state->replica_count,
+                                           {state->margin_bytes, state->margin_spare_bytes,
+                                            state->largest_tenant_bytes, state->native_bytes,
+                                            state->margin_is_used}};
         peer->state_known = true;
     }
     struct liveness_heartbeat heartbeat = {

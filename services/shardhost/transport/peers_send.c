@@ -139,6 +139,11 @@ static Norikv__Internal__V1__PeerState pack_state(const struct peers *peers)
     state.capacity_bytes = peers->state.capacity_bytes;
     state.used_bytes = peers->state.used_bytes;
     state.replica_count = peers->state.replica_count;
+    state.margin_bytes = peers->state.margin.bytes;
+    state.margin_spare_bytes = peers->state.margin.spare_bytes;
+    state.largest_tenant_bytes = peers->state.margin.largest_tenant_bytes;
+    state.native_bytes = peers->state.margin.native_bytes;
+    state.margin_is_used = peers->state.margin.is_used;
     return state;
 }
 

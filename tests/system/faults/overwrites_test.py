@@ -21,7 +21,9 @@ from support.cluster import Cluster
 DISK_MIB = 64
 OVERWRITES = 5 if harness.LONG else 1
 VALUE_BYTES = 64 << 10
-LIVE_VALUES = (DISK_MIB << 20) * 70 // 100 // VALUE_BYTES
+
+# The largest tenant can use 81% of a disk, because of the reserve and the other tenant's margin.
+LIVE_VALUES = (DISK_MIB << 20) * 64 // 100 // VALUE_BYTES
 PAGE_VALUES = 16
 WRITERS = 4
 
@@ -193,8 +195,8 @@ class NativeKeys(Workload):
 
 
 class Keyspace(Workload):
-    """The keys occupy half of the disk. The client compacts whenever their history has reached a
-    fifth of the disk, and does not wait for the space to be reclaimed."""
+    """The keys occupy nearly half of the disk. The client compacts whenever their history has
+    reached a fifth of the disk, and does not wait for the space to be reclaimed."""
 
     KEY_COUNT = LIVE_VALUES * 5 // 7
 

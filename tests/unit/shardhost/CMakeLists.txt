@@ -20,7 +20,7 @@ nk_unit_test(shardhost HEAVY
     store/condition_test.c store/disk_test.c store/group_commit_test.c
       store/sync_latency_test.c
     maintenance/log_truncation_test.c maintenance/expiration_test.c maintenance/scrub_test.c
-      maintenance/disk_space_test.c
+      maintenance/disk_space_test.c maintenance/tenant_space_test.c
     host/metrics_test.c
   DEPS shardhost unit_fake_env)
 

@@ -20,6 +20,7 @@
 #include "common/base/err.h"
 #include "common/base/key_range.h"
 #include "common/base/limits.h"
+#include "services/shardhost/engine/kv/footprint.h"
 #include "services/shardhost/engine/kv/keyspace/keyspace.h"
 #include "services/shardhost/engine/lsm/lsm.h"
 

@@ -821,3 +821,12 @@ struct lsm_shape {
     } levels[LSM_LEVEL_COUNT];
 };
 void lsm_get_shape(const struct lsm_db *db, struct lsm_shape *out_shape);
+
+/* Estimates the disk space of the records in `range`, which must have an upper bound. The result
+ * includes the dead records of the tables, and the records that a flush of the memtables would
+ * write. It is accurate to about one block for each table, and visits each record of the range that
+ * is in a memtable. LevelDB's GetApproximateSizes uses the same method for its tables.
+ *
+ * Returns the errors of lsm_snapshot_get. Blocks on disk I/O, and may be called on any thread. */
+enum nk_err lsm_snapshot_range_bytes(const struct lsm_snapshot *snapshot, struct nk_key_range range,
+                                     uint64_t *out_bytes);

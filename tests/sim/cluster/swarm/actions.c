@@ -261,6 +261,9 @@ void actions_shrink_disks(struct swarm *swarm)
         struct sim_fs *fs = machine->node->fs;
         uint64_t limit = sim_fs_used_bytes(fs) + RESERVE_BYTES + WORKLOAD_BYTES +
                          nk_prng_below(scenario->prng, WORKLOAD_BYTES);
+
+        /* The largest tenant cannot use the margin (shardhost/maintenance/tenant_margin.h). */
+        limit += nk_min_u64(RESERVE_BYTES / 2, (limit - RESERVE_BYTES) / 3);
         if (limit < CAPACITY_BYTES && swarm_chance(swarm, 90)) {
             sim_trace(scenario->world, "small-disk", machine->node->node_id, limit);
             sim_fs_limit_space(fs, limit);

@@ -143,7 +143,7 @@ static void write_history(void)
 Test(shardhost_disk_space, other_data_does_not_shorten_the_history_of_a_small_keyspace)
 {
     write_history();
-    load_keys(KEYS_FOR_PERCENT(76));
+    load_keys(KEYS_FOR_PERCENT(70));
     write_keyspace(test_write_number(KEYSPACE_COMMAND(COMPACT), 4));
     uint64_t entry_count = test_host_count_entries(&node);
     run_for(3 * KV_EARLY_COLLECTION_DELAY_MS);

@@ -1,0 +1,364 @@
+/* Tests that a nearly full disk restricts its largest tenants first. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "common/base/prng.h"
+#include "services/shardhost/api/host_problems.h"
+#include "services/shardhost/maintenance/tenant_margin.h"
+#include "services/shardhost/maintenance/tenant_sizes.h"
+
+#include "tests/unit/shardhost/test_cluster.h"
+#include "tests/unit/shardhost/test_keyspace.h"
+
+/* An eighth of the disk is reserved, and the margin is half of the reserve. */
+#define DISK_BYTES   (16 * NK_MIB)
+#define DATA_BYTES   (DISK_BYTES / 8 * 7)
+#define MARGIN_BYTES (DISK_BYTES / 16)
+#define VALUE_BYTES  (16 * NK_KIB)
+#define KEY_BYTES    4000
+
+/* The name that stands for the native tenant. */
+#define NATIVE       ""
+
+static struct test_cluster cluster;
+static bool is_cluster;
+static struct test_host *node = &cluster.hosts[0];
+static struct nk_prng prng;
+
+static void open_host(void)
+{
+    test_host_open(node);
+    node->fake.config.lsm.memtable_bytes = 128 * NK_KIB;
+    node->fake.config.lsm.table_bytes = DISK_BYTES / 64;
+    node->fake.config.raft.segment_bytes = 256 * NK_KIB;
+    node->fake.config.limits.step_keys = 256;
+    node->timeout_ms = 60000;
+    sim_fs_limit_space(node->fake.fs, DISK_BYTES);
+    test_host_restart_cold(node);
+    nk_prng_init(&prng, 1);
+}
+
+static void close_host(void)
+{
+    cr_expect_eq(sim_fs_space_faults(node->fake.fs), 0);
+    test_host_close(node);
+}
+
+static void open_cluster(void)
+{
+    test_cluster_open(&cluster);
+    is_cluster = true;
+    node->timeout_ms = 60000;
+    nk_prng_init(&prng, 1);
+}
+
+static void close_cluster(void)
+{
+    test_cluster_close(&cluster);
+}
+
+TestSuite(shardhost_tenant_space, .init = open_host, .fini = close_host, .timeout = 120);
+TestSuite(shardhost_tenant_quorum, .init = open_cluster, .fini = close_cluster, .timeout = 120);
+
+static struct host *host(void)
+{
+    return node->role;
+}
+
+static void run_for(uint64_t span_ms)
+{
+    for (uint64_t i = 0; i < span_ms / 100; i++) {
+        fake_env_advance(&node->fake, 100);
+        test_host_settle(node);
+    }
+}
+
+static void await_reply(uint64_t id)
+{
+    if (is_cluster) {
+        while (test_host_reply(node, id) == NULL) {
+            test_cluster_run(&cluster, 1);
+        }
+        return;
+    }
+
+    /* The search for a response visits all sent frames. */
+    fake_env_clear_sent(&node->fake);
+    for (test_host_settle(node); test_host_reply(node, id) == NULL;) {
+        run_for(100);
+    }
+}
+
+/* The revision of the last response to a write. */
+static int64_t revision;
+
+/* Returns the result of a write, with NK_NO_SPACE for the error NO_SPACE of a keyspace. */
+static enum nk_err write_keyspace(const char *tenant, write_message *request)
+{
+    request->keyspace = test_host_key(node, tenant);
+    request->step_keys = node->fake.config.limits.step_keys;
+    uint64_t id = test_host_send_message(
+        node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE, &request->base);
+    await_reply(id);
+    if (test_host_err(node, id) != NK_OK) {
+        return test_host_err(node, id);
+    }
+    ProtobufCBinaryData packed = test_host_reply(node, id)->response;
+    const response_message *response = test_keyspace_unpack(nk_bytes_of(packed.data, packed.len));
+    revision = response->revision;
+    cr_assert(response->error == KEYSPACE_ERROR(NONE) ||
+                  response->error == KEYSPACE_ERROR(NO_SPACE),
+              "%s", test_keyspace_format(response));
+    return response->error == KEYSPACE_ERROR(NONE) ? NK_OK : NK_NO_SPACE;
+}
+
+/* Returns incompressible text that starts with the number. It is valid until the next call. */
+static const char *random_text(size_t number, size_t size)
+{
+    static char text[VALUE_BYTES + 1];
+    for (size_t i = (size_t)snprintf(text, sizeof text, "%05zu", number); i < size; i++) {
+        text[i] = (char)nk_prng_between(&prng, 1, 255);
+    }
+    text[size] = '\0';
+    return text;
+}
+
+static enum nk_err put(const char *tenant, size_t number, size_t value_bytes)
+{
+    const char *key = test_keyspace_printf("%05zu", number);
+    const char *value = random_text(number, value_bytes);
+    if (tenant[0] != '\0') {
+        return write_keyspace(tenant, test_write_txn(TEST_OPS({.put = key, .value = value})));
+    }
+    uint64_t id = test_host_send_put(node, key, value);
+    await_reply(id);
+    return test_host_err(node, id);
+}
+
+static void load(const char *tenant, size_t bytes)
+{
+    for (size_t i = 0; i < bytes / VALUE_BYTES; i++) {
+        cr_assert_eq(put(tenant, i, VALUE_BYTES), NK_OK, "put %zu", i);
+    }
+}
+
+/* Adds large values until a put fails, and returns their total size. */
+static size_t fill(const char *tenant)
+{
+    size_t count = 0;
+    enum nk_err err;
+    while ((err = put(tenant, count, VALUE_BYTES)) == NK_OK) {
+        count++;
+    }
+    cr_assert_eq(err, NK_NO_SPACE, "%s", nk_err_name(err));
+    return count * VALUE_BYTES;
+}
+
+static bool reports_problem(void)
+{
+    struct nk_problem_list list;
+    nk_problem_list_init(&list);
+    host_problems_find(host(), &list);
+    bool is_reported = nk_problem_find(&list, NK_PROBLEM(TENANTS_NEED_SPACE)) != NULL;
+    nk_problem_list_deinit(&list);
+    return is_reported;
+}
+
+static void expect_small_tenants_to_write(void)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    cr_assert_eq(put(NATIVE, 0, 100), NK_OK);
+    cr_expect_not(condition_is_active(&host()->disk.fullness));
+}
+
+Test(shardhost_tenant_space, the_largest_keyspace_leaves_a_margin)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    cr_expect_not(reports_problem());
+    cr_expect_geq(fill("large"), DATA_BYTES - 3 * MARGIN_BYTES);
+    expect_small_tenants_to_write();
+    cr_expect_eq(write_keyspace("small", test_write_grant(1, 60)), NK_OK);
+    cr_expect_eq(put("new", 0, 100), NK_OK);
+    cr_expect_eq(write_keyspace("large", test_write_grant(1, 60)), NK_NO_SPACE);
+    cr_expect(reports_problem());
+}
+
+Test(shardhost_tenant_space, native_keys_in_all_shards_are_one_tenant)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    load("medium", DATA_BYTES / 3);
+    node->shard = 0;
+    load(NATIVE, DATA_BYTES / 4);
+    node->shard = 1;
+    (void)fill(NATIVE);
+    node->shard = TEST_HOST_SHARD;
+    cr_expect_eq(put(NATIVE, 0, 100), NK_NO_SPACE);
+    cr_expect_eq(put("medium", 0, 100), NK_OK);
+    cr_expect_eq(put("small", 0, 100), NK_OK);
+    uint64_t id = test_host_send_delete(node, "00000");
+    await_reply(id);
+    cr_expect_eq(test_host_err(node, id), NK_OK);
+}
+
+Test(shardhost_tenant_space, a_sole_keyspace_uses_the_whole_disk)
+{
+    cr_assert_eq(put(NATIVE, 0, 100), NK_OK);
+    await_reply(test_host_send_delete(node, "00000"));
+    (void)fill("large");
+    cr_expect(host()->disk.full);
+    cr_expect_not(reports_problem());
+}
+
+Test(shardhost_tenant_space, an_empty_keyspace_is_a_tenant)
+{
+    write_message bind = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+    bind.command_case = KEYSPACE_COMMAND(BIND);
+    bind.bind = true;
+    bind.new_instance = 2;
+    cr_assert_eq(write_keyspace("empty", &bind), NK_OK);
+    (void)fill("large");
+    write_message *request = test_write_txn(TEST_OPS({.put = "a", .value = "1"}));
+    request->instance = bind.new_instance;
+    cr_expect_eq(write_keyspace("empty", request), NK_OK);
+}
+
+Test(shardhost_tenant_space, further_tenants_cannot_use_up_the_margin)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    size_t previous_bytes = fill("first");
+    const char *names[] = {"second", "third", "fourth"};
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
+        size_t bytes = fill(names[i]);
+        cr_expect(bytes > 0 && bytes < previous_bytes, "%s: %zu bytes", names[i], bytes);
+        previous_bytes = bytes;
+        expect_small_tenants_to_write();
+    }
+}
+
+Test(shardhost_tenant_space, dead_records_only_delay_the_largest_tenant)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    size_t count = DISK_BYTES * 68 / 100 / VALUE_BYTES;
+    load(NATIVE, count * VALUE_BYTES);
+    for (size_t i = 0; i < count / 2; i++) {
+        cr_assert_eq(put(NATIVE, nk_prng_below(&prng, count), VALUE_BYTES), NK_OK, "put %zu", i);
+    }
+}
+
+/* Puts long keys until that fails, and returns their number. Unless `ttl_s` is 0, each lease
+ * has eight of them, and two leases expire in each second after that time. */
+static size_t fill_with_long_keys(const char *tenant, int64_t ttl_s)
+{
+    for (size_t count = 0;; count++) {
+        int64_t lease = ttl_s != 0 ? (int64_t)count / 8 + 1 : 0;
+        enum nk_err err = lease != 0 && count % 8 == 0
+                              ? write_keyspace(tenant, test_write_grant(lease, ttl_s + lease / 2))
+                              : NK_OK;
+        struct test_op op = {.put = random_text(count, KEY_BYTES), .value = "", .lease = lease};
+        if (err != NK_OK || write_keyspace(tenant, test_write_txn(&op, 1)) != NK_OK) {
+            return count;
+        }
+    }
+}
+
+/* The second keyspace has the larger size as counted for quotas. */
+Test(shardhost_tenant_space, heads_and_attachments_count)
+{
+    load("values", DATA_BYTES * 35 / 100);
+    size_t count = fill_with_long_keys("keys", 3600);
+    cr_assert_lt(count * KEY_BYTES, DATA_BYTES / 4);
+    cr_expect_eq(put("values", 0, 100), NK_OK);
+    ProtobufCBinaryData name = test_host_key(node, "keys");
+    uint64_t bytes = tenant_sizes_get(host(), nk_bytes_of(name.data, name.len))->bytes;
+    cr_expect(bytes > 3 * count * KEY_BYTES && bytes < 5 * count * KEY_BYTES,
+              "%zu keys have %zu bytes", count, (size_t)bytes);
+}
+
+static enum nk_err delete_key(const char *tenant, size_t number)
+{
+    return write_keyspace(
+        tenant, test_write_txn(TEST_OPS({.remove = test_keyspace_printf("%05zu", number),
+                                         .end = test_keyspace_printf("%05zu", number + 1)})));
+}
+
+Test(shardhost_tenant_space, the_largest_tenant_shrinks_in_steps)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    size_t count = fill_with_long_keys("large", 0) / 8;
+    size_t deleted = 0;
+    size_t step_count = 0;
+    while (deleted < count) {
+        size_t first = deleted;
+        while (deleted < count && delete_key("large", deleted) == NK_OK) {
+            deleted++;
+        }
+        cr_assert_gt(deleted, first, "step %zu", step_count);
+        int64_t last_revision = revision;
+        expect_small_tenants_to_write();
+        write_message *compaction = test_write_number(KEYSPACE_COMMAND(COMPACT), last_revision);
+        cr_assert_eq(write_keyspace("large", compaction), NK_OK);
+        run_for(3000);
+        step_count++;
+    }
+    cr_expect_gt(step_count, 1);
+    run_for(15000);
+    cr_expect_eq(put("large", 0, VALUE_BYTES), NK_OK);
+}
+
+Test(shardhost_tenant_space, expirations_do_not_use_up_the_margin)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    (void)fill_with_long_keys("large", 120);
+    run_for(115000);
+
+    /* Compactions are held, as if the expirations were much faster than they are. */
+    lsm_hold_compactions(host()->by_shard[node->shard]->db, true);
+    run_for(20000);
+    expect_small_tenants_to_write();
+}
+
+Test(shardhost_tenant_space, nothing_is_measured_on_a_disk_with_space)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    load("large", DATA_BYTES / 2);
+    run_for(2000);
+    cr_expect_eq(tenant_sizes_totals(host()).count, 0);
+    cr_expect_not(tenant_margin_is_active(host()));
+}
+
+/* Lets other files take the disk of a host, except for half of its margin. */
+static void use_half_of_the_margin(size_t at)
+{
+    struct sim_fs *fs = cluster.hosts[at].fake.fs;
+    const struct host *peer = cluster.hosts[at].role;
+
+    /* The host drops its log when it first lacks space. */
+    uint64_t limit_bytes = sim_fs_used_bytes(fs) + DISK_BYTES / 8;
+    for (size_t i = 0; i < 3; i++) {
+        sim_fs_limit_space(fs, limit_bytes);
+        sim_fs_set_foreign_bytes(fs, DISK_BYTES - limit_bytes);
+        test_cluster_run(&cluster, 1200);
+        limit_bytes += MARGIN_BYTES / 2 - (uint64_t)peer->disk.headroom_bytes;
+    }
+}
+
+Test(shardhost_tenant_quorum, the_disks_of_the_followers_count)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    load("large", 4 * MARGIN_BYTES);
+    use_half_of_the_margin(1);
+    cr_expect_eq(put("large", 0, 100), NK_OK);
+    use_half_of_the_margin(2);
+    cr_expect_eq(put("large", 0, 100), NK_NO_SPACE);
+    expect_small_tenants_to_write();
+
+    /* One follower with space completes a quorum, but only while it is reachable. */
+    test_cluster_limit_disk(&cluster, 2, TEST_CLUSTER_NO_LIMIT);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_eq(put("large", 0, 100), NK_OK);
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 5000);
+    cr_expect_eq(put("large", 0, 100), NK_NO_SPACE);
+    expect_small_tenants_to_write();
+}
