@@ -24,7 +24,8 @@
 #define PARTIAL_HELLO_BYTES ((size_t)(176 * NK_KIB))
 
 /* The memory that OpenSSL keeps for each byte of a client's handshake messages, and in addition for
- * each byte of ASN.1 that no CA of the operator has signed. Each element of two bytes is a heap object. */
+ * each byte of ASN.1 that no CA of the operator has signed. Each element of two bytes is a heap
+ * object. */
 #define MESSAGE_FACTOR      12
 #define ASN1_FACTOR         64
 

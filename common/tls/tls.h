@@ -117,8 +117,8 @@ enum nk_err nk_tls_stream_receive(struct nk_tls_stream *stream, struct nk_bytes 
 
 /* Encrypts data and appends it to `ciphertext`. The stream must have received plaintext before.
  * Returns NK_UNAVAILABLE if the session has failed. Returns NK_DENIED if the client certificate has
- * expired or lost its authority since the handshake, because a client can present a renewed certificate only on a new
- * connection, and would treat the errors of its streams as final. */
+ * expired or lost its authority since the handshake, because a client can present a renewed
+ * certificate only on a new connection, and would treat the errors of its streams as final. */
 enum nk_err nk_tls_stream_send(struct nk_tls_stream *stream, struct nk_bytes plaintext,
                                struct nk_buf *ciphertext);
 

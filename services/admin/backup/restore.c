@@ -1302,8 +1302,8 @@ static void await_new_records(struct task *task)
     task_pause(task, NK_USERS_POLL_INTERVAL_US, restore_records);
 }
 
-/* Adds the missing records of the restored keyspaces. A write conflict discards the changes, so this
- * function runs again after the save. */
+/* Adds the missing records of the restored keyspaces. A write conflict discards the changes, so
+ * this function runs again after the save. */
 static void add_restored_keyspaces(struct task *task)
 {
     struct job *job = task->job;

@@ -19,8 +19,8 @@ void keyspaces_migrate(struct admin *admin);
 /* Returns the record of a name, or NULL. The result is valid until the list changes. */
 const keyspace_record *keyspaces_find(const struct admin *admin, const char *name);
 
-/* Implements the internal method ChangeKeyspace, and requests a save if it changes the list. Encodes
- * its result into `response`, or appends an error message to `reason`. */
+/* Implements the internal method ChangeKeyspace, and requests a save if it changes the list.
+ * Encodes its result into `response`, or appends an error message to `reason`. */
 enum nk_err keyspaces_change(struct admin *admin,
                              const Norikv__Internal__V1__KeyspaceChange *change,
                              struct nk_buf *response, struct nk_text *reason);
@@ -30,8 +30,8 @@ enum nk_err keyspaces_change(struct admin *admin,
 bool keyspaces_add(struct admin *admin, const keyspace_record *record);
 
 /* Appends the records of the cluster that made a backup to `out_records`, as an array of
- * keyspace_record that points into the manifest. For a backup without records, these are the records
- * that keyspaces_migrate would have made. */
+ * keyspace_record that points into the manifest. For a backup without records, these are the
+ * records that keyspaces_migrate would have made. */
 void keyspaces_of_backup(const Norikv__Internal__V1__Manifest *manifest,
                          struct nk_buf *out_records);
 

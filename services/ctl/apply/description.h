@@ -1,7 +1,7 @@
 #pragma once
 
-/* Reads the YAML file of "norikvctl apply", together with the tokens and issuers that it names. This
- * module makes every check that does not need the cluster. */
+/* Reads the YAML file of "norikvctl apply", together with the tokens and issuers that it names.
+ * This module makes every check that does not need the cluster. */
 
 #include "common/base/arena.h"
 #include "common/base/text.h"

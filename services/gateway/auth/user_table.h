@@ -61,9 +61,9 @@ enum nk_err gateway_user_table_update(struct gateway_user_table *table,
                                       const struct nk_user_pages *list, bool *out_only_added);
 
 /* Finds the user that has the caller's token, or no user if the token is unknown. Without a token,
- * finds the user that has the certificate's common name and issuer. A certificate without a user yields no user if the list
- * has had a certificate user. Other callers are the anonymous user. The caller must check
- * `expires_ms`, and release the result. Thread-safe. */
+ * finds the user that has the certificate's common name and issuer. A certificate without a user
+ * yields no user if the list has had a certificate user. Other callers are the anonymous user. The
+ * caller must check `expires_ms`, and release the result. Thread-safe. */
 struct gateway_user_ref gateway_user_table_find(struct gateway_user_table *table,
                                                 const struct gateway_caller *caller);
 
@@ -77,8 +77,8 @@ bool gateway_user_table_find_keyspace(struct gateway_user_table *table, const ch
                                       struct gateway_keyspace *out_keyspace);
 
 /* These functions return whether the list has records, and call `visit` for each keyspace that
- * gateway_user_table_find_keyspace finds in the list. They must be called on the thread that updates
- * the table. */
+ * gateway_user_table_find_keyspace finds in the list. They must be called on the thread that
+ * updates the table. */
 bool gateway_user_table_has_records(const struct gateway_user_table *table);
 void gateway_user_table_visit_keyspaces(const struct gateway_user_table *table,
                                         void (*visit)(void *ctx, const char *name,

@@ -75,7 +75,8 @@ struct call {
     struct nk_buf response;
     struct nk_list packing_link;
 
-    /* What the call has cost, and the time at which its current slice began, or 0 while it waits. */
+    /* What the call has cost, and the time at which its current slice began, or 0 while it
+     * waits. */
     struct usage_work work;
     uint64_t slice_started_us;
 };

@@ -368,7 +368,8 @@ static void copy_shard(const struct shard *source, struct shard *target)
     }
 }
 
-/* Restarts the shard from an earlier state, and prepends an entry to the head as a recovery does. */
+/* Restarts the shard from an earlier state, and prepends an entry to the head as a recovery
+ * does. */
 static void recover_shard(void)
 {
     copy_shard(&fixture.survivor, &fixture.shard);

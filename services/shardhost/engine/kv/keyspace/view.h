@@ -117,7 +117,8 @@ enum nk_err keyspace_step_head(struct keyspace_cursor *cursor, struct nk_bytes *
                                struct keyspace_head *out_head);
 
 /* These functions direct the cursor's view to the next keyspace that has data. The second also
- * stops at a keyspace that has only been created. The cursor must be over KV_SPACE_KEYSPACE_NAME. */
+ * stops at a keyspace that has only been created. The cursor must be over
+ * KV_SPACE_KEYSPACE_NAME. */
 enum nk_err keyspace_select_next(struct keyspace_cursor *cursor, struct nk_bytes *out_name);
 enum nk_err keyspace_select_next_created(struct keyspace_cursor *cursor, struct nk_bytes *out_name);
 
