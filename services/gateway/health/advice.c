@@ -308,7 +308,7 @@ static const struct advice_row rows[] = {
     {NK_PROBLEM(TENANTS_NEED_SPACE), WARNING, "space",
      "{nodes} {has|have} too little disk space for the puts of the largest tenants",
      {{"Enlarge {its disk|their disks}.", DO(ENLARGE_DISKS)},
-      {"Alternatively, delete data of the tenants that the nodes' logs name. To see their sizes, run",
+      {"Alternatively, shrink the tenants that the logs name. To see their sizes, run",
        RUN("norikvctl keyspace list")}}},
     {NK_PROBLEM(BLOCKED_BY_SPACE), WARNING, "blocked",
      "{shard_count} cannot be repaired or moved: the nodes that could receive a replica have too "
