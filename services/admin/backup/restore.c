@@ -1112,6 +1112,22 @@ static void count_written(struct task *task, struct nk_bytes response)
 
 static void send_batch(struct task *task);
 
+/* Fails the job unless the backup's keys belong to the backup's record, or the operator has named
+ * their destination. A backup can pair the record of one tenant with the keys of another. */
+static bool check_owner_of_keys(struct job *job, uint64_t instance)
+{
+    const struct restore *restore = job->state;
+    if (job->record->restore->new_keyspace[0] != '\0' ||
+        instance == restore_keyspaces_instance_in_backup(restore->manifest, source_keyspace(job))) {
+        return true;
+    }
+    job_fail(job,
+             "the keyspace %s was not ready when %s was made, so its keys may belong to another "
+             "tenant; use another backup, or choose a name with --as, which may be the same name",
+             source_keyspace(job), job->operation->backup_id);
+    return false;
+}
+
 static void send_chunk(struct task *task)
 {
     struct import *import = task->state;
@@ -1119,9 +1135,11 @@ static void send_chunk(struct task *task)
     keyspace_write *write =
         norikv__internal__v1__keyspace_write__unpack(NULL, packed.len, packed.data);
     NK_ASSERT(write != NULL);
-    keyspace_write renamed = *write;
-    renamed.new_instance = 0;
-    send_to_copy(task, &renamed, send_batch);
+    if (check_owner_of_keys(task->job, write->new_instance)) {
+        keyspace_write renamed = *write;
+        renamed.new_instance = 0;
+        send_to_copy(task, &renamed, send_batch);
+    }
     message_free(write);
 }
 
@@ -1315,7 +1333,7 @@ static void add_restored_keyspaces(struct task *task)
     if (source_keyspace(job) != NULL) {
         if (check_name_is_not_reused(job) &&
             !restore_keyspaces_add_copy(admin, restore->manifest, source_keyspace(job),
-                                        target_keyspace(job), copy_id_of(job))) {
+                                        job->record->restore->new_keyspace, copy_id_of(job))) {
             job_fail(job, "a cluster can have at most %zu keyspaces", NK_KEYSPACES_MAX);
         }
     } else if (restore_keyspaces_add_records(admin, restore->manifest,

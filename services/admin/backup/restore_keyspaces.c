@@ -51,19 +51,25 @@ bool restore_keyspaces_is_reused(const struct admin *admin,
            archive_manifest_has_origin(manifest, admin->identity.cluster_id);
 }
 
+uint64_t restore_keyspaces_instance_in_backup(const Norikv__Internal__V1__Manifest *manifest,
+                                              const char *name)
+{
+    return find_in_backup(manifest, name).id;
+}
+
 bool restore_keyspaces_add_copy(struct admin *admin, const Norikv__Internal__V1__Manifest *manifest,
-                                const char *source, const char *target, uint64_t random)
+                                const char *source, const char *new_name, uint64_t random)
 {
     keyspace_record record = find_in_backup(manifest, source);
-    record.name = (char *)target;
-    if (strcmp(target, NK_DEFAULT_KEYSPACE) == 0) {
+    record.name = (char *)(new_name[0] != '\0' ? new_name : source);
+    if (strcmp(record.name, NK_DEFAULT_KEYSPACE) == 0) {
         return true;
     }
 
     /* A deleted keyspace that returns under its own name is the same instance, so that its other
-     * backups can still be restored. */
-    if (strcmp(source, target) != 0 ||
-        !archive_manifest_has_origin(manifest, admin->identity.cluster_id)) {
+     * backups can still be restored. With a new name, even an equal one, the keys may not belong to
+     * the backup's record. */
+    if (new_name[0] != '\0' || !archive_manifest_has_origin(manifest, admin->identity.cluster_id)) {
         record.id = nk_keyspace_new_instance(random);
     }
     return keyspaces_add(admin, &record);

@@ -19,7 +19,12 @@ size_t restore_keyspaces_add_records(struct admin *admin,
 bool restore_keyspaces_is_reused(const struct admin *admin,
                                  const Norikv__Internal__V1__Manifest *manifest, const char *name);
 
-/* Gives `target` a record with a new instance and the quota of the backup's keyspace `source`,
- * unless it has a record. Returns false if the cluster has too many keyspaces. */
+/* Returns the instance in the backup's record of a name, or 0 if there is no such record. */
+uint64_t restore_keyspaces_instance_in_backup(const Norikv__Internal__V1__Manifest *manifest,
+                                              const char *name);
+
+/* Gives the destination a record with the quota of the backup's keyspace `source`, unless it has a
+ * record. The destination is `new_name`, or `source` if that is empty. Returns false if the cluster
+ * has too many keyspaces. */
 bool restore_keyspaces_add_copy(struct admin *admin, const Norikv__Internal__V1__Manifest *manifest,
-                                const char *source, const char *target, uint64_t random);
+                                const char *source, const char *new_name, uint64_t random);
