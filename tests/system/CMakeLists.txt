@@ -47,7 +47,7 @@ set(slow_subjects backup_clone backup_faults backup_target bandwidth client_api 
   client_locks client_scale console_keyspaces containers corruption degraded_node
   disaster_recovery disk_space
   false_divergence key_watch_faults large_shard latency manual memory memory_limit monitoring
-  overwrites placement random_operations salvage tenant_space usage_cluster)
+  overwrites placement random_operations salvage tenant_space usage_cluster tenant_ownership)
 
 # These frontend tests make the same checks in every build, so .ci/run needs to run them only under
 # the sanitizers.
