@@ -241,7 +241,7 @@ Test(gateway_users, an_unknown_certificate_is_rejected_once_there_has_been_a_cer
 
 Test(gateway_users, a_certificate_matches_only_a_user_that_accepts_its_issuer)
 {
-    static uint8_t fingerprint[NK_FINGERPRINT_BYTES] = {1};
+    static uint8_t fingerprint[NK_FINGERPRINT_BYTES] = {0, 0, 1};
 
     /* For each kind of user, the result for the sources from NK_ISSUER_NONE on. The second string
      * is for another authority. */
@@ -272,7 +272,7 @@ Test(gateway_users, a_certificate_matches_only_a_user_that_accepts_its_issuer)
         for (size_t k = 0; k < 10; k++) {
             struct gateway_caller caller = {
                 .certificate_name = "client",
-                .certificate_origin = {(enum nk_issuer_source)(k % 5), {1, (uint8_t)(k / 5)}}};
+                .certificate_origin = {(enum nk_issuer_source)(k % 5), {0, (uint8_t)(k / 5), 1}}};
             cr_expect_str_eq(select_user(&list, caller).name,
                              kinds[i].matches[k / 5][k % 5] == 'x' ? "billing" : "", "%zu, %zu", i,
                              k);
@@ -383,12 +383,15 @@ Test(gateway_users, an_update_needs_only_the_new_pages_and_reports_whether_it_on
     link.stamp = 1;
     head.pages = (Norikv__Internal__V1__UserPage *[]){&link};
     head.n_pages = 1;
-    head.n_users = 0;
+
+    /* A head whose pages have users always has the entry for anonymous. */
+    Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
+    anonymous.name = (char *)"anonymous";
+    head.users = (Norikv__V1__User *[]){&anonymous, &b.user};
     const user_list *fetched[] = {&page};
     const user_list *known[] = {NULL};
     cr_expect(update_table(table, &head, fetched), "a user has moved to a page");
-    head.users = (Norikv__V1__User *[]){&b.user};
-    head.n_users = 1;
+    head.n_users = 2;
     head.n_keyspaces = 2;
     cr_expect(update_table(table, &head, known), "a tenant has been added");
     cr_expect(quota_of(table, "a") == 0 && quota_of(table, "b") == 0);
@@ -408,11 +411,7 @@ Test(gateway_users, an_update_needs_only_the_new_pages_and_reports_whether_it_on
                                           (struct nk_bytes){0}));
     gateway_user_ref_release(&held);
 
-    Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
-    anonymous.name = (char *)"anonymous";
     anonymous.operator_ = true;
-    head.users = (Norikv__V1__User *[]){&b.user, &anonymous};
-    head.n_users = 2;
     cr_expect_not(update_table(table, &head, NULL), "anonymous has changed");
     gateway_user_table_free(&table);
 }
