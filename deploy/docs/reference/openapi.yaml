@@ -1128,7 +1128,7 @@ components:
         quota_bytes: {type: integer, description: "The limit on bytes, or 0 if there is no limit."}
         state:
           description: Whether the keyspace's record matches its shard. Only a ready keyspace serves clients.
-          enum: [ready, no_record, no_data, other_data]
+          enum: [READY, NO_RECORD, NO_DATA, OTHER_DATA]
         id: {type: integer, description: "Distinguishes keyspaces of the same name. It can exceed 2^53."}
         written: {type: boolean, description: Whether the keyspace has ever been written.}
     User:

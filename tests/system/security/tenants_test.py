@@ -152,10 +152,10 @@ class Tenants(clients.Assertions):
             self.assertEqual((result.returncode, text in result.stderr), (1, True), result)
         self.assertEqual(client.call("Range", key=b"k").count, 1)
         page = self.node.http("gateway", "GET", "/meta/keyspaces", headers=bearer(self.keys.root))
-        listed = {each["name"]: (each["state"].lower(), each["written"])
+        listed = {each["name"]: (each["state"], each["written"])
                   for each in json.loads(page.body)["keyspaces"]}
         self.assertEqual([listed.get(name) for name in ("prod", "staging", "prd")],
-                         [("ready", True), ("ready", False), None])
+                         [("READY", True), ("READY", False), None])
 
     def test_an_administrator_reads_the_keys_of_a_tenant(self):
         client = self.add_tenant("read")
