@@ -612,6 +612,12 @@ static void reject_exposure(struct task *task)
                  job->operation->backup_id);
     } else if (source_keyspace(job) != NULL) {
         (void)check_name_is_not_reused(job);
+    } else if (is_full_restore(job) && job->record->stage == STAGE_CHECK_EMPTY &&
+               restore_keyspaces_find_conflict(job->admin, manifest) != NULL) {
+        job_fail(job,
+                 "this cluster has created its own keyspace %s, whose users would not get the one "
+                 "in %s; delete such keyspaces, and add users and keyspaces only after the restore",
+                 restore_keyspaces_find_conflict(job->admin, manifest), job->operation->backup_id);
     }
 }
 

@@ -4,6 +4,7 @@
 
 #include "common/base/hash.h"
 #include "common/base/keyspace_instance.h"
+#include "common/base/map.h"
 #include "common/registry/users.h"
 #include "services/admin/backup/archive/archive.h"
 
@@ -22,24 +23,62 @@ static keyspace_record find_in_backup(const Norikv__Internal__V1__Manifest *mani
     return found;
 }
 
+static void index_records(const struct admin *admin, struct nk_map *out_records)
+{
+    const Norikv__Internal__V1__UserList *list = system_record_value(admin->users);
+    nk_map_init(out_records);
+    for (size_t i = 0; i < list->n_keyspaces; i++) {
+        (void)nk_map_put(out_records, nk_bytes_of_string(list->keyspaces[i]->name),
+                         list->keyspaces[i]);
+    }
+}
+
+const char *restore_keyspaces_find_conflict(const struct admin *admin,
+                                            const Norikv__Internal__V1__Manifest *manifest)
+{
+    const char *name = NULL;
+    struct nk_map existing;
+    index_records(admin, &existing);
+    struct nk_buf buffer = {0};
+    keyspaces_of_backup(manifest, &buffer);
+    const keyspace_record *records = (const void *)buffer.data;
+    for (size_t i = 0; i < buffer.size / sizeof *records && name == NULL; i++) {
+        const keyspace_record *record = nk_map_get(&existing, nk_bytes_of_string(records[i].name));
+        name = record != NULL && record->id != records[i].id ? record->name : NULL;
+    }
+    nk_buf_deinit(&buffer);
+    nk_map_deinit(&existing);
+    return name;
+}
+
 size_t restore_keyspaces_add_records(struct admin *admin,
                                      const Norikv__Internal__V1__Manifest *manifest,
                                      const uint32_t *shards, size_t shard_count)
 {
     size_t unmatched_count = 0;
+    struct nk_map existing;
+    index_records(admin, &existing);
     struct nk_buf buffer = {0};
     keyspaces_of_backup(manifest, &buffer);
-    const keyspace_record *records = (const void *)buffer.data;
+    keyspace_record *records = (void *)buffer.data;
     for (size_t i = 0; i < buffer.size / sizeof *records; i++) {
-        uint32_t shard =
-            nk_shard_of_key(nk_bytes_of_string(records[i].name), admin->identity.total_shards);
-        if (shards == NULL ||
-            bsearch(&shard, shards, shard_count, sizeof shard, nk_compare_u32) != NULL) {
-            unmatched_count += !keyspaces_add(admin, &records[i]) ||
-                               keyspaces_find(admin, records[i].name)->id != records[i].id;
+        struct nk_bytes name = nk_bytes_of_string(records[i].name);
+        uint32_t shard = nk_shard_of_key(name, admin->identity.total_shards);
+        const keyspace_record *record = nk_map_get(&existing, name);
+        if (shards != NULL &&
+            bsearch(&shard, shards, shard_count, sizeof shard, nk_compare_u32) == NULL) {
+            continue;
+        }
+        if (record != NULL) {
+            unmatched_count += record->id != records[i].id;
+        } else if (keyspaces_append(admin, &records[i])) {
+            (void)nk_map_put(&existing, name, &records[i]);
+        } else {
+            unmatched_count++;
         }
     }
     nk_buf_deinit(&buffer);
+    nk_map_deinit(&existing);
     return unmatched_count;
 }
 

@@ -6,6 +6,11 @@
 
 #include "services/admin/state/keyspaces.h"
 
+/* Returns the name of a keyspace of the backup that this cluster has created separately, or NULL.
+ * The name is valid until the user list changes. */
+const char *restore_keyspaces_find_conflict(const struct admin *admin,
+                                            const Norikv__Internal__V1__Manifest *manifest);
+
 /* Adds the records of the backup's keyspaces that belong to `shards`, which is sorted, or to any
  * shard if it is NULL. Their data keeps its instance. Returns the number of keyspaces that have no
  * matching record afterward, because their name belongs to another instance or there are too many

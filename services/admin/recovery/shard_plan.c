@@ -2,6 +2,7 @@
 
 #include "common/base/hash.h"
 #include "common/base/units.h"
+#include "common/registry/replica_id.h"
 #include "proto/binary.h"
 
 typedef Norikv__Internal__V1__RecoveryReplica recovery_replica;
@@ -180,5 +181,14 @@ struct shard_plan shard_plan_make(const struct shard_survivor *survivors, size_t
                    : electable             ? SHARD_ELECTABLE
                    : plan.has_data         ? SHARD_QUORUM_LOST
                                            : SHARD_DATA_LOST;
+
+    /* The ID is the only trace of the term of a replica that is missing or unreadable. If an
+     * earlier recovery has created that replica, the next one needs a higher term. */
+    for (size_t i = 0; i < count; i++) {
+        if (survivors[i].replica == NULL || survivors[i].replica->corrupt) {
+            plan.highest_term =
+                nk_max_u64(plan.highest_term, nk_replica_id_term(survivors[i].highest_id));
+        }
+    }
     return plan;
 }

@@ -43,11 +43,13 @@ const keyspace_record *keyspaces_find(const struct admin *admin, const char *nam
 
 bool keyspaces_add(struct admin *admin, const keyspace_record *record)
 {
+    return keyspaces_find(admin, record->name) != NULL || keyspaces_append(admin, record);
+}
+
+bool keyspaces_append(struct admin *admin, const keyspace_record *record)
+{
     user_list *list = system_record_value(admin->users);
     NK_ASSERT(list->has_records);
-    if (keyspaces_find(admin, record->name) != NULL) {
-        return true;
-    }
     if (!nk_cluster_node_id_valid(record->name) || record->id == NK_KEYSPACE_DELETED ||
         (is_default(record->name) && record->id != 0) || list->n_keyspaces >= NK_KEYSPACES_MAX) {
         return false;
@@ -103,7 +105,7 @@ void keyspaces_migrate(struct admin *admin)
     struct nk_buf records = {0};
     derive_records(list->users, list->n_users, &records);
     for (size_t i = 0; i < records.size / sizeof(keyspace_record); i++) {
-        (void)keyspaces_add(admin, (keyspace_record *)records.data + i);
+        (void)keyspaces_append(admin, (keyspace_record *)records.data + i);
     }
     nk_buf_deinit(&records);
     for (size_t i = 0; i < list->n_users; i++) {
@@ -133,6 +135,12 @@ static enum nk_err reject_missing_keyspace(const char *name, enum nk_err err,
                    "\"keyspace create\" adds one",
                    name);
     return err;
+}
+
+static bool is_granted_to_anonymous(const user_list *list, const char *name)
+{
+    const Norikv__V1__KeyspaceAccess *access = nk_user_list_anonymous(list).keyspace;
+    return access != NULL && strcmp(access->name, name) == 0;
 }
 
 /* The default keyspace keeps its record, and may be emptied while anonymous has it. */
@@ -178,7 +186,12 @@ enum nk_err keyspaces_change(struct admin *admin,
     }
     size_t at = find_record_index(list, settings->name);
     bool exists = at < list->n_keyspaces;
-    if (exists && change->action == ACTION(CREATE) && list->keyspaces[at]->id != settings->id) {
+    bool is_repeated =
+        exists && change->action == ACTION(CREATE) && list->keyspaces[at]->id == settings->id;
+    if (exists && change->action == ACTION(CREATE) && !is_repeated &&
+        !(settings->adopt_data && list->keyspaces[at]->id != 0 &&
+          nk_user_list_find_tenant(list, settings->name) == NULL &&
+          !is_granted_to_anonymous(list, settings->name))) {
         nk_text_add(reason, NK_KEYSPACE_EXISTS_TEXT);
         return NK_EXISTS;
     }
@@ -194,7 +207,7 @@ enum nk_err keyspaces_change(struct admin *admin,
     }
 
     /* A repeated creation does not undo a later change of the quota. */
-    if (settings->quota_bytes != 0 && !(exists && change->action == ACTION(CREATE))) {
+    if (settings->quota_bytes != 0 && !is_repeated) {
         list->keyspaces[at]->quota_bytes =
             settings->quota_bytes != QUOTA_UNLIMITED ? settings->quota_bytes : 0;
     }

@@ -29,6 +29,9 @@ enum nk_err keyspaces_change(struct admin *admin,
  * the cluster has too many keyspaces. The caller must save the list. */
 bool keyspaces_add(struct admin *admin, const keyspace_record *record);
 
+/* Works like keyspaces_add for a name that is known to have no record, in constant time. */
+bool keyspaces_append(struct admin *admin, const keyspace_record *record);
+
 /* Appends the records of the cluster that made a backup to `out_records`, as an array of
  * keyspace_record that points into the manifest. For a backup without records, these are the
  * records that keyspaces_migrate would have made. */

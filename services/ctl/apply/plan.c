@@ -17,6 +17,9 @@ struct planner {
     struct nk_map users;
     struct nk_map described_keyspaces;
 
+    /* The names of the keyspaces that have users in the cluster. */
+    struct nk_map used_keyspaces;
+
     /* The user that has each token, and each pair of an issuer and a common name. */
     struct nk_map credentials;
     size_t keyspace_count;
@@ -57,6 +60,14 @@ static bool plan_keyspace(struct planner *planner, struct described_keyspace *de
 {
     Norikv__V1__KeyspaceSettings *settings = &described->settings;
     const Norikv__V1__Keyspace *old = find(&planner->keyspaces, settings->name);
+
+    /* A creation has been interrupted, and no client can mistake the keyspace for its store. */
+    if (old != NULL && old->state == NORIKV__V1__KEYSPACE__STATE__NO_DATA &&
+        find(&planner->used_keyspaces, old->name) == NULL) {
+        (void)nk_map_remove(&planner->keyspaces, nk_bytes_of_string(old->name));
+        planner->keyspace_count--;
+        old = NULL;
+    }
     (void)nk_map_put(&planner->described_keyspaces, nk_bytes_of_string(settings->name), described);
     uint64_t old_quota_bytes = old != NULL ? old->quota_bytes : 0;
     if (old == NULL && !is_default(settings->name)) {
@@ -252,7 +263,7 @@ bool apply_plan(struct description *description, const Norikv__V1__ListKeyspaces
                               .reason = reason,
                               .keyspace_count = keyspaces->n_keyspaces};
     struct nk_map *const maps[] = {&planner.keyspaces, &planner.users, &planner.described_keyspaces,
-                                   &planner.credentials};
+                                   &planner.used_keyspaces, &planner.credentials};
     for (size_t i = 0; i < NK_COUNT_OF(maps); i++) {
         nk_map_init(maps[i]);
     }
@@ -263,6 +274,8 @@ bool apply_plan(struct description *description, const Norikv__V1__ListKeyspaces
     for (size_t i = 0; i < users->n_users; i++) {
         (void)nk_map_put(&planner.users, nk_bytes_of_string(users->users[i]->name),
                          users->users[i]);
+        (void)nk_map_put(&planner.used_keyspaces, nk_bytes_of_string(keyspace_of(users->users[i])),
+                         &planner);
         (void)claim_credentials(&planner, users->users[i]);
         planner.user_count += strcmp(users->users[i]->name, NK_USER_ANONYMOUS) != 0;
     }

@@ -33,6 +33,8 @@ static void handle_write_done(struct keyspace_call *shard, const keyspace_respon
     if (response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_OTHER_INSTANCE)) {
         error.text = "another command has changed the keyspace at the same time; check its state "
                      "with \"keyspace list\"";
+    } else if (error.err == NK_EXISTS && change->kind == KEYSPACE_CHANGE_CREATE) {
+        error.text = NK_KEYSPACE_EXISTS_TEXT;
     } else if (error.err == NK_NOT_FOUND && change->has_removed_record) {
         error = ETCD_OK;
     }
@@ -48,10 +50,11 @@ static void write_to_shard(struct keyspace_change *change, uint64_t new_instance
         write.command_case = KEYSPACE_PB(WRITE__COMMAND_FINISH_COPY);
         write.copy_id = change->copy_id;
         write.finish_copy = &change->copy;
+    } else if (change->kind == KEYSPACE_CHANGE_DELETE) {
+        write.command_case = KEYSPACE_PB(WRITE__COMMAND_DROP);
     } else {
-        write.command_case = change->kind == KEYSPACE_CHANGE_DELETE
-                                 ? KEYSPACE_PB(WRITE__COMMAND_DROP)
-                                 : KEYSPACE_PB(WRITE__COMMAND_BIND);
+        write.command_case = KEYSPACE_PB(WRITE__COMMAND_BIND);
+        write.bind = change->kind == KEYSPACE_CHANGE_SET;
     }
     change->shard.done = handle_write_done;
     keyspace_client_write(change->calls->client, &change->shard, &write);
@@ -83,6 +86,7 @@ void keyspace_change_handle_record(void *, struct gateway_request *record_reques
     }
     change->settings.id = record->id;
     change->settings.quota_bytes = record->quota_bytes;
+    change->settings.adopt_data &= change->kind == KEYSPACE_CHANGE_SET;
     if (change->kind == KEYSPACE_CHANGE_DELETE) {
         change->has_removed_record = record->name[0] != '\0';
         if (change->has_removed_record || exists_in_shard(change)) {
@@ -132,6 +136,7 @@ static void create_record(struct keyspace_change *change)
         (change->status->has_data && change->status->instance != settings->id)) {
         change->done(change, ETCD_ERROR(NK_EXISTS, NK_KEYSPACE_EXISTS_TEXT));
     } else {
+        settings->adopt_data = !exists_in_shard(change);
         change_record(change, ACTION(CREATE));
     }
 }

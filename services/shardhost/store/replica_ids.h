@@ -15,12 +15,8 @@
  *   4   8n   the highest ID of each shard, or 0
  *   ..   4   CRC-32C of the preceding bytes */
 
+#include "common/registry/replica_id.h"
 #include "common/service/service.h"
-
-/* The IDs of added replicas start here. The value must never be lowered, because a store accepts
- * only increasing IDs. */
-#define REPLICA_IDS_ADDED_MIN ((uint64_t)1 << 41)
-#define REPLICA_IDS_PER_TERM  ((uint64_t)1 << 24)
 
 /* Returns whether a salvage has assigned the ID. It uses the IDs of term 0, which has no leader. */
 static inline bool replica_ids_is_salvaged(uint64_t id)

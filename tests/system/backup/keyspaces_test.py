@@ -136,6 +136,11 @@ class Restores(KeyspaceTest):
         self.assertGreater(stream.receive().compact_revision, lost + 10**9)
         self.assertEqual(len(client.call("LeaseTimeToLive", ID=lease, keys=True).keys), 1200)
 
+        # The restored keys would be served to none of this cluster's users.
+        self.start_tenants()
+        self.cluster.json("keyspace", "create", "a")
+        self.expect_error(self.cluster.ctl("restore", backup), 1, "created its own keyspace a")
+
         # Anonymous clients of this cluster could read the keyspace by restoring it as "default".
         insecure = self.start_cluster(shards=3)
         self.expect_error(insecure.ctl("restore", backup, "--keyspace", "a"), 1,

@@ -238,12 +238,17 @@ class OwnershipTest(unittest.TestCase):
 
     # ---- Keyspaces ----
 
+    def is_half_created(self, name: str) -> bool:
+        """Returns whether a keyspace is in the state that an interrupted creation leaves."""
+        return self.model.state(name) == "no-data" and not self.users_of(name)
+
     def create(self, name: str, quota: int = 0) -> bool:
-        is_valid = name not in self.model.records and name not in self.model.written
+        is_valid = (name not in self.model.records and name not in self.model.written or
+                    self.is_half_created(name))
         if is_valid:
-            instance = next(self.numbers)
-            self.model.records[name] = Record(instance, quota)
-            self.model.data[name] = Data(instance)
+            record = self.model.records.get(name) or Record(next(self.numbers), 0)
+            self.model.records[name] = Record(record.instance, quota or record.quota)
+            self.model.data[name] = Data(record.instance)
         return self.call(is_valid, "CreateKeyspace", name=name, quota_bytes=quota)
 
     def set_keyspace(self, name: str, quota: int = 0, adopt: bool = False) -> bool:
@@ -343,8 +348,8 @@ class OwnershipTest(unittest.TestCase):
         (self.directory / "tenants.yaml").write_text(json.dumps({
             "keyspaces": {described: {} if quota is None else {"quota": quota}},
             "users": {name: {"keyspace": keyspace, "token_file": token_file.name, **prefixes}}}))
-        is_valid = (model.state(described) in (None, "ready") and
-                    (keyspace == described or model.state(keyspace) == "ready") and
+        is_valid = ((model.state(described) in (None, "ready") or self.is_half_created(described))
+                    and (keyspace == described or model.state(keyspace) == "ready") and
                     (old is None or old.keyspace == keyspace and
                      (prefix is not None or old.read == old.write == ("",))))
         if is_valid:
@@ -498,6 +503,16 @@ class Remedies(OwnershipTest):
         self.assertTrue(self.restore(backup, restored) and self.import_keys(imported, False) and
                         self.set_keyspace(emptied, adopt=True))
         self.expect_states(**dict.fromkeys(names, "ready"))
+
+    def test_a_keyspace_without_data_or_users_can_be_created_again(self) -> None:
+        created, applied = names_in(0, (f"shop{number}" for number in range(20)))[:2]
+        self.assertTrue(self.create(created, QUOTAS[0]) and self.create(applied))
+
+        # The second recovery finds only the corrupt replica that the first has created.
+        for _ in range(2):
+            self.lose_shard(0)
+        self.assertTrue(self.create(created) and self.apply(applied, None, "api", applied, None))
+        self.expect_states(**{created: "ready", applied: "ready"})
 
     def test_other_data(self) -> None:
         names = names_in(0, (f"shop{number}" for number in range(20)))[:3]

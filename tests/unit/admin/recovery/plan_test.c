@@ -2,6 +2,7 @@
 
 #include <criterion/criterion.h>
 
+#include "common/registry/replica_id.h"
 #include "common/registry/users.h"
 #include "common/service/version.h"
 #include "proto/binary.h"
@@ -33,6 +34,9 @@ struct situation {
 
     /* The current term of n1's replica of the system shard. */
     uint64_t system_term;
+
+    /* The highest ID that a replica of shard 0 has had on n1, if it is not 1. */
+    uint64_t highest_id;
 
     /* Whether each replica of n1 already leads its shard as the only voter. */
     bool restarted;
@@ -104,7 +108,7 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
         .n_replicas = situation.empty ? 0 : 1 + (size_t)situation.system_survivor,
         .replicas = (Norikv__Internal__V1__RecoveryReplica *[]){&replica, &system_replica},
         .n_highest_replica_ids = 2,
-        .highest_replica_ids = (uint64_t[]){1, 0},
+        .highest_replica_ids = (uint64_t[]){nk_max_u64(situation.highest_id, 1), 0},
     };
     struct nk_store_record stores[] = {
         {.store = 1, .node_id = "n1", .state = NK_STORE_ACTIVE},
@@ -181,6 +185,14 @@ static struct outcome plan_recovery(struct situation situation, struct nk_buf *o
 Test(recovery_plan, term_exceeds_the_elections_after_a_restore_that_the_survivors_missed)
 {
     cr_expect_gt(PLAN(0).term, WALL_SECONDS + 1000);
+}
+
+Test(recovery_plan, term_exceeds_that_of_a_lost_replica_that_a_recovery_has_created)
+{
+    uint64_t term = 4000000000;
+    cr_expect_gt(
+        PLAN(.empty = true, .highest_id = REPLICA_IDS_ADDED_MIN + term * REPLICA_IDS_PER_TERM).term,
+        term);
 }
 
 Test(recovery_plan, survivor_is_behind_newer_data_that_was_set_aside)

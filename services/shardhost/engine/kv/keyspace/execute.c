@@ -90,6 +90,9 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
         return err == NK_OK && request->new_instance != 0 ? keyspace_plan_discard_copy(plan) : err;
     }
     if (request->command_case == KEYSPACE_COMMAND(BIND)) {
+        if (meta->id != 0 && !request->bind) {
+            return keyspace_reject(plan, KEYSPACE_ERROR(EXISTS));
+        }
         keyspace_plan_bind(plan, request->new_instance);
         return NK_OK;
     }

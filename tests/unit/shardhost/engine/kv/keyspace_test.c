@@ -1570,6 +1570,7 @@ KEYSPACE_TEST(only_the_current_instance_is_served)
     EXPECT_READ(read_as(10, READ_ALL(0)), "1: []");
     cr_expect_eq(apply_write(write_as(10, WRITE({.put = "a", .value = "1"})))->revision, 2);
     cr_expect_eq(apply_write(write_as(10, test_write_grant(1, 10)))->error, 0);
+    EXPECT_WRITE(change_instance(COMMAND(BIND, 0), 10, 20), "EXISTS");
     for (uint64_t other = 0; other <= 20; other += 20) {
         EXPECT_WRITE(write_as(other, WRITE({.put = "a", .value = "2"})), "OTHER_INSTANCE");
         EXPECT_WRITE(write_as(other, test_write_grant(2, 10)), "OTHER_INSTANCE");
