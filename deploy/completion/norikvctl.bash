@@ -11,7 +11,7 @@ _norikvctl_candidates() {
         fi
         case $word in
         :) pending=$word ;;
-        --addr|--after-version|--as|--backup|--batch|--by|--ca-file|--callers|--cert-file|--cluster|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--keyspace|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--min-revision|--only-nodes|--output|--overlap|--plan|--prefix|--quota|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
+        --addr|--after-version|--as|--backup|--batch|--by|--ca-file|--callers|--cert-file|--cluster|--common-name|--connections|--consistency|--duration|--end|--for|--from|--http|--if-version|--interval|--issuer|--keep-daily|--keep-last|--keep-weekly|--key-file|--keys|--keyspace|--lease-ttl|--lifetime|--limit|--lost|--metrics-token-file|--min-revision|--only-nodes|--output|--overlap|--plan|--prefix|--quota|--rate|--read|--secret-file|--server-name|--set-ttl|--shards|--sort|--start|--timeout|--to|--to-prefix|--token-file|--ttl|--value|--value-bytes|--wait|--warmup|--write) pending=$word ;;
         -*) ;;
         *)
             if [ -z "$command" ]; then
@@ -69,8 +69,9 @@ _norikvctl_candidates() {
         'backup schedule') candidates='--addr --ca-file --cert-file --cluster --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --server-name --timeout --tls --token-file --verify' ;;
         'restore') candidates='--addr --allow-unauthenticated --as --assume-anonymous-access --ca-file --cert-file --cluster --end --help --json --keep-existing --key-file --keyspace --no-wait --prefix --replace --restore-users --secret-file --server-name --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
         'operations') candidates='--addr --ca-file --cancel --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --cluster --help --json --key-file --keyspace --lifetime --no-expiry --operator --overlap --quota --read --secret-file --server-name --timeout --tls --token-file --write' ;;
-        'keyspace') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --cluster --common-name --help --issuer --json --key-file --keyspace --lifetime --no-admin --no-expiry --no-operator --no-read --no-write --operator --overlap --quota --read --secret-file --server-name --timeout --tls --token --token-file --write' ;;
+        'keyspace') candidates='--addr --adopt-data --ca-file --cert-file --cluster --help --json --key-file --keys-only --quota --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'apply') candidates='--addr --ca-file --cert-file --cluster --dry-run --help --json --key-file --overlap --secret-file --server-name --timeout --tls --token-file' ;;
         'bench') candidates='--addr --batch --ca-file --callers --cert-file --cluster --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --server-name --timeout --tls --token-file --value-bytes --warmup' ;;
         'debug-bundle') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --metrics-token-file --output --secret-file --server-name --timeout --tls --token-file' ;;
         'inspect') candidates='--check --entries --full-keys --help --values' ;;
@@ -79,15 +80,16 @@ _norikvctl_candidates() {
         esac
     elif [ -z "$has_arguments" ]; then
         case $command in
-        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user keyspace bench debug-bundle inspect version help' ;;
-        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user keyspace bench debug-bundle inspect version' ;;
+        '') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user keyspace apply bench debug-bundle inspect version help' ;;
+        'help') candidates='put get delete del touch incr txn scan count export import watch lock status nodes shards top ok-to-stop transfer move placement idempotency cluster-version recover accept release-data decommission remove flush compact compare snapshot backup restore operations user keyspace apply bench debug-bundle inspect version' ;;
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'cluster-version') candidates='hold release' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
-        'user') candidates='list add set rotate remove' ;;
-        'keyspace') candidates='list delete' ;;
+        'user') candidates='list add set rotate remove add-issuer remove-issuer confirm-issuers' ;;
         'inspect') candidates='sst manifest shard log' ;;
         'backup schedule') candidates='list set pause resume delete' ;;
+        'keyspace') candidates='list create set get scan delete' ;;
+        'apply') candidates='keyspaces: users:' ;;
         esac
     else
         [ "$command" != inspect ]
