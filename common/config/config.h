@@ -335,6 +335,13 @@ bool nk_config_size_parse(struct nk_bytes text, uint64_t *out_size);
 /* Parses any of YAML's spellings of a boolean. */
 bool nk_config_bool_parse(struct nk_bytes text, bool *out_value);
 
+/* For a libyaml parser that has failed on `text`, the first function returns the line of the error,
+ * counting from 1. The second appends a likely cause that an editor does not display, if any. */
+struct yaml_parser_s;
+size_t nk_config_yaml_error_line(const struct yaml_parser_s *parser, struct nk_bytes text);
+void nk_config_yaml_explain(const struct yaml_parser_s *parser, struct nk_bytes text,
+                            struct nk_text *reason);
+
 /* Returns whether `path` starts with ~ or $, which only a shell expands. Such paths are rejected,
  * because they would be resolved against the working directory. */
 bool nk_config_path_is_unexpanded(struct nk_bytes path);

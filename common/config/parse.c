@@ -13,7 +13,6 @@
 #include "common/base/user_text.h"
 
 #include "value.h"
-#include "yaml_text.h"
 
 #define DEPTH_MAX    ((size_t)8)
 #define SECTIONS_MAX ((size_t)32)

@@ -1,6 +1,9 @@
-#include "common/config/yaml_text.h"
+/* Explains the errors of libyaml. */
+
+#include <yaml.h>
 
 #include "common/base/user_text.h"
+#include "common/config/config.h"
 
 size_t nk_config_yaml_error_line(const yaml_parser_t *parser, struct nk_bytes text)
 {

@@ -4,7 +4,7 @@
  * functions reject an expired authority. On failure, they append the cause to `reason`. On success,
  * the caller frees the result with nk_authority_deinit. */
 
-#include "common/tls/authority.h"
+#include "common/tls/tls.h"
 
 #define CTL_AUTHORITIES_BYTES_MAX ((size_t)1024 * 1024)
 

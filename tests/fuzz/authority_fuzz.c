@@ -2,7 +2,7 @@
  * accepted by the admin process, with the same fingerprint. */
 
 #include "common/base/assert.h"
-#include "common/tls/authority.h"
+#include "common/tls/tls.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -589,7 +589,7 @@ static bool check_name_is_not_reused(struct job *job)
         return true;
     }
     job_fail(job,
-             "the keyspace %s in %s is not the current one, which was created separately; choose a "
+             "the keyspace %s in %s was deleted, and its name has been given to another; choose a "
              "name with --as, which may be the same name",
              source_keyspace(job), job->operation->backup_id);
     return false;

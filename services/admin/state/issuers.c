@@ -8,12 +8,18 @@
 #include "common/service/schema.h"
 #include "common/service/version.h"
 #include "proto/binary.h"
+#include "services/admin/state/keyspaces.h"
 #include "services/admin/state/user_limits.h"
-#include "services/admin/state/users.h"
+#include "services/admin/state/user_views.h"
 
 typedef Norikv__V1__User user_message;
 typedef Norikv__V1__Issuer issuer_message;
 typedef Norikv__Internal__V1__UserList user_list;
+
+static Norikv__Internal__V1__UserList *stored_list(const struct admin *admin)
+{
+    return system_record_value(admin->users);
+}
 
 static enum nk_err reject_request(struct nk_text *reason, enum nk_err err, const char *text)
 {
@@ -273,7 +279,7 @@ enum nk_err issuers_check_storable(const struct admin *admin, const user_message
 {
     enum nk_err err =
         nk_user_has_issuer_fields(user) ? check_cluster_version(admin, reason) : NK_OK;
-    const user_list *list = users_stored(admin);
+    const user_list *list = stored_list(admin);
     for (size_t i = 0; i < list->n_users && user->certificate && err == NK_OK; i++) {
         const user_message *other = list->users[i];
         if (!other->certificate || strcmp(other->name, user->name) == 0 ||
@@ -296,15 +302,6 @@ enum nk_err issuers_check_storable(const struct admin *admin, const user_message
     return err;
 }
 
-void issuers_redact(user_message *user)
-{
-    for (size_t i = 0; i < user->n_issuers; i++) {
-        user->issuers[i]->certificate.len = 0;
-        user->issuers[i]->subject_hash = 0;
-        user->issuers[i]->key_id_hash = 0;
-    }
-}
-
 /* ---- Many users ---- */
 
 /* The users that a change affects. They belong to the stored list. */
@@ -316,7 +313,7 @@ struct selection {
 /* Selects the users of an issuer, or the unbound users if `fingerprint` is empty. */
 static struct selection select_users(const struct admin *admin, ProtobufCBinaryData fingerprint)
 {
-    const user_list *list = users_stored(admin);
+    const user_list *list = stored_list(admin);
     struct selection selection = {nk_alloc((list->n_users + 1) * sizeof *selection.users), 0};
     for (size_t i = 0; i < list->n_users; i++) {
         user_message *user = list->users[i];
@@ -342,7 +339,7 @@ static void put_issuer(user_message *user, const issuer_message *issuer)
 static enum nk_err check_limits(const struct admin *admin, struct selection selection,
                                 const issuer_message *issuer, size_t count, struct nk_text *reason)
 {
-    struct user_totals totals = user_totals_of(users_stored(admin), NULL);
+    struct user_totals totals = user_totals_of(stored_list(admin), NULL);
     for (size_t i = 0; i < selection.count; i++) {
         const user_message *user = selection.users[i];
         size_t at = find_issuer(user, issuer->fingerprint);
@@ -353,7 +350,7 @@ static enum nk_err check_limits(const struct admin *admin, struct selection sele
             user_totals_add_issuer(&totals, issuer);
         }
     }
-    return user_totals_check(totals, users_stored(admin), reason);
+    return user_totals_check(totals, stored_list(admin), reason);
 }
 
 /* Binds unbound users to authorities of tls.client_ca_file. This cannot give two users the same
@@ -472,7 +469,8 @@ static enum nk_err remove_issuer(struct selection selection, ProtobufCBinaryData
     return NK_OK;
 }
 
-static void encode_selection(struct selection selection, struct nk_buf *response)
+static void encode_selection(const struct admin *admin, struct selection selection,
+                             struct nk_buf *response)
 {
     Norikv__V1__ListUsersResponse empty = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
     Norikv__V1__ListUsersResponse *listing = message_copy(&empty.base);
@@ -480,6 +478,7 @@ static void encode_selection(struct selection selection, struct nk_buf *response
         message_append(&listing->users, &listing->n_users,
                        users_copy_without_tokens(selection.users[i]));
     }
+    keyspaces_show_quotas(admin, listing->users, listing->n_users);
     nk_pack(&listing->base, response);
     message_free(listing);
 }
@@ -509,7 +508,7 @@ enum nk_err issuers_change(struct admin *admin, const Norikv__V1__ChangeIssuersR
     }
     if (err == NK_OK && selection.count > 0) {
         (void)system_record_save(admin->users);
-        encode_selection(selection, response);
+        encode_selection(admin, selection, response);
     }
     nk_free(selection.users);
     return err;
@@ -522,7 +521,7 @@ void issuers_bind_users(struct admin *admin)
     if (file.state != CLIENT_CA_AGREED || file.set.count != 1) {
         return;
     }
-    if (users_stored(admin) == NULL) {
+    if (stored_list(admin) == NULL) {
         (void)system_record_refresh(admin->users);
         return;
     }

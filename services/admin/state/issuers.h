@@ -8,7 +8,7 @@
  * gateways read that file, and they announce a summary of it through gossip. */
 
 #include "common/registry/issuers.h"
-#include "common/tls/authority.h"
+#include "common/tls/tls.h"
 #include "services/admin/state/admin_state.h"
 
 /* Holds the issuers of a request. It needs no cleanup. */
@@ -33,9 +33,6 @@ enum nk_err issuers_validate(const Norikv__V1__User *user, struct nk_text *reaso
  * `user` and a user of another name. */
 enum nk_err issuers_check_storable(const struct admin *admin, const Norikv__V1__User *user,
                                    struct nk_text *reason);
-
-/* Removes the parts of a user's issuers that responses omit. Thread-safe. */
-void issuers_redact(Norikv__V1__User *user);
 
 /* Implements ChangeIssuers. */
 enum nk_err issuers_change(struct admin *admin, const Norikv__V1__ChangeIssuersRequest *parameters,

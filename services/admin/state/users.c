@@ -2,8 +2,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/codec.h"
-#include "common/base/hash.h"
 #include "common/secret/secret.h"
 #include "common/registry/user_list.h"
 #include "common/registry/users.h"
@@ -108,38 +106,6 @@ static user_message anonymous(bool is_admin)
     user.name = (char *)NK_USER_ANONYMOUS;
     user.admin = is_admin;
     return user;
-}
-
-/* Returns User.permissions_hash, which is never 0. */
-static uint64_t hash_permissions(const user_message *user)
-{
-    user_message permissions = NORIKV__V1__USER__INIT;
-    permissions.admin = user->admin;
-    permissions.operator_ = user->operator_;
-    permissions.read = user->read;
-    permissions.n_read = user->n_read;
-    permissions.write = user->write;
-    permissions.n_write = user->n_write;
-    permissions.keyspace = user->keyspace;
-    struct nk_buf packed = {0};
-    nk_pack(&permissions.base, &packed);
-    uint64_t hash = nk_xxh64(nk_buf_bytes(&packed), 0) | 1;
-    nk_buf_deinit(&packed);
-    return hash;
-}
-
-user_message *users_copy_without_tokens(const user_message *user)
-{
-    user_message *copy = message_copy(&user->base);
-    copy->permissions_hash = hash_permissions(user);
-    copy->token_fingerprint =
-        user->token_sha256.len == NK_TOKEN_HASH_BYTES ? nk_get_u64(user->token_sha256.data) : 0;
-    copy->token_sha256.len = 0;
-    for (size_t i = 0; i < copy->n_previous_tokens; i++) {
-        copy->previous_tokens[i]->token_sha256.len = 0;
-    }
-    issuers_redact(copy);
-    return copy;
 }
 
 static enum nk_err encode_user(const struct admin *admin, const user_message *user,
@@ -423,8 +389,8 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     user_message before =
         is_anonymous(parameters) ? nk_user_list_anonymous(users_stored(admin)) : *existing;
     if (err == NK_OK && parameters->permissions_hash != 0 &&
-        hash_permissions(&before) != parameters->permissions_hash &&
-        hash_permissions(&before) != hash_permissions(&user)) {
+        users_hash_permissions(&before) != parameters->permissions_hash &&
+        users_hash_permissions(&before) != users_hash_permissions(&user)) {
         return reject_request(reason, NK_CONFLICT,
                               "another command has changed the user's permissions at the same "
                               "time; nothing was changed");
@@ -709,7 +675,6 @@ static bool prepare_review(user_message *user)
     user->n_previous_tokens = 0;
     bool valid = validate_user(user, &ignored) == NK_OK;
     user->token_sha256.len /= 2;
-    issuers_redact(user);
     issuers_redact(user);
     return valid;
 }

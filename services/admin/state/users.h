@@ -4,6 +4,7 @@
  * appends an error message to `reason`. The record admin->users must be loaded. */
 
 #include "services/admin/state/admin_state.h"
+#include "services/admin/state/user_views.h"
 
 /* The users have their own key in the system shard, so that gateways need not poll the much larger
  * admin state. */
@@ -20,10 +21,6 @@ users_method users_set;
 users_method users_rotate;
 users_method users_remove;
 void users_list(const struct admin *admin, struct nk_buf *response);
-
-/* Returns a copy of a user that omits all token hashes, and may therefore be sent to clients. The
- * caller must free the copy with message_free. */
-Norikv__V1__User *users_copy_without_tokens(const Norikv__V1__User *user);
 
 /* Returns the permissions of anonymous clients, taking into account the settings of this process.
  * The result points into the user list. */

@@ -3,13 +3,13 @@
 #include <limits.h>
 #include <stdarg.h>
 #include <stdio.h>
+#include <yaml.h>
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "common/base/map.h"
 #include "common/base/user_text.h"
 #include "common/config/config.h"
-#include "common/config/yaml_text.h"
 #include "common/env_posix/env_posix.h"
 #include "common/registry/cluster_registry.h"
 #include "common/registry/users.h"
@@ -108,9 +108,10 @@ static bool reject_value(struct reader *reader, const yaml_node_t *node, const c
     return REJECT(reader, node, "\"%s\": %s", memory, problem);
 }
 
-static bool read_name(struct reader *reader, const yaml_node_t *node, char **out_name)
+static bool read_name(struct reader *reader, const yaml_node_t *node, const char *field,
+                      char **out_name)
 {
-    return read_string(reader, node, "a name", out_name) &&
+    return read_string(reader, node, field, out_name) &&
            (nk_cluster_node_id_valid(*out_name) ||
             reject_value(reader, node,
                          "a name must consist of 1 to 64 letters, digits, dots, underscores or "
@@ -156,7 +157,7 @@ static bool count_pairs(struct reader *reader, const yaml_node_t *node, const ch
         return true;
     }
     if (node->type != YAML_MAPPING_NODE) {
-        return REJECT(reader, node, "%s must be a mapping of the form NAME: VALUE", what);
+        return REJECT(reader, node, "expected %s", what);
     }
     *out_count = (size_t)(node->data.mapping.pairs.top - node->data.mapping.pairs.start);
     struct nk_map keys;
@@ -268,7 +269,8 @@ static bool read_issuer(struct reader *reader, const yaml_node_t *node, bool is_
         user->issuers[user->n_issuers++] = issuer;
     }
     nk_authority_deinit(&authority);
-    return is_valid || REJECT(reader, node, "%s%s", is_file ? "" : "issuer: ", memory);
+    return is_valid ||
+           REJECT(reader, node, "%s%s", memory, is_file ? "" : "; to name a file, use issuer_file");
 }
 
 static bool read_certificate(struct reader *reader, const yaml_node_t *node, Norikv__V1__User *user)
@@ -278,7 +280,8 @@ static bool read_certificate(struct reader *reader, const yaml_node_t *node, Nor
     const yaml_node_t *fields[FIELD_COUNT] = {0};
     user->certificate = true;
     user->common_name = user->name;
-    if (!read_fields(reader, node, "certificate", names, fields) ||
+    if (!read_fields(reader, node, "the fields of a certificate, such as {issuer_file: ca.crt}",
+                     names, fields) ||
         (fields[COMMON_NAME] != NULL &&
          !read_string(reader, fields[COMMON_NAME], "common_name", &user->common_name))) {
         return false;
@@ -313,15 +316,17 @@ static bool read_keyspace(struct reader *reader, const yaml_node_pair_t *pair,
     Norikv__V1__KeyspaceSettings *settings = &out_keyspace->settings;
     norikv__v1__keyspace_settings__init(settings);
     out_keyspace->line = node_at(reader, pair->key)->start_mark.line + 1;
-    if (!read_name(reader, node_at(reader, pair->key), &settings->name) ||
-        !read_fields(reader, node_at(reader, pair->value), "a keyspace", names, &quota) ||
+    if (!read_name(reader, node_at(reader, pair->key), "a name", &settings->name) ||
+        !read_fields(reader, node_at(reader, pair->value),
+                     "the fields of a keyspace, such as {quota: 8GiB}", names, &quota) ||
         (quota != NULL && !expect_scalar(reader, quota, "quota"))) {
         return false;
     }
     uint64_t quota_bytes = CTL_QUOTA_NOT_GIVEN;
     if (quota != NULL && !nk_config_size_parse(text_of(quota), &quota_bytes)) {
-        return reject_value(reader, quota,
-                            "expected a number of bytes, or a number with KiB, MiB, GiB or TiB");
+        return reject_value(
+            reader, quota,
+            "expected an integer with KiB, MiB, GiB or TiB, such as 8GiB or 1536MiB");
     }
     settings->quota_bytes = ctl_quota_to_request(quota_bytes);
     return true;
@@ -341,6 +346,14 @@ static bool read_prefixes(struct reader *reader, const yaml_node_t *list, const 
         const yaml_node_t *item = item_at(reader, list, i);
         if (!expect_scalar(reader, item, field)) {
             return false;
+        }
+        if (item->data.scalar.style == YAML_PLAIN_SCALAR_STYLE &&
+            (nk_config_bool_parse(text_of(item), &(bool){false}) ||
+             nk_bytes_equal(text_of(item), nk_bytes_of_string("all")) ||
+             nk_bytes_equal(text_of(item), nk_bytes_of_string("none")))) {
+            return reject_value(reader, item,
+                                "expected a prefix; write \"\" for all keys or [] for no keys, or "
+                                "put this prefix in quotes");
         }
         if (text_of(item).size > NK_KEY_BYTES_MAX) {
             return REJECT(reader, item, "a prefix can have at most %zu bytes", NK_KEY_BYTES_MAX);
@@ -364,7 +377,7 @@ static bool bind_to_keyspace(struct reader *reader, const yaml_node_t *node,
     access->n_write = described->names_prefixes ? user->n_write : 1;
     user->n_read = user->n_write = 0;
     user->keyspace = access;
-    return read_name(reader, node, &access->name) &&
+    return read_name(reader, node, "keyspace", &access->name) &&
            (!(user->admin || user->operator_) ||
             REJECT(reader, node,
                    "a user with a keyspace cannot be an administrator or an operator"));
@@ -381,13 +394,15 @@ static bool read_user(struct reader *reader, const yaml_node_pair_t *pair,
     Norikv__V1__User *user = &out_user->user;
     norikv__v1__user__init(user);
     out_user->line = key->start_mark.line + 1;
-    if (!read_name(reader, key, &user->name) ||
-        !read_fields(reader, node_at(reader, pair->value), "a user", names, fields)) {
+    if (!read_name(reader, key, "a name", &user->name) ||
+        !read_fields(reader, node_at(reader, pair->value),
+                     "the fields of a user, such as {token_file: a.token}", names, fields)) {
         return false;
     }
     if (strcmp(user->name, NK_USER_ANONYMOUS) == 0 || strcmp(user->name, NK_USER_ROOT) == 0 ||
         strcmp(user->name, NK_USER_SECRET) == 0) {
-        return REJECT(reader, key, "the user %s is built in, and cannot be described", user->name);
+        return REJECT(reader, key, "the user %s is built in, and cannot appear in this file",
+                      user->name);
     }
     if ((fields[TOKEN_FILE] == NULL) == (fields[CERTIFICATE] == NULL)) {
         return REJECT(reader, key, "the user %s needs either token_file or certificate",
@@ -416,9 +431,11 @@ static bool read_root(struct reader *reader, const yaml_node_t *root)
     if (root == NULL) {
         return description_reject(out, 1, reader->reason, "the file is empty");
     }
-    bool is_valid = read_fields(reader, root, "the file", names, fields) &&
-                    count_pairs(reader, fields[KEYSPACES], "keyspaces", &out->keyspace_count) &&
-                    count_pairs(reader, fields[USERS], "users", &out->user_count);
+    bool is_valid =
+        read_fields(reader, root, "the sections \"keyspaces:\" and \"users:\"", names, fields) &&
+        count_pairs(reader, fields[KEYSPACES], "a mapping from names to keyspaces",
+                    &out->keyspace_count) &&
+        count_pairs(reader, fields[USERS], "a mapping from names to users", &out->user_count);
     out->keyspaces = allocate(reader, out->keyspace_count, sizeof *out->keyspaces);
     out->users = allocate(reader, out->user_count, sizeof *out->users);
     for (size_t i = 0; i < out->keyspace_count && is_valid; i++) {
@@ -438,11 +455,9 @@ static bool load_document(struct reader *reader, yaml_parser_t *parser, struct n
     if (yaml_parser_load(parser, &reader->document)) {
         return true;
     }
-    (void)description_reject(reader->description, nk_config_yaml_error_line(parser, text),
-                             reader->reason, "invalid YAML: %s",
-                             parser->problem != NULL ? parser->problem : "out of memory");
-    nk_config_yaml_explain(parser, text, reader->reason);
-    return false;
+    return description_reject(reader->description, nk_config_yaml_error_line(parser, text),
+                              reader->reason, "invalid YAML: %s",
+                              parser->problem != NULL ? parser->problem : "out of memory");
 }
 
 /* A further document would otherwise be ignored. A final "---" yields one that is null. */
@@ -479,6 +494,9 @@ bool description_read(struct description *description, const char *path, struct 
         yaml_parser_set_input_string(&parser, text.data, text.size);
         struct reader reader = {.description = description, .reason = reason};
         is_valid = read_documents(&reader, &parser, nk_buf_bytes(&text));
+        if (!is_valid) {
+            nk_config_yaml_explain(&parser, nk_buf_bytes(&text), reason);
+        }
         yaml_parser_delete(&parser);
     }
     nk_buf_deinit(&text);

@@ -211,6 +211,14 @@ static bool plan_existing_user(struct planner *planner, struct described_user *d
                       "\"user rotate\"",
                       user->name, old->certificate ? "certificate" : "token");
     }
+
+    /* The common name of a described user points to its name unless the file has one. */
+    if (user->certificate && user->common_name == user->name &&
+        strcmp(common_name_of(old), user->name) != 0) {
+        return REJECT(planner, described->line,
+                      "the user %s has another common name in the cluster, so it needs common_name",
+                      user->name);
+    }
     struct apply_change change = {APPLY_SET_PERMISSIONS, .user = user, .old_user = old};
     if (!has_same_permissions(user, old)) {
         if (user->keyspace != NULL && !described->names_prefixes) {
@@ -235,8 +243,9 @@ static bool plan_user(struct planner *planner, struct described_user *described)
     user_message *user = &described->user;
     const user_message *other = claim_credentials(planner, user);
     if (other != NULL) {
-        return REJECT(planner, described->line, "the users %s and %s have the same %s", other->name,
-                      user->name, user->certificate ? "issuer and common name" : "token");
+        return REJECT(planner, described->line, "the users %s and %s would have the same %s",
+                      other->name, user->name,
+                      user->certificate ? "issuer and common name" : "token");
     }
     if (repeats_issuer(user)) {
         return REJECT(planner, described->line, "the issuers of the user %s have the same key",

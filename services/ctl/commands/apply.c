@@ -2,8 +2,11 @@
 
 #include <stdio.h>
 
+#include "common/base/certificate.h"
+#include "common/base/hex.h"
 #include "common/base/keyspace_instance.h"
 #include "common/env_posix/env_posix.h"
+#include "common/registry/issuers.h"
 #include "common/service/shard_list.h"
 #include "proto/binary.h"
 
@@ -15,7 +18,7 @@ constexpr size_t TEXT_BYTES_MAX = 2048;
 static const char help[] =
     "Usage: norikvctl apply [OPTION...] FILE\n"
     "\n"
-    "Make the keyspaces and users in the YAML file FILE exist as described, and print each\n"
+    "Create or update the keyspaces and users that the YAML file FILE describes, and print each\n"
     "change. The whole file is checked before anything is changed, and the command can be\n"
     "repeated. It never deletes anything, and leaves the keyspaces and users that the file does\n"
     "not name unchanged. The file has this form:\n"
@@ -85,6 +88,21 @@ static void append_permissions(struct nk_buf *line, const Norikv__V1__User *user
     }
 }
 
+static void append_certificate(struct nk_buf *line, const Norikv__V1__User *user)
+{
+    ctl_append_printable(
+        line, nk_bytes_of_string(user->common_name[0] != '\0' ? user->common_name : user->name));
+    for (size_t i = 0; i < user->n_issuers; i++) {
+        char digits[2 * NK_FINGERPRINT_BYTES + 1];
+        struct nk_bytes fingerprint = nk_bytes_of_binary(user->issuers[i]->fingerprint);
+        nk_hex_encode(
+            nk_bytes_of(fingerprint.data, nk_min_size(fingerprint.size, NK_FINGERPRINT_BYTES)),
+            digits);
+        nk_buf_printf(line, "%s%.*s", i == 0 ? " issued by " : " or ", NK_FINGERPRINT_SHORT_DIGITS,
+                      digits);
+    }
+}
+
 static void print_change(const struct apply_change *change)
 {
     char cells[2][CTL_CELL_SIZE];
@@ -118,7 +136,11 @@ static void print_change(const struct apply_change *change)
         nk_buf_printf(&line, "replace the token of user %s", user->name);
         break;
     case APPLY_REPLACE_CERTIFICATE:
-        nk_buf_printf(&line, "replace the issuers and the common name of user %s", user->name);
+        nk_buf_printf(&line, "change the certificate of user %s from (", user->name);
+        append_certificate(&line, change->old_user);
+        nk_buf_append_string(&line, ") to (");
+        append_certificate(&line, user);
+        nk_buf_append_string(&line, ")");
         break;
     }
     nk_buf_append_u8(&line, '\n');

@@ -6,7 +6,7 @@
 #include "common/registry/issuers.h"
 #include "common/secret/secret.h"
 #include "common/service/shard_list.h"
-#include "common/tls/authority.h"
+#include "common/tls/tls.h"
 #include "proto/binary.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "proto/wire.h"

@@ -17,6 +17,9 @@
 #define RESTORE_SHARDS_FIELD 7
 #define RESTORE_ASSUME_FIELD 10
 
+/* The field User.token_sha256. */
+#define USER_TOKEN_FIELD     6
+
 /* The field that names the keyspace in a DeleteKeyspace or ImportKeyspace request. */
 #define KEYSPACE_NAME_FIELD  1
 
@@ -725,6 +728,26 @@ static enum gateway_permission required_permission(const struct gateway_authoriz
     return affects_own_keyspace ? GATEWAY_PERMISSION_ADMIN : permission;
 }
 
+/* Returns whether a request gives a user the token of root, with which that user would be root. */
+static bool reuses_root_token(const struct gateway_authorizer *authorizer,
+                              const struct gateway_request *request)
+{
+    const char *token = authorizer->context->admin_token;
+    if (token == NULL ||
+        (request->op != GATEWAY_OP_ADD_USER && request->op != GATEWAY_OP_ROTATE_USER)) {
+        return false;
+    }
+    uint8_t hash[NK_TOKEN_HASH_BYTES];
+    nk_token_hash(nk_bytes_of_string(token), hash);
+    bool found = false;
+    struct wire_field field;
+    for (size_t position = 0; wire_next(request->message, &position, &field) == NK_OK;) {
+        found |= field.number == USER_TOKEN_FIELD && field.type == WIRE_BYTES &&
+                 nk_bytes_equal(field.bytes, nk_bytes_of(hash, sizeof hash));
+    }
+    return found;
+}
+
 enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer,
                                            struct gateway_request *request, struct nk_text *text)
 {
@@ -736,6 +759,10 @@ enum nk_err gateway_authorizer_check_admin(struct gateway_authorizer *authorizer
         check.permission = required_permission(authorizer, request, identity.ref.user);
         err = authorize_user(authorizer, &check, &identity.ref, text);
         gateway_identity_release(&identity);
+    }
+    if (err == NK_OK && reuses_root_token(authorizer, request)) {
+        nk_text_add(text, "this is the token of root; give the user a token of its own");
+        err = NK_INVALID;
     }
     if (err != NK_OK) {
         return err;

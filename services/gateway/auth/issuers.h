@@ -8,7 +8,7 @@
 
 #include "common/base/arena.h"
 #include "common/registry/issuers.h"
-#include "common/tls/trust.h"
+#include "common/tls/tls.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/gateway/request/request.h"
 

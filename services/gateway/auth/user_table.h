@@ -7,7 +7,7 @@
  * One thread updates the table, and any thread may search it. */
 
 #include "common/registry/user_pages.h"
-#include "common/tls/trust.h"
+#include "common/tls/tls.h"
 #include "services/gateway/auth/users.h"
 
 struct gateway_user_table;

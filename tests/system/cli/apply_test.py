@@ -88,9 +88,13 @@ class Apply(clients.Assertions):
                         plain.replace("{quota: 8MiB}", "{}"), plain.encode("utf-16")):
             self.assertEqual(self.changes(variant), [], variant)
 
+        self.assertIn("needs common_name",
+                      self.apply(text.replace(f"common_name: {KUBEADM_CLIENT}", "")).stderr)
         rotated = self.token("shop")
         changed = text.replace("8MiB", "0").replace("read: config/", "read: [a/, b/]").replace(
             KUBEADM_CLIENT, "other")
+        self.assertRegex(self.apply(changed, "--dry-run").stdout,
+                         rf"from \({KUBEADM_CLIENT} issued by (\w+)\) to \(other issued by \1\)")
         self.assertEqual(self.changes(changed, "--overlap", "1h"),
                          ["set-quota shop", "replace-token shop", "set-permissions viewer",
                           "replace-certificate kube"])
@@ -120,12 +124,13 @@ class Apply(clients.Assertions):
                 ("old: {keyspace: old, token_file: a.token}", "is limited to prefixes"),
                 (f"old: {{keyspace: old, certificate: {{issuer_file: {issuer}}}}}", "has a token"),
                 ("u: {keyspace: nwe, token_file: b.token}", "neither in the file nor"),
-                ("u: {token_file: a.token}", "old and u have the same token"),
+                ("u: {token_file: a.token}", "old and u would have the same token"),
                 ("u: {token_file: none.token}", "none.token"),
                 ("u: {token_file: short.token}", "short.token"),
                 ("u: {token_file: ~/b.token}", "path"),
                 ("u: {token_file: b.token, reads: a}", '"reads": unknown field; expected keyspace'),
                 ("u: {token_file: b.token, read: }", "read has no value"),
+                ("u: {token_file: b.token, write: false}", "expected a prefix"),
                 ("u: {token_file: b.token, read: [[a]]}", "must be a single value"),
                 ("u: {token_file: b.token, read: a, read: b}", "occurs twice"),
                 ("u: {token_file: b.token, admin: maybe}", "expected true or false"),
@@ -144,6 +149,8 @@ class Apply(clients.Assertions):
             self.assertEqual((result.returncode, result.stdout), (2, ""), result)
             self.assertRegex(result.stderr, r"tenants.yaml:[4-6]: .*; nothing was changed\n$")
             self.assertIn(message, result.stderr)
+        root = self.apply(f"users: {{u: {{keyspace: old, token_file: {self.keys.root_file}}}}}")
+        self.assertEqual((root.returncode, "token of root" in root.stderr), (2, True), root)
         self.assertIn("is empty", self.apply("# Nothing.\n").stderr)
         self.assertIn("KiB, MiB", self.apply("keyspaces: {a: {quota: 8GB}}").stderr)
         self.assertEqual(self.state(), before)

@@ -83,26 +83,36 @@ Test(shardhost_dispatch, invalid_and_stale_requests_have_no_effect)
     test_host_close(&node);
 }
 
-Test(shardhost_dispatch, drops_an_attempt_that_arrives_after_its_retry)
+/* Sends an attempt of an administrative call, and returns the nonce in its reply. */
+static uint64_t send_attempt(struct test_host *node, uint32_t attempt, uint64_t nonce)
+{
+    Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
+    request.id = node->id_next++;
+    request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE;
+    request.timeout_ms = 1000;
+    request.token = 7;
+    request.attempt = attempt;
+    request.nonce = nonce;
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.incarnation = node->incarnation;
+    batch.requests = (Norikv__Internal__V1__ShardRequest *[]){&request};
+    batch.n_requests = 1;
+    fake_env_deliver(&shardhost_role_ops, node->role, node->gateway, NK_FRAME_SHARD_REQUESTS,
+                     &batch.base);
+    test_host_settle(node);
+    uint64_t new_nonce = test_host_reply(node, request.id)->nonce;
+    cr_expect_eq(test_host_err(node, request.id), new_nonce == 0 ? NK_OK : NK_UNAVAILABLE);
+    return new_nonce;
+}
+
+Test(shardhost_dispatch, rejects_an_attempt_that_arrives_after_its_retry)
 {
     struct test_host node;
     test_host_open_leading(&node);
-    for (uint32_t attempt = 2; attempt-- > 0;) {
-        Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
-        request.id = node.id_next++;
-        request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE;
-        request.timeout_ms = 1000;
-        request.token = 7;
-        request.attempt = attempt;
-        Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
-        batch.incarnation = node.incarnation;
-        batch.requests = (Norikv__Internal__V1__ShardRequest *[]){&request};
-        batch.n_requests = 1;
-        fake_env_deliver(&shardhost_role_ops, node.role, node.gateway, NK_FRAME_SHARD_REQUESTS,
-                         &batch.base);
-        test_host_settle(&node);
-        cr_expect_eq(test_host_reply(&node, request.id) != NULL, attempt == 1);
-    }
+    uint64_t nonce = send_attempt(&node, 0, 0);
+    cr_assert_neq(nonce, 0);
+    cr_expect_eq(send_attempt(&node, 2, nonce), 0);
+    cr_expect_neq(send_attempt(&node, 1, nonce), 0);
     test_host_close(&node);
 }
 
