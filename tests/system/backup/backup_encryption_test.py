@@ -26,17 +26,21 @@ def with_new_checksum(manifest):
     return manifest[:-32] + sha256(manifest[:-32])
 
 
+def parse_varint(message):
+    """Returns the first number of the message, and the rest."""
+    end = next(i for i in itertools.count() if message[i] < 0x80) + 1
+    return sum((byte & 0x7f) << 7 * i for i, byte in enumerate(message[:end])), message[end:]
+
+
 def parse_fields(message):
     """Returns the number and the value of each length-delimited field, and skips varints."""
     fields = []
     while message:
-        end = next(i for i in itertools.count(1) if message[i] < 0x80) + 1
-        if message[0] & 7 == 0:
-            message = message[end:]
-            continue
-        size = sum((byte & 0x7f) << 7 * i for i, byte in enumerate(message[1:end]))
-        fields.append((message[0] >> 3, message[end:end + size]))
-        message = message[end + size:]
+        tag, message = parse_varint(message)
+        size, message = parse_varint(message)
+        if tag & 7 != 0:
+            fields.append((tag >> 3, message[:size]))
+            message = message[size:]
     return fields
 
 
@@ -282,7 +286,7 @@ class Encryption(backups.Test):
 
         # These users fill the list.
         padding = [(MANIFEST_USERS, user(name=f"u{i}", certificate=True).SerializeToString())
-                   for i in range(1024)]
+                   for i in range(10000)]
         self.assertEqual(restore(padding + fields, "--restore-users", "--yes")[1], 401)
 
     def test_a_forged_manifest_cannot_change_the_rows_of_a_listing(self):

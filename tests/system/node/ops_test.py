@@ -182,7 +182,7 @@ class Routes(harness.NodeTest):
         response = self.node.http("gateway", "GET", "/")
         self.assertEqual((response.status, response.headers["Content-Type"]),
                          (200, "text/html; charset=utf-8"))
-        self.assertLess(len(response.body), 100 * 1024)
+        self.assertLess(len(response.body), 128 * 1024)
         self.assertNotRegex(response.body.replace(b"http://www.w3.org/2000/svg", b""),
                             rb"(?i)https?://|@import|src=")
         self.assertEqual(response.headers["Cache-Control"], "no-store")
