@@ -86,9 +86,9 @@ _norikvctl_candidates() {
         'cluster-version') candidates='hold release' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
         'user') candidates='list add set rotate remove add-issuer remove-issuer confirm-issuers' ;;
+        'keyspace') candidates='list create set get scan delete' ;;
         'inspect') candidates='sst manifest shard log' ;;
         'backup schedule') candidates='list set pause resume delete' ;;
-        'keyspace') candidates='list create set get scan delete' ;;
         'apply') candidates='keyspaces: users:' ;;
         esac
     else

@@ -110,11 +110,12 @@ class Commands(unittest.TestCase):
 
     def test_each_configuration_example_is_valid(self):
         directory = harness.make_directory("examples")
-        # helm_test.py and patroni_test.py check the examples for Helm and Patroni.
+        # helm_test.py, patroni_test.py and kube_apiserver_test.py check the examples for Helm,
+        # Patroni and `norikvctl apply`.
         examples = [block for _, text in documents()
                     for block in re.findall(r"(?s)```yaml\n(?!# Helm values|# patroni)(.*?)```",
                                             text)
-                    if "scrape_configs" not in block]
+                    if "scrape_configs" not in block and not block.startswith("keyspaces:")]
         self.assertGreater(len(examples), 4)
         for number, example in enumerate(examples):
             file = directory / f"{number}.yaml"
@@ -222,8 +223,11 @@ class RunningNode(harness.NodeTest):
         # A single node has no peer, so monitoring_test.py checks this metric on three nodes.
         used.remove("shardhost_clock_offset_seconds")
         self.assertGreater(len(used), 60)
-        page = self.node.http("gateway", "GET", "/metrics").body.decode()
-        self.assertLessEqual(used, set(re.findall(r"# TYPE (\w+)", page)))
+        self.assertEqual(self.node.http("gateway", "POST", "/v3/kv/put", b'{"key": "YQ=="}').status,
+                         200)
+        page = "".join(self.node.http("gateway", "GET", route).body.decode()
+                       for route in ("/metrics", "/metrics/keyspaces"))
+        self.assertEqual(used - set(re.findall(r"# TYPE (\w+)", page)), set())
 
 
 if __name__ == "__main__":
