@@ -18,7 +18,7 @@ class ClangTidy(TidyTest):
         super().setUp()
         shutil.copy(SOURCE / ".clang-tidy", self.tree.source)
         commands = [{"directory": self.tree.source, "file": str(path),
-                     "arguments": ["gcc", "-I.", f"-I{SOURCE}", "-c", str(path)]}
+                     "arguments": ["gcc", "-std=c23", "-I.", f"-I{SOURCE}", "-c", str(path)]}
                     for path in pathlib.Path(self.tree.source).rglob("*.c")]
         pathlib.Path(self.tree.build, "compile_commands.json").write_text(json.dumps(commands))
 

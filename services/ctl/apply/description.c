@@ -438,11 +438,11 @@ static bool read_root(struct reader *reader, const yaml_node_t *root)
         count_pairs(reader, fields[USERS], "a mapping from names to users", &out->user_count);
     out->keyspaces = allocate(reader, out->keyspace_count, sizeof *out->keyspaces);
     out->users = allocate(reader, out->user_count, sizeof *out->users);
-    for (size_t i = 0; i < out->keyspace_count && is_valid; i++) {
+    for (size_t i = 0; fields[KEYSPACES] != NULL && i < out->keyspace_count && is_valid; i++) {
         is_valid = read_keyspace(reader, &fields[KEYSPACES]->data.mapping.pairs.start[i],
                                  &out->keyspaces[i]);
     }
-    for (size_t i = 0; i < out->user_count && is_valid; i++) {
+    for (size_t i = 0; fields[USERS] != NULL && i < out->user_count && is_valid; i++) {
         is_valid = read_user(reader, &fields[USERS]->data.mapping.pairs.start[i], &out->users[i]);
     }
     return is_valid;
