@@ -24,7 +24,8 @@ void nk_trust_add(struct nk_trust *trust, const struct nk_trusted_issuer *issuer
 void nk_trust_drop(struct nk_trust *trust, const struct nk_trusted_issuer *issuer);
 
 /* Reports that the issuers of all users have been added. Until then, the result for a certificate
- * of an unknown authority is NK_ISSUER_POSTPONED. */
+ * whose signer is unknown is NK_ISSUER_POSTPONED, even if a known authority is above that
+ * signer. */
 void nk_trust_set_loaded(struct nk_trust *trust);
 
 /* Returns the authorities that tls.client_ca_file currently contains. */

@@ -154,7 +154,8 @@ static size_t count_foreign_bytes(const STACK_OF(X509) * sent, const STACK_OF(X5
 }
 
 /* Tries the file and then the stored issuers. Returns false if the search is incomplete. */
-static bool find_chain(struct nk_trust *trust, struct nk_clock clock, struct attempt *attempt)
+static bool find_chain(struct nk_trust *trust, bool is_loaded, struct nk_clock clock,
+                       struct attempt *attempt)
 {
     bool is_harmless = !has_relative_crl_name(attempt->certificate);
     for (int i = 0; i < sk_X509_num(attempt->sent); i++) {
@@ -164,7 +165,6 @@ static bool find_chain(struct nk_trust *trust, struct nk_clock clock, struct att
         attempt->error = X509_V_ERR_INVALID_EXTENSION;
         return true;
     }
-    bool is_loaded = tls_trust_is_loaded(trust);
     X509_STORE *store = tls_trust_file_store(trust);
     if (store != NULL) {
         attempt_chain(attempt, store, NULL);
@@ -190,24 +190,28 @@ struct tls_verdict tls_verify(struct nk_trust *trust, struct nk_clock clock, int
                               .now_s = (time_t)(nk_wall_ms(&clock) / NK_MS_PER_SEC),
                               .security_level = security_level,
                               .error = X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY};
-    bool is_complete = find_chain(trust, clock, &attempt);
+    bool is_loaded = tls_trust_is_loaded(trust);
+    bool is_complete = find_chain(trust, is_loaded, clock, &attempt);
     if (attempt.chain != NULL) {
         find_issuer(trust, attempt.chain, &verdict);
     }
+    verdict.foreign_bytes = count_foreign_bytes(
+        sent, nk_issuer_is_in_file(verdict.origin.source) ? attempt.chain : NULL);
     if (verdict.origin.source != NK_ISSUER_NONE) {
         verdict.expires_ms = find_expiration_ms(attempt.chain);
         read_common_name(certificate, &verdict);
-    } else if (is_complete) {
+
+        /* The chain admits its client, but an intermediate may turn out to be a stored issuer. */
+        is_complete = is_loaded || verdict.is_direct;
+    } else {
         verdict.error = attempt.error;
         verdict.origin.defect = describe_verify_error(attempt.error);
-    } else {
+    }
+    if (!is_complete) {
         verdict.generation = 0;
-        verdict.error = attempt.error;
         verdict.origin.source = NK_ISSUER_POSTPONED;
         verdict.origin.defect = "this gateway has not found the client certificate's authority yet";
     }
-    verdict.foreign_bytes = count_foreign_bytes(
-        sent, nk_issuer_is_in_file(verdict.origin.source) ? attempt.chain : NULL);
     sk_X509_pop_free(attempt.chain, X509_free);
     ERR_clear_error();
     return verdict;

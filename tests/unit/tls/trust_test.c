@@ -281,6 +281,7 @@ Test(tls_trust, an_open_connection_follows_the_stored_issuers)
 Test(tls_trust, a_stored_intermediate_takes_its_certificates_from_the_root)
 {
     open_server(true);
+    nk_trust_set_loaded(trust);
     const struct holder *root = issue(NULL, "root", IS_CA);
     const struct holder *tenant = issue(root, "tenant", IS_CA);
     const struct holder *client = issue(tenant, "alice", 0);
@@ -291,6 +292,29 @@ Test(tls_trust, a_stored_intermediate_takes_its_certificates_from_the_root)
     cr_expect_eq(exchange_data(connection), NK_DENIED);
     connection = connect_as(NK_TLS_HTTP2, client, tenant, disconnect(connection));
     cr_expect(is_from(origin_of(connection), NK_ISSUER_STORED, tenant));
+    SSL_SESSION_free(disconnect(connection));
+}
+
+Test(tls_trust, an_intermediate_does_not_count_as_its_root_before_the_issuers_are_loaded)
+{
+    open_server(true);
+    const struct holder *root = issue(NULL, "root", IS_CA);
+    const struct holder *middle = issue(root, "middle", IS_CA);
+    set_file(root);
+    struct connection direct = connect_as(NK_TLS_HTTP2, issue(root, "bob", 0), NULL, NULL);
+    cr_expect(is_from(origin_of(direct), NK_ISSUER_ALONE_IN_FILE, root));
+    SSL_SESSION_free(disconnect(direct));
+
+    /* The connection is admitted, because the token of root must work without the user list. */
+    struct connection connection =
+        connect_as(NK_TLS_HTTP2, issue(middle, "alice", 0), middle, NULL);
+    cr_expect_eq(exchange_data(connection), NK_OK);
+    cr_expect_null(nk_tls_stream_client(connection.stream)->rejection);
+    cr_expect_eq(origin_of(connection)->source, NK_ISSUER_POSTPONED);
+
+    nk_trust_set_loaded(trust);
+    cr_expect_eq(exchange_data(connection), NK_OK);
+    cr_expect(is_from(origin_of(connection), NK_ISSUER_ALONE_IN_FILE, root));
     SSL_SESSION_free(disconnect(connection));
 }
 
