@@ -3,6 +3,7 @@
 #include "common/base/keyspace_instance.h"
 #include "common/registry/users.h"
 #include "common/service/schema.h"
+#include "common/service/version.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/gateway/api/admin_proxy.h"
@@ -191,7 +192,10 @@ void keyspace_change_start(struct keyspace_change *change)
     bool needs_record = !is_write || !is_default(change) ||
                         (calls->has_users && change->kind == KEYSPACE_CHANGE_DELETE);
     uint32_t version = nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client));
-    if (needs_record && nk_schema_has(version, NK_SCHEMA_KEYSPACE_RECORDS)) {
+    if (needs_record && version == NK_VERSION_UNKNOWN) {
+        change->done(change, ETCD_ERROR(NK_UNAVAILABLE,
+                                        "this gateway does not know the cluster version yet"));
+    } else if (needs_record && nk_schema_has(version, NK_SCHEMA_KEYSPACE_RECORDS)) {
         keyspace_read read = KEYSPACE_PB(READ__INIT);
         read.is_administrative = true;
         keyspace_client_read(calls->client, &change->shard, &read);
