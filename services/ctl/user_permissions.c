@@ -96,8 +96,10 @@ bool ctl_permissions_change(struct ctl_permissions *permissions, struct ctl_admi
     for (size_t i = 0; i < list->n_users; i++) {
         const Norikv__V1__User *user = list->users[i];
 
-        /* The default role of anonymous is not a grant, and must not become one. */
-        bool is_default = strcmp(user->name, NK_USER_ANONYMOUS) == 0 && user->permissions_hash == 0;
+        /* The default role of anonymous is not a grant, and must not become one. An admin process
+         * of 0.12.0 sends no hash for a grant either. */
+        bool is_default = strcmp(user->name, NK_USER_ANONYMOUS) == 0 && user->admin &&
+                          user->keyspace == NULL && user->permissions_hash == 0;
         if (strcmp(user->name, request->name) == 0 && !is_default) {
             request->admin = user->admin;
             request->operator_ = user->operator_;
