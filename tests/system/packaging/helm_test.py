@@ -338,7 +338,7 @@ class Chart(unittest.TestCase):
                     self.assertTrue(rule.get("from"), policy)
 
     def test_the_example_in_the_guide_keeps_the_default_clients(self):
-        example, = re.findall(r"(?s)```yaml\n(# Helm values.*?)```",
+        example, = re.findall(r"(?s)```yaml\n(# Helm values\nnetworkPolicy:.*?)```",
                               (DEPLOY / "docs/how-to/kubernetes.md").read_text("utf-8"))
         values = harness.make_directory("example") / "values.yaml"
         values.write_text(example)

@@ -516,6 +516,7 @@ class Matrix(UsersTest):
         default = Caller(self, self.certificate)
         self.wait_for_outcome(default, ADMITTED)
         self.check_callers({"default anonymous": default})
+        self.administer("CreateKeyspace", name="t")
         self.wait_for_outcome(self.issue_token("AddUser", "first", **USERS["tenant"]), ADMITTED)
         self.check_callers({"anonymous": default})
         self.administer("SetUser", name="anonymous", admin=True)
