@@ -112,7 +112,7 @@ static void find_issuer(struct nk_trust *trust, const STACK_OF(X509) * chain,
 }
 
 /* Programs disagree on whether the first or the last common name identifies the holder, so a
- * subject with several identifies nobody. */
+ * certificate with several common names does not match any user. */
 static void read_common_name(const X509 *certificate, struct tls_verdict *verdict)
 {
     const X509_NAME *subject = X509_get_subject_name(certificate);

@@ -96,7 +96,7 @@ function showKeyspaceList() {
   showKeyspaceTable(keyspaces);
   showKeyspaceNote();
 
-  // An idle keyspace is ranked last, so its state could otherwise be on a page that nobody opens.
+  // Keyspaces that are out of service are idle and rank last, so report them above the list.
   const count = keyspaces.filter(isOutOfService).length;
   setMessage("keyspace-warning", [
     count > 0 && [link(keyspacesUrl({sort: "state"}), plural(count, "keyspace")),
