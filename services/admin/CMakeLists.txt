@@ -1,7 +1,7 @@
 add_subdirectory(backup/archive)
 nk_library(admin LAYER 8
   SOURCES admin.c api.c
-    backup/backup_set.c backup/former_directories.c
+    backup/backup_set.c
     backup/create.c backup/cron.c backup/deletion.c backup/exposure.c backup/locations.c
     backup/manager.c backup/newest_backups.c backup/ownership.c backup/queue_hooks.c
     backup/restore.c backup/restore_keyspaces.c

@@ -99,7 +99,6 @@ static void select_run(struct task *task)
     }
     if (err == NK_OK) {
         confirm_present_backups(task);
-        ownership_search_former_directories(ownership, task->job->admin->identity.cluster_id);
     }
     if (err == NK_OK && (gc->backup_to_delete != NULL || gc->schedule != NULL)) {
         err = ownership_check_deletion(ownership, &task->reason);
@@ -132,7 +131,7 @@ static enum nk_err remove_selected(struct task *task, struct nk_text *out_protec
         if (err == NK_OK && out_protected->size == 0 && ownership_has_forgotten(ownership, id)) {
             nk_text_printf(out_protected,
                            "the files of %s are kept because the cluster has had more backups than "
-                           "it can record; see \"Unreachable backups\" in the manual",
+                           "it could record; see \"Unreachable backups\" in the manual",
                            id);
         }
         if (err == NK_CONFLICT) {
@@ -399,37 +398,29 @@ static void check_dependent_shard(struct task *task)
     task_read_point(task, shard_of(task), NULL, require_serving_shard);
 }
 
-/* The sweep is limited to the operations up to that of the backup, which have all finished. */
-static enum nk_err delete_from_former_directory(struct task *task)
+/* Removes only the manifest. The cluster has no complete record of a former directory, so a backup
+ * whose manifest is absent may need any object in it. */
+static void delete_from_former_directory_run(struct task *task)
 {
     struct ownership *ownership = task->job->admin->ownership;
-    const char *id = task->job->operation->backup_id;
     struct archive archive = *ownership_archive(ownership);
     nk_copy_string(archive.cluster_id, sizeof archive.cluster_id,
                    task->job->record->former_directory);
-    struct archive_catalog catalog = {0};
-    enum nk_err err = ownership_check_deletion(ownership, &task->reason);
-    err = err == NK_OK ? archive_manifest_remove(&archive, id, &task->reason) : err;
-    ((struct deletion *)task->job->state)->gc.deleted = err == NK_OK;
-    err = err == NK_OK ? archive_catalog_read(&archive, &catalog, &task->reason) : err;
-    char memory[ADMIN_TEXT_SIZE];
-    struct nk_text warning;
-    nk_text_init(&warning, memory, sizeof memory);
-    if (err == NK_OK) {
-        ownership_check_former_catalog(ownership, &archive, id, &catalog, &warning);
-        err = archive_sweep(&archive, &catalog, archive_operation_of(id), &task->reason);
+    task->err = ownership_check_deletion(ownership, &task->reason);
+    if (task->err == NK_OK) {
+        task->err =
+            archive_manifest_remove(&archive, task->job->operation->backup_id, &task->reason);
     }
-    if (err == NK_OK && warning.size > 0) {
-        nk_text_add(&task->reason, memory);
-        err = NK_CONFLICT;
+    if (task->err == NK_OK) {
+        ((struct deletion *)task->job->state)->gc.deleted = true;
+        nk_text_printf(
+            &task->reason,
+            "the files of the backup are kept because the cluster has no complete record "
+            "of the backups that may share them; remove directory %s from the target "
+            "when you need none of its backups",
+            archive.cluster_id);
+        task->err = NK_CONFLICT;
     }
-    archive_catalog_deinit(&catalog);
-    return err;
-}
-
-static void delete_from_former_directory_run(struct task *task)
-{
-    task->err = delete_from_former_directory(task);
 }
 
 /* Files that cannot be deleted yet cause only a warning once the backup itself is gone. */
@@ -447,9 +438,6 @@ static void report_deletion(struct task *task)
 
 static void record_former_deletion(struct task *task)
 {
-    if (((struct deletion *)task->job->state)->gc.deleted) {
-        (void)ownership_give_up(task->job->admin, task->job->operation->backup_id);
-    }
     ownership_record(task, report_deletion);
 }
 

@@ -4,7 +4,7 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/service/schema.h"
-#include "services/admin/backup/former_directories.h"
+#include "services/admin/backup/backup_set.h"
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/manager.h"
 #include "services/admin/backup/retention.h"
@@ -160,6 +160,23 @@ static bool is_confirmed(const ownership_message *record, const char *id)
             !has_id(record->unconfirmed_backups, record->n_unconfirmed_backups, id));
 }
 
+/* Returns the highest operation number whose backup may exist although the record lacks it. Without
+ * the set `older`, nothing shows which of the unnamed backups have been deleted. */
+static uint64_t forgotten_through(const ownership_message *record)
+{
+    return record->older != NULL ? record->older->forgotten_through : record->unnamed_through;
+}
+
+/* Creates the set `older` if the cluster version allows it. Release 0.12.0 would delete backups
+ * without removing them from the set. */
+static void create_older_set(const struct admin *admin, ownership_message *record)
+{
+    if (record->older == NULL && nk_schema_has(admin->cluster_version, NK_SCHEMA_OLDER_BACKUPS)) {
+        record->older = backup_set_new(&admin->ownership->archive);
+        record->older->forgotten_through = record->unnamed_through;
+    }
+}
+
 static void confirm_backup(const struct admin *admin, ownership_message *record, const char *id)
 {
     if (archive_operation_of(id) > record->unnamed_through ||
@@ -167,11 +184,8 @@ static void confirm_backup(const struct admin *admin, ownership_message *record,
         remove_id(record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
         return;
     }
-
-    /* Release 0.12.0 would delete backups without removing them from the set. */
-    if (nk_schema_has(admin->cluster_version, NK_SCHEMA_OLDER_BACKUPS)) {
-        record->older =
-            record->older != NULL ? record->older : backup_set_new(&admin->ownership->archive);
+    create_older_set(admin, record);
+    if (record->older != NULL) {
         backup_set_add(record->older, id);
     }
 }
@@ -183,6 +197,7 @@ static void add_backup(const struct admin *admin, ownership_message *record, con
     if (record->n_backups > NAMED_BACKUPS_MAX) {
         char *oldest = nk_strdup(record->backups[0]);
         bool was_confirmed = is_confirmed(record, oldest);
+        create_older_set(admin, record);
         record->unnamed_through = nk_max_u64(record->unnamed_through, archive_operation_of(oldest));
         remove_backup(record, oldest);
         if (was_confirmed) {
@@ -190,11 +205,6 @@ static void add_backup(const struct admin *admin, ownership_message *record, con
         }
         nk_free(oldest);
     }
-}
-
-static uint64_t forgotten_through(const ownership_message *record)
-{
-    return record->older != NULL ? record->older->forgotten_through : 0;
 }
 
 static const ownership_message empty_record = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
@@ -294,11 +304,7 @@ bool ownership_give_up(struct admin *admin, const char *id)
 {
     ownership_message *record = writable_record(admin);
     if (!is_confirmed(record, id)) {
-        bool was_recorded = false;
-        for (size_t i = 0; i < record->n_former; i++) {
-            was_recorded |= backup_set_remove(record->former[i], id);
-        }
-        return was_recorded;
+        return false;
     }
     if (!backup_set_remove(record->older, id)) {
         add_id(&record->unconfirmed_backups, &record->n_unconfirmed_backups, id);
@@ -442,63 +448,6 @@ enum nk_err ownership_read_catalog(struct ownership *ownership, struct archive_c
     return err;
 }
 
-void ownership_search_former_directories(struct ownership *ownership, const uint8_t cluster_id[16])
-{
-    ownership_message *record = ownership->record;
-    if (record->directory.len == 0 || record->former_searched || ownership->missing.count > 0) {
-        return;
-    }
-
-    /* An unreadable directory of another cluster must not stop this cluster's retention. */
-    char memory[ADMIN_TEXT_SIZE];
-    struct nk_text ignored;
-    nk_text_init(&ignored, memory, sizeof memory);
-    record->former_searched =
-        former_directories_search(record, &ownership->archive, cluster_id, &ignored) == NK_OK;
-}
-
-void ownership_check_former_catalog(const struct ownership *ownership,
-                                    const struct archive *archive, const char *deleted_id,
-                                    struct archive_catalog *catalog, struct nk_text *reason)
-{
-    /* A backup that the record lacks shows that the record is incomplete. */
-    const backup_set *recorded = former_directories_find(ownership->record, archive->cluster_id);
-    bool is_complete = ownership->record->former_searched &&
-                       backup_set_contains(recorded, deleted_id) &&
-                       recorded->forgotten_through == 0;
-    for (size_t i = 0; i < catalog->count && is_complete; i++) {
-        is_complete = backup_set_contains(recorded, catalog->backups[i]->id);
-    }
-    if (!is_complete) {
-        protect_objects(catalog, UINT64_MAX);
-        nk_text_printf(
-            reason,
-            "the files of the backup are kept because the cluster has no complete record "
-            "of the backups that may share them; remove directory %s from the target "
-            "when you need none of its backups",
-            archive->cluster_id);
-        return;
-    }
-    struct nk_map present;
-    collect_ids(catalog, &present);
-    char id[ARCHIVE_NAME_SIZE];
-    char newest_missing[ARCHIVE_NAME_SIZE];
-    size_t missing_count = 0;
-    for (size_t i = 0; i < backup_set_count(recorded); i++) {
-        if (!set_contains(&present, backup_set_id(recorded, i, id)) &&
-            strcmp(id, deleted_id) != 0) {
-            protect_objects(catalog, archive_operation_of(id));
-            memcpy(newest_missing, id, sizeof id);
-            missing_count++;
-        }
-    }
-    nk_map_deinit(&present);
-    if (missing_count > 0) {
-        nk_text_add(reason, "some files are kept because ");
-        add_missing_advice(newest_missing, missing_count, reason);
-    }
-}
-
 static bool is_own_token(const ownership_message *record, uint64_t token)
 {
     bool found = token != 0 && token == record->confirmed_token;
@@ -631,18 +580,6 @@ static uint64_t generate_token(const struct admin *admin, uint64_t salt)
     return nk_xxh64(nk_bytes_of(input, sizeof input), admin->env->random_seed) | 1;
 }
 
-/* Returns the confirmed backups of the directory that the cluster is leaving. */
-static backup_set *collect_former_backups(const struct ownership *ownership)
-{
-    backup_set *former = backup_set_new(&ownership->archive);
-    former->forgotten_through = forgotten_through(ownership->record);
-    size_t position = 0;
-    for (const char *id; (id = set_next(&ownership->confirmed, &position)) != NULL;) {
-        backup_set_add(former, id);
-    }
-    return former;
-}
-
 static void move_to_new_directory(struct admin *admin)
 {
     Norikv__Internal__V1__AdminState *state = admin_state(admin);
@@ -653,8 +590,6 @@ static void move_to_new_directory(struct admin *admin)
     record.directory = (ProtobufCBinaryData){sizeof directory, directory};
     message_free(state->ownership);
     state->ownership = message_copy(&record.base);
-    message_append(&state->ownership->former, &state->ownership->n_former,
-                   collect_former_backups(admin->ownership));
     state->good_backup_ms = 0;
     state->good_backup_bytes = 0;
     state->corrupt_backups = 0;
@@ -730,21 +665,6 @@ static void record_missing_backups(struct admin *admin)
     }
 }
 
-static void record_former_directories(ownership_message *record, const ownership_message *snapshot)
-{
-    if (record->former_searched || !snapshot->former_searched) {
-        return;
-    }
-    while (record->n_former > 0) {
-        message_remove(&record->former, &record->n_former, record->n_former - 1);
-    }
-    for (size_t i = 0; i < snapshot->n_former; i++) {
-        message_append(&record->former, &record->n_former,
-                       message_copy(&snapshot->former[i]->base));
-    }
-    record->former_searched = true;
-}
-
 void ownership_record(struct task *task, task_function *next)
 {
     struct admin *admin = task->job->admin;
@@ -771,7 +691,6 @@ void ownership_record(struct task *task, task_function *next)
         locations_remove(admin, id);
         at += strlen(id) + 1;
     }
-    record_former_directories(record, ownership->record);
     if (ownership->inspected) {
         record_missing_backups(admin);
     }

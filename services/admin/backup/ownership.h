@@ -87,20 +87,8 @@ bool ownership_retains(const struct ownership *ownership, const char *id);
 enum nk_err ownership_read_catalog(struct ownership *ownership, struct archive_catalog *out_catalog,
                                    struct nk_text *reason);
 
-/* Records the backups of the former directories, unless that has been done since the cluster last
- * switched directories. After an error, the next call tries again. ownership_record passes the
- * result to the admin state. May block. */
-void ownership_search_former_directories(struct ownership *ownership, const uint8_t cluster_id[16]);
-
-/* Compares the catalog of a former directory with the record of its backups, and protects the
- * objects that an absent manifest may reference. `deleted_id` is expected to be absent. Appends
- * an explanation to `reason` if it protects any objects. */
-void ownership_check_former_catalog(const struct ownership *ownership,
-                                    const struct archive *archive, const char *deleted_id,
-                                    struct archive_catalog *catalog, struct nk_text *reason);
-
-/* Returns whether the objects of a backup are never deleted, because the cluster has had more
- * backups than it can record. */
+/* Returns whether the objects of a backup are never deleted, because a backup that the record lacks
+ * may share them. */
 bool ownership_has_forgotten(const struct ownership *ownership, const char *id);
 
 /* Looks for a second writer and for missing backups. It does not write to the target, so it also

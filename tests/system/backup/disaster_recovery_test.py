@@ -267,8 +267,9 @@ class DisasterRecovery(unittest.TestCase):
         self.cluster.json("backup", "delete", self.cluster.back_up())
         self.cluster.json("backup", "delete", later)
         self.cluster.json("backup", "verify", backup)
-        self.cluster.json("backup", "delete", backup)
-        self.assertEqual([path for path in directory.glob("*/*") if path.is_file()], [])
+        self.assertIn(f"remove directory {directory.name}",
+                      self.cluster.json("backup", "delete", backup)["warning"])
+        self.assertEqual(list(directory.glob("backups/*")), [])
 
     def back_up_a_lost_write(self):
         """Writes a key to shard 0 that need not survive, and creates a backup. Returns the backup

@@ -247,21 +247,24 @@ Test(admin_deletion, an_old_backup_keeps_its_objects_while_its_manifest_is_missi
     cr_expect_eq(ownership_missing_count(&fixture.admin), 0);
 }
 
-Test(admin_deletion, old_backups_that_an_earlier_release_has_not_recorded_are_added,
+Test(admin_deletion, backups_that_an_earlier_release_has_not_recorded_keep_their_objects,
      .init = open_fixture, .fini = close_fixture)
 {
     put_backup(1, 1);
-    fixture.state->ownership->unnamed_through = 1;
-    back_up(2, 2);
+    put_backup(2, 2);
+    fixture.state->ownership->unnamed_through = 2;
     hide_manifest(1);
     back_up(3, 3);
+    back_up(4, 4);
     cr_expect(has_object(1));
-    cr_expect_eq(ownership_missing_count(&fixture.admin), 1);
 
-    put_manifest(1, 1);
-    cr_expect(delete_backup(1));
-    cr_expect_not(has_object(1));
-    cr_expect_eq(ownership_missing_count(&fixture.admin), 0);
+    hide_manifest(2);
+    back_up(5, 5);
+    cr_expect_eq(ownership_missing_count(&fixture.admin), 1);
+    cr_expect(delete_backup(2));
+    cr_expect(delete_backup(3));
+    cr_expect(has_object(1));
+    cr_expect_not(has_object(3));
 }
 
 Test(admin_deletion, a_backup_that_does_not_fit_in_the_record_keeps_its_objects,
@@ -284,7 +287,7 @@ Test(admin_deletion, a_backup_that_does_not_fit_in_the_record_keeps_its_objects,
 
     put_manifest(1, 1);
     cr_expect(delete_backup(1));
-    cr_expect_not_null(strstr(fixture.job.operation->warning, "more backups than it can record"));
+    cr_expect_not_null(strstr(fixture.job.operation->warning, "more backups than it could record"));
 }
 
 static enum nk_err fail_removal(void *, const char *, struct nk_text *)
@@ -345,68 +348,27 @@ static void collect_garbage(void)
     gc_deinit(&gc);
 }
 
-static void abandon_directory(void)
+Test(admin_deletion, a_former_directory_is_not_swept, .init = open_fixture, .fini = close_fixture)
 {
     back_up_three_times();
+    hide_manifest(2);
     lose_record();
     collect_garbage();
-}
-
-Test(admin_deletion, a_missing_backup_of_a_former_directory_keeps_its_objects, .init = open_fixture,
-     .fini = close_fixture)
-{
-    abandon_directory();
-    hide_manifest(2);
-    cr_expect(delete_backup(1));
-    cr_expect(has_object(1));
-    cr_expect_not_null(strstr(fixture.job.operation->warning, id_of(2)));
-
-    cr_expect(delete_backup(2));
-    cr_expect(delete_backup(3));
-    cr_expect_str_empty(fixture.job.operation->warning);
-    cr_expect_not(has_object(1) || has_object(3));
-}
-
-Test(admin_deletion, a_displaced_cluster_remembers_a_backup_that_is_missing, .init = open_fixture,
-     .fini = close_fixture)
-{
-    back_up_three_times();
-    put_backup(4, 4);
-    hide_manifest(2);
-    ownership_claim(start_job(5), false, task_finish);
-    cr_assert(ownership_resume_deletion(&fixture.admin));
-    collect_garbage();
-    cr_expect(delete_backup(1));
-    cr_expect(delete_backup(4));
-    cr_expect(has_object(1));
-    cr_expect_not(has_object(4));
-}
-
-Test(admin_deletion, a_former_directory_without_a_record_is_not_swept, .init = open_fixture,
-     .fini = close_fixture)
-{
-    back_up_three_times();
-    lose_record();
-    hide_manifest(2);
     cr_expect(delete_backup(1));
     cr_expect(has_object(1));
     cr_expect_not_null(strstr(fixture.job.operation->warning, fixture.archive.cluster_id));
-}
-
-Test(admin_deletion, a_former_directory_is_not_swept_if_its_record_lacks_a_backup,
-     .init = open_fixture, .fini = close_fixture)
-{
-    abandon_directory();
-    put_backup(4, 4);
-    cr_expect(delete_backup(3));
-    cr_expect(has_object(3));
-    cr_expect_not_null(strstr(fixture.job.operation->warning, "no complete record"));
+    bool exists = true;
+    cr_assert_eq(archive_manifest_exists(&fixture.archive, id_of(1), &exists, &fixture.task.reason),
+                 NK_OK);
+    cr_expect_not(exists);
 }
 
 Test(admin_deletion, a_backup_of_a_former_directory_is_not_listed_as_good, .init = open_fixture,
      .fini = close_fixture)
 {
-    abandon_directory();
+    back_up_three_times();
+    lose_record();
+    collect_garbage();
     const struct ownership *ownership = fixture.admin.ownership;
     Norikv__V1__Backup backup = NORIKV__V1__BACKUP__INIT;
     backup.id = id_of(1);
