@@ -43,16 +43,16 @@ set(frontend_subjects access_matrix budget cluster_view connections contract dat
 
 # These tests form the slow tier, which .ci/run omits in the debug build. Most of them wait for
 # faults and recoveries.
-set(slow_subjects backup_clone backup_faults backup_target bandwidth client_api client_faults
-  client_locks client_scale console_keyspaces containers corruption degraded_node
-  disaster_recovery disk_space
-  false_divergence key_watch_faults large_shard latency manual memory memory_limit monitoring
-  overwrites placement random_operations salvage tenant_space usage_cluster tenant_ownership)
+set(slow_subjects backup_clone backup_encryption backup_faults backup_target bandwidth client_api
+  client_faults client_locks client_scale clone console_keyspaces containers corruption decommission
+  degraded_node disaster_recovery disk_space failed_logins false_divergence key_watch_faults
+  large_shard latency lazy_storage manual memory memory_limit misconfiguration monitoring overwrites
+  placement random_operations restore_shards salvage tenant_ownership tenant_space usage_cluster)
 
-# These frontend tests make the same checks in every build, so .ci/run needs to run them only under
-# the sanitizers.
-list(APPEND slow_subjects access_matrix cluster_view connections etcd etcd_json etcd_ports key_watch
-  lock_queue malformed_http2 overload pipeline tls)
+# .ci/run runs these frontend tests only under the sanitizers. Apart from the memory limits in
+# `budget`, they make the same checks in every build.
+list(APPEND slow_subjects access_matrix budget cluster_view connections etcd etcd_json etcd_ports
+  key_watch lock_queue malformed_http2 overload pipeline tls)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})

@@ -44,7 +44,7 @@ nk_unit_test(shardhost_lifecycle HEAVY
     membership/cluster_version_test.c membership/fencing_test.c membership/membership_test.c
   DEPS shardhost unit_fake_env)
 
-nk_unit_test(shardhost_copies
+nk_unit_test(shardhost_copies HEAVY
   SOURCES
     test_host.c test_cluster.c
     catchup/catchup_test.c catchup/copy_budget_test.c catchup/snapshot_links_test.c
