@@ -24,22 +24,23 @@ enum nk_issuer_source {
     /* The authority is stored with a user, and is not in tls.client_ca_file. */
     NK_ISSUER_STORED,
 
-    /* The authority is in tls.client_ca_file, either beside others or alone. */
-    NK_ISSUER_AMONG_FILE,
-    NK_ISSUER_ALONE_IN_FILE,
+    /* The authority is in tls.client_ca_file. */
+    NK_ISSUER_IN_FILE,
 };
 
-/* The issuer of a certificate is the first known authority above it in its verified chain. A zeroed
- * struct stands for a client without a certificate. */
+/* Describes the first known authority above a certificate in its verified chain. A zeroed struct
+ * stands for a client without a certificate. */
 struct nk_certificate_origin {
     enum nk_issuer_source source;
     uint8_t fingerprint[NK_FINGERPRINT_BYTES];
 
+    /* Set if an unknown intermediate has signed the certificate, so that the known authority is not
+     * its issuer. The holder of any intermediate can choose the name in such a certificate. */
+    bool is_indirect;
+
+    /* Set if the chain led to tls.client_ca_file when it was verified, whatever `source` is. */
+    bool is_below_file;
+
     /* A static string that explains why the certificate cannot identify a user, or NULL. */
     const char *defect;
 };
-
-static inline bool nk_issuer_is_in_file(enum nk_issuer_source source)
-{
-    return source == NK_ISSUER_AMONG_FILE || source == NK_ISSUER_ALONE_IN_FILE;
-}

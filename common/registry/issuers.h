@@ -5,7 +5,8 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 
 /* The number of issuers that a request can give a user, which suffices for a rotation. A user has
- * more only if an operator has confirmed all authorities in tls.client_ca_file. */
+ * more only if an operator has confirmed all authorities in tls.client_ca_file, or has listed the
+ * intermediates that the user accepted before 0.13.0. */
 #define NK_REQUEST_ISSUERS_MAX ((size_t)2)
 #define NK_USER_ISSUERS_MAX    ((size_t)16)
 

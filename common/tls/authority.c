@@ -80,6 +80,7 @@ static bool describe_authority(X509 *certificate, struct nk_authority *out_autho
         .expires_ms = expires_s > 0 ? (uint64_t)expires_s * NK_MS_PER_SEC : 0,
         .subject_hash = tls_name_hash(X509_get_subject_name(certificate)),
         .key_id_hash = tls_key_id_hash(X509_get0_subject_key_id(certificate)),
+        .is_intermediate = X509_self_signed(certificate, 1) != 1,
     };
     unsigned char *der = nk_buf_extend(&out_authority->der, (size_t)size);
     (void)i2d_X509(certificate, &der);

@@ -20,6 +20,9 @@ struct nk_authority {
     uint64_t subject_hash;
     uint64_t key_id_hash;
 
+    /* Set unless the certificate is self-signed. */
+    bool is_intermediate;
+
     /* Printable ASCII in the form of RFC 2253, which may be truncated. */
     char subject[128];
 };

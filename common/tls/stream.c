@@ -156,8 +156,8 @@ static const char *review_verdict(struct nk_tls_stream *stream)
     bool is_revoked = next.expires_ms == 0 ? stream->files->has_client_ca
                                            : memcmp(old.origin.fingerprint, next.origin.fingerprint,
                                                     NK_FINGERPRINT_BYTES) != 0 ||
-                                                 (nk_issuer_is_in_file(old.origin.source) &&
-                                                  !nk_issuer_is_in_file(next.origin.source));
+                                                 (old.origin.source == NK_ISSUER_IN_FILE &&
+                                                  next.origin.source != NK_ISSUER_IN_FILE);
     if (old.expires_ms != 0 && is_revoked) {
         return "the authority of the client certificate has changed or has been removed";
     }

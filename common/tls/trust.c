@@ -270,7 +270,7 @@ enum nk_issuer_source tls_trust_source(struct nk_trust *trust,
     enum nk_issuer_source source = NK_ISSUER_NONE;
     nk_mutex_lock(&trust->lock);
     if (tls_has_fingerprint(nk_buf_bytes(&trust->file_fingerprints), fingerprint)) {
-        source = trust->file.count == 1 ? NK_ISSUER_ALONE_IN_FILE : NK_ISSUER_AMONG_FILE;
+        source = NK_ISSUER_IN_FILE;
     } else if (find_list(trust, key_of(BY_FINGERPRINT, &wanted)) != NULL) {
         source = NK_ISSUER_STORED;
     }

@@ -15,6 +15,7 @@ struct attempt {
     /* The verified chain, or NULL and the error of the last attempt. */
     STACK_OF(X509) * chain;
     int error;
+    bool is_below_file;
 };
 
 static bool is_unknown_authority(int error)
@@ -96,8 +97,7 @@ static bool attempt_issuers(struct nk_trust *trust, X509 *link, struct tls_searc
     return count > 0;
 }
 
-/* Finds the first known authority above the client's certificate, so that the certificates of a
- * tenant's intermediate authority never count as those of the root above it. The certificate itself
+/* Finds the first known authority above the client's certificate. The certificate itself
  * comes last, because tls.client_ca_file may contain it. */
 static void find_issuer(struct nk_trust *trust, const STACK_OF(X509) * chain,
                         struct tls_verdict *verdict)
@@ -108,6 +108,7 @@ static void find_issuer(struct nk_trust *trust, const STACK_OF(X509) * chain,
         tls_fingerprint(sk_X509_value(chain, i % count), origin->fingerprint);
         origin->source = tls_trust_source(trust, origin->fingerprint);
         verdict->is_direct = i == 1;
+        origin->is_indirect = i > 1 && i < count;
     }
 }
 
@@ -168,6 +169,7 @@ static bool find_chain(struct nk_trust *trust, bool is_loaded, struct nk_clock c
     X509_STORE *store = tls_trust_file_store(trust);
     if (store != NULL) {
         attempt_chain(attempt, store, NULL);
+        attempt->is_below_file = attempt->chain != NULL;
         X509_STORE_free(store);
     }
     struct tls_search search = {.clock = clock};
@@ -196,8 +198,9 @@ struct tls_verdict tls_verify(struct nk_trust *trust, struct nk_clock clock, int
         find_issuer(trust, attempt.chain, &verdict);
     }
     verdict.foreign_bytes = count_foreign_bytes(
-        sent, nk_issuer_is_in_file(verdict.origin.source) ? attempt.chain : NULL);
+        sent, verdict.origin.source == NK_ISSUER_IN_FILE ? attempt.chain : NULL);
     if (verdict.origin.source != NK_ISSUER_NONE) {
+        verdict.origin.is_below_file = attempt.is_below_file;
         verdict.expires_ms = find_expiration_ms(attempt.chain);
         read_common_name(certificate, &verdict);
 

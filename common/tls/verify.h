@@ -56,8 +56,8 @@ struct tls_verdict {
     int error;
     struct nk_certificate_origin origin;
 
-    /* The remaining fields are set only for a valid chain. `is_direct` is set if the issuer has
-     * signed the client's certificate itself. */
+    /* The remaining fields are set only for a valid chain. `is_direct` is set if the authority of
+     * `origin` has signed the client's certificate. */
     bool is_direct;
     uint64_t expires_ms;
     char name[NK_COMMON_NAME_BYTES_MAX + 1];

@@ -339,6 +339,41 @@ uint32_t nk_cluster_version(const struct nk_cluster *cluster)
     return version;
 }
 
+bool nk_cluster_is_finalizing(const struct nk_cluster *cluster)
+{
+    bool is_announced = false;
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        const struct nk_cluster_member *member = cluster->members[i];
+        is_announced |= member->finalizing && member->state != NK_MEMBER_FAILED;
+    }
+    return is_announced && nk_cluster_version(cluster) < NK_VERSION_0_13;
+}
+
+struct nk_cluster_client_ca nk_cluster_client_ca(const struct nk_cluster *cluster)
+{
+    struct nk_cluster_client_ca result = {.state = NK_CLIENT_CA_UNKNOWN};
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        const struct nk_cluster_member *member = cluster->members[i];
+        if (strcmp(member->role, "gateway") != 0 || member->state == NK_MEMBER_FAILED) {
+            continue;
+        }
+        if (!member->has_client_ca_digest) {
+            return (struct nk_cluster_client_ca){.state = NK_CLIENT_CA_UNKNOWN};
+        }
+        if (result.count == 0) {
+            result.count = member->client_ca_count;
+            result.state = result.count > 0 ? NK_CLIENT_CA_AGREED : NK_CLIENT_CA_UNSET;
+            static_assert(sizeof result.digest == sizeof member->client_ca_digest);
+            memcpy(result.digest, member->client_ca_digest, sizeof result.digest);
+        } else if (member->client_ca_count > 0 &&
+                   (member->client_ca_count != result.count ||
+                    memcmp(member->client_ca_digest, result.digest, sizeof result.digest) != 0)) {
+            result.state = NK_CLIENT_CA_DIFFERS;
+        }
+    }
+    return result;
+}
+
 /* A process of the previous release counts only if it has confirmed the outdated cluster version.
  * Otherwise, this process may merely have missed an advance of that version. */
 static bool runs_incompatible_release(const struct nk_cluster_member *member)

@@ -14,6 +14,7 @@
 #include "services/gateway/api/load.h"
 #include "services/gateway/api/problem_queries.h"
 #include "services/gateway/api/scans.h"
+#include "services/gateway/auth/user_table.h"
 #include "services/gateway/etcd/members.h"
 #include "services/gateway/loop.h"
 #include "services/gateway/state.h"
@@ -359,28 +360,50 @@ static void announce_expirations(struct gateway *gateway)
 }
 
 /* Announces the authorities in tls.client_ca_file, so that the admin process can bind users to
- * them. Reports the users that an operator must bind because there are several. */
-static void announce_client_ca(struct gateway *gateway)
+ * them, and whether the cluster version must wait for that. Nothing is announced while version
+ * 0.12.0 may run, because its gossip process would spread the record without these fields. */
+static void announce_client_ca(struct gateway *gateway, bool requires_issuers)
 {
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(gateway->gossip_client);
     const struct nk_cluster_member *current = nk_gossip_client_self(gateway->gossip_client);
-    if (!current->has_client_ca_digest &&
-        !nk_schema_has(nk_cluster_version(nk_gossip_client_cluster(gateway->gossip_client)),
-                       NK_SCHEMA_ISSUERS)) {
-        return;
-    }
-    struct nk_authority_set file =
-        gateway->trust != NULL ? nk_trust_file(gateway->trust) : (struct nk_authority_set){0};
-    if (!current->has_client_ca_digest ||
+    bool announces = requires_issuers || nk_cluster_is_finalizing(cluster);
+    struct nk_authority_set file = announces && gateway->trust != NULL
+                                       ? nk_trust_file(gateway->trust)
+                                       : (struct nk_authority_set){0};
+    bool matches_by_name = !requires_issuers && file.count > 0 &&
+                           (!gateway_authorizer_is_current(gateway->authorizer) ||
+                            gateway_authorizer_count_unbound(gateway->authorizer) > 0);
+    if (current->has_client_ca_digest != announces || current->matches_by_name != matches_by_name ||
         memcmp(current->client_ca_digest, file.digest, sizeof file.digest) != 0) {
         struct nk_cluster_member self = *current;
-        self.has_client_ca_digest = true;
+        self.has_client_ca_digest = announces;
+        self.matches_by_name = matches_by_name;
         self.client_ca_count = file.count;
         memcpy(self.client_ca_digest, file.digest, sizeof file.digest);
         nk_gossip_client_set_self(gateway->gossip_client, &self);
     }
-    health_monitor_set_unbound_users(
-        gateway->monitor,
-        file.count > 1 ? gateway_authorizer_count_unbound(gateway->authorizer) : 0);
+}
+
+/* Returns the number of users that an operator must bind, because there are several authorities. */
+static size_t count_ambiguous_users(const struct gateway *gateway)
+{
+    size_t count = gateway_authorizer_count_unbound(gateway->authorizer);
+    if (count == 0) {
+        return 0;
+    }
+    struct nk_cluster_client_ca files =
+        nk_cluster_client_ca(nk_gossip_client_cluster(gateway->gossip_client));
+    return files.state == NK_CLIENT_CA_DIFFERS || files.count > 1 ? count : 0;
+}
+
+static void review_issuers(struct gateway *gateway, uint32_t cluster_version)
+{
+    struct gateway_user_table *table = gateway_authorizer_table(gateway->authorizer);
+    if (nk_schema_has(cluster_version, NK_SCHEMA_ISSUERS)) {
+        gateway_user_table_require_issuers(table);
+    }
+    announce_client_ca(gateway, gateway_user_table_requires_issuers(table));
+    health_monitor_set_unbound_users(gateway->monitor, count_ambiguous_users(gateway));
 }
 
 static bool is_grpc_port_healthy(struct gateway *gateway, uint64_t now)
@@ -482,7 +505,7 @@ static uint64_t gateway_tick(void *role)
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
     announce_expirations(gateway);
-    announce_client_ca(gateway);
+    review_issuers(gateway, version);
     health_monitor_set_congestion(gateway->monitor, rpc_stats->congestion_us);
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
     health_monitor_publish(gateway->monitor, nk_gossip_client_registered(gateway->gossip_client),

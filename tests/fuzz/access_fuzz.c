@@ -97,8 +97,9 @@ static void try_users(struct nk_bytes bytes)
         gateway_user_table_update(table, &list, &only_added) == NK_OK) {
         const struct nk_bytes key = nk_bytes_of_string("key");
         struct gateway_user_ref ref = gateway_user_table_find(
-            table, &(struct gateway_caller){.certificate_name = "a",
-                                            .certificate_origin.source = NK_ISSUER_ALONE_IN_FILE});
+            table, &(struct gateway_caller){
+                       .certificate_name = "a",
+                       .certificate_origin = {.source = NK_ISSUER_IN_FILE, .is_below_file = true}});
         NK_ASSERT(ref.user == NULL ||
                   !gateway_user_has_permission(ref.user, GATEWAY_PERMISSION_READ, key) ||
                   any_may_read(list.head, "a", key));

@@ -5,7 +5,13 @@
  *
  * A user is *unbound* if it comes from a version before 0.13.0 and has no issuers, or if its only
  * issuer has no fingerprint because tls.client_ca_file was not set when it was added. Only the
- * gateways read that file, and they announce a summary of it through gossip. */
+ * gateways read that file, and they announce a summary of it through gossip.
+ *
+ * The users of an earlier version are bound while the upgrade is being finalized, because they
+ * cannot log in unbound afterward. Nobody knows whether intermediates have signed their
+ * certificates, so they keep accepting the intermediates of their authority. To keep a tenant's
+ * intermediate away from them, even after its last user has been removed, such a user must have
+ * every intermediate that any user stores as an issuer of its own. */
 
 #include "common/registry/issuers.h"
 #include "common/tls/tls.h"
@@ -29,8 +35,8 @@ enum nk_err issuers_resolve(const struct admin *admin, const Norikv__V1__User *p
 /* Checks the form of those fields, which may come from a backup. Thread-safe. */
 enum nk_err issuers_validate(const Norikv__V1__User *user, struct nk_text *reason);
 
-/* Checks that the cluster version allows those fields, and that no certificate could belong to both
- * `user` and a user of another name. */
+/* Checks that no certificate could belong to both `user` and a user of another name, and that the
+ * issuers of `user` could not sign certificates for a user that does not have them. */
 enum nk_err issuers_check_storable(const struct admin *admin, const Norikv__V1__User *user,
                                    struct nk_text *reason);
 
@@ -38,6 +44,7 @@ enum nk_err issuers_check_storable(const struct admin *admin, const Norikv__V1__
 enum nk_err issuers_change(struct admin *admin, const Norikv__V1__ChangeIssuersRequest *parameters,
                            struct nk_buf *response, struct nk_text *reason);
 
-/* Binds the unbound users if all gateways have the same single authority in tls.client_ca_file. The
- * active admin process calls it periodically. */
+/* Binds the unbound users if all gateways have the same single authority in tls.client_ca_file, and
+ * reestablishes the rule for intermediates after a restore. The active admin process calls it
+ * periodically. */
 void issuers_bind_users(struct admin *admin);

@@ -44,9 +44,10 @@ void ctl_issuers_add_cells(struct ctl_table *table, const Norikv__V1__User *user
     nk_text_init(&text, memory, sizeof memory);
     for (size_t i = 0; i < user->n_issuers; i++) {
         char digits[FINGERPRINT_TEXT_SIZE];
-        nk_text_printf(&text, "%s%s%.*s", i > 0 ? "," : "",
+        nk_text_printf(&text, "%s%s%.*s%s", i > 0 ? "," : "",
                        user->issuers[i]->stored ? "" : "file:", NK_FINGERPRINT_SHORT_DIGITS,
-                       format_fingerprint(user->issuers[i], digits));
+                       format_fingerprint(user->issuers[i], digits),
+                       user->issuers[i]->includes_intermediates ? "+" : "");
     }
     ctl_table_add(table, nk_user_is_unbound(user) ? "unbound" : user->certificate ? memory : "-");
 }
@@ -66,6 +67,8 @@ void ctl_issuers_json(struct nk_json *json, const Norikv__V1__User *user)
         ctl_json_text(json, "fingerprint", format_fingerprint(issuer, digits));
         nk_json_name(json, "stored");
         nk_json_bool(json, issuer->stored);
+        nk_json_name(json, "includes_intermediates");
+        nk_json_bool(json, issuer->includes_intermediates);
         if (issuer->stored) {
             ctl_json_text(json, "subject", issuer->subject);
             ctl_json_number(json, "expires_ms", issuer->expires_ms);
@@ -163,8 +166,8 @@ static bool read_fingerprints(struct ctl_admin *command, const char *path,
     return is_read || fail_command(command, memory);
 }
 
-/* Finds the only issuer whose fingerprint starts with `digits`. */
-static bool complete_fingerprint(struct ctl_admin *command, const char *digits,
+/* Finds the only issuer whose fingerprint starts with the `count` hexadecimal `digits`. */
+static bool complete_fingerprint(struct ctl_admin *command, const char *digits, size_t count,
                                  ProtobufCBinaryData *out_fingerprint)
 {
     Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
@@ -178,7 +181,7 @@ static bool complete_fingerprint(struct ctl_admin *command, const char *digits,
         for (size_t k = 0; k < list->users[i]->n_issuers; k++) {
             const Norikv__V1__Issuer *issuer = list->users[i]->issuers[k];
             char text[FINGERPRINT_TEXT_SIZE];
-            if (strncasecmp(format_fingerprint(issuer, text), digits, strlen(digits)) != 0) {
+            if (strncasecmp(format_fingerprint(issuer, text), digits, count) != 0) {
                 continue;
             }
             if (found.size > 0 && !nk_bytes_equal(found, nk_bytes_of_binary(issuer->fingerprint))) {
@@ -203,8 +206,9 @@ static bool select_issuer(struct ctl_admin *command, const char *argument,
 {
     const char *digits = argument + (strncmp(argument, "file:", 5) == 0 ? 5 : 0);
     size_t count = strspn(digits, "0123456789abcdefABCDEF");
-    return digits[count] == '\0' && count >= NK_FINGERPRINT_SHORT_DIGITS
-               ? complete_fingerprint(command, digits, out_fingerprint)
+    bool is_complete = digits[count] == '\0' || strcmp(digits + count, "+") == 0;
+    return is_complete && count >= NK_FINGERPRINT_SHORT_DIGITS
+               ? complete_fingerprint(command, digits, count, out_fingerprint)
                : read_fingerprints(command, argument, parse_lowest_fingerprint, out_fingerprint);
 }
 

@@ -139,7 +139,7 @@ void admin_proxy_accept(struct admin_proxy *proxy, struct gateway_request *reque
         return;
     }
     const struct nk_cluster *cluster = nk_gossip_client_cluster(proxy->options.gossip_client);
-    if (gateway_issuers_precede_version(request, nk_cluster_version(cluster))) {
+    if (gateway_issuers_precede_version(request, cluster)) {
         complete_request(proxy, request, NK_CONFLICT, NK_ISSUERS_VERSION_TEXT);
         return;
     }

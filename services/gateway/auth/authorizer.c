@@ -409,9 +409,14 @@ static enum nk_err deny_certificate(const struct gateway_authorizer *authorizer,
     nk_text_add_escaped(&message, nk_bytes_of_string(name[0] != '\0' ? name : "this client"));
     char digits[2 * NK_FINGERPRINT_BYTES + 1];
     nk_hex_encode(nk_bytes_of(origin->fingerprint, NK_FINGERPRINT_BYTES), digits);
-    nk_text_printf(&message, " from the issuer %.*s", NK_FINGERPRINT_SHORT_DIGITS, digits);
+    nk_text_printf(&message, " from %s %.*s",
+                   origin->is_indirect ? "an intermediate authority of" : "the issuer",
+                   NK_FINGERPRINT_SHORT_DIGITS, digits);
     enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, reason, text);
-    nk_text_add(text, "; provide a token, or add the user with norikvctl user add --certificate "
+    nk_text_add(text,
+                origin->is_indirect
+                    ? "; pass the intermediate to norikvctl user add or user rotate with --issuer"
+                    : "; provide a token, or add the user with norikvctl user add --certificate "
                       "and --secret-file");
     return err;
 }

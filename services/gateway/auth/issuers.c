@@ -9,10 +9,11 @@ enum acceptance {
     ACCEPTS_STORED = 1,
     ACCEPTS_IN_FILE,
 
-    /* The user was added before that file was set, and is about to be bound. */
-    ACCEPTS_ONLY_IN_FILE,
+    /* The user also accepts the intermediates of an authority in that file. */
+    ACCEPTS_BELOW_AUTHORITY,
 
-    /* The user comes from a version before 0.13.0. */
+    /* The user is unbound, and accepts every authority in the file until the upgrade to 0.13.0 is
+     * finalized. */
     ACCEPTS_ANY_IN_FILE,
 };
 
@@ -36,15 +37,16 @@ gateway_credentials_of_user(const Norikv__V1__User *user,
 {
     struct gateway_certificate_credentials credentials = {0};
     if (nk_user_is_unbound(user)) {
-        add_credential(&credentials, name_hash,
-                       user->n_issuers == 0 ? ACCEPTS_ANY_IN_FILE : ACCEPTS_ONLY_IN_FILE, NULL);
+        add_credential(&credentials, name_hash, ACCEPTS_ANY_IN_FILE, NULL);
         return credentials;
     }
     for (size_t i = 0; i < nk_min_size(user->n_issuers, NK_USER_ISSUERS_MAX); i++) {
         const Norikv__V1__Issuer *issuer = user->issuers[i];
         if (issuer->fingerprint.len == NK_FINGERPRINT_BYTES) {
             add_credential(&credentials, name_hash,
-                           issuer->stored ? ACCEPTS_STORED : ACCEPTS_IN_FILE,
+                           issuer->stored                   ? ACCEPTS_STORED
+                           : issuer->includes_intermediates ? ACCEPTS_BELOW_AUTHORITY
+                                                            : ACCEPTS_IN_FILE,
                            issuer->fingerprint.data);
         }
     }
@@ -53,18 +55,27 @@ gateway_credentials_of_user(const Norikv__V1__User *user,
 
 struct gateway_certificate_credentials
 gateway_credentials_of_certificate(const struct nk_certificate_origin *origin,
-                                   const uint8_t name_hash[static NK_TOKEN_HASH_BYTES])
+                                   const uint8_t name_hash[static NK_TOKEN_HASH_BYTES],
+                                   bool requires_issuers)
 {
     struct gateway_certificate_credentials credentials = {0};
-    bool is_in_file = nk_issuer_is_in_file(origin->source);
-    if (is_in_file || origin->source == NK_ISSUER_STORED) {
+    bool is_in_file = origin->source == NK_ISSUER_IN_FILE;
+    if (!is_in_file && origin->source != NK_ISSUER_STORED) {
+        return credentials;
+    }
+
+    /* The issuer is the authority that has signed the certificate itself. An intermediate may
+     * belong to a tenant, also before its first user is added and after its last one is removed. */
+    if (!origin->is_indirect) {
         add_credential(&credentials, name_hash, ACCEPTS_STORED, origin->fingerprint);
     }
-    if (is_in_file) {
+    if (!origin->is_indirect && is_in_file) {
         add_credential(&credentials, name_hash, ACCEPTS_IN_FILE, origin->fingerprint);
-        if (origin->source == NK_ISSUER_ALONE_IN_FILE) {
-            add_credential(&credentials, name_hash, ACCEPTS_ONLY_IN_FILE, NULL);
-        }
+    }
+    if (is_in_file) {
+        add_credential(&credentials, name_hash, ACCEPTS_BELOW_AUTHORITY, origin->fingerprint);
+    }
+    if (origin->is_below_file && !requires_issuers) {
         add_credential(&credentials, name_hash, ACCEPTS_ANY_IN_FILE, NULL);
     }
     return credentials;
@@ -118,9 +129,10 @@ void gateway_issuers_drop(const struct gateway_issuers *issuers, struct nk_trust
 }
 
 bool gateway_issuers_precede_version(const struct gateway_request *request,
-                                     uint32_t cluster_version)
+                                     const struct nk_cluster *cluster)
 {
-    if (cluster_version == NK_VERSION_UNKNOWN ||
+    uint32_t cluster_version = nk_cluster_version(cluster);
+    if (cluster_version == NK_VERSION_UNKNOWN || nk_cluster_is_finalizing(cluster) ||
         nk_schema_has(cluster_version, NK_SCHEMA_ISSUERS)) {
         return false;
     }

@@ -9,6 +9,7 @@
 #include "common/base/arena.h"
 #include "common/registry/issuers.h"
 #include "common/tls/tls.h"
+#include "common/view/cluster.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/gateway/request/request.h"
 
@@ -22,10 +23,12 @@ struct gateway_certificate_credentials
 gateway_credentials_of_user(const Norikv__V1__User *user,
                             const uint8_t name_hash[static NK_TOKEN_HASH_BYTES]);
 
-/* Returns the credentials that a certificate proves, the most specific one first. */
+/* Returns the credentials that a certificate proves, the most specific one first. Unless
+ * `requires_issuers` is set, they include that of an unbound user. */
 struct gateway_certificate_credentials
 gateway_credentials_of_certificate(const struct nk_certificate_origin *origin,
-                                   const uint8_t name_hash[static NK_TOKEN_HASH_BYTES]);
+                                   const uint8_t name_hash[static NK_TOKEN_HASH_BYTES],
+                                   bool requires_issuers);
 
 /* The stored issuers of some users, and the number of those users that are unbound. */
 struct gateway_issuers {
@@ -45,4 +48,4 @@ void gateway_issuers_drop(const struct gateway_issuers *issuers, struct nk_trust
 /* Returns whether a request must be rejected with NK_ISSUERS_VERSION_TEXT. An admin process of
  * version 0.12.0 would ignore its issuers, and create a user that accepts any authority. */
 bool gateway_issuers_precede_version(const struct gateway_request *request,
-                                     uint32_t cluster_version);
+                                     const struct nk_cluster *cluster);

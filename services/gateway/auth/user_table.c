@@ -73,6 +73,8 @@ struct gateway_user_table {
     struct nk_trust *trust;
     size_t unbound_count;
 
+    _Atomic bool requires_issuers;
+
     /* The lock protects the remaining fields and the links of all nodes. The updating thread reads
      * them without it. */
     struct nk_mutex lock;
@@ -371,6 +373,16 @@ void gateway_user_table_set_trust(struct gateway_user_table *table, struct nk_tr
     }
 }
 
+void gateway_user_table_require_issuers(struct gateway_user_table *table)
+{
+    atomic_store_explicit(&table->requires_issuers, true, memory_order_relaxed);
+}
+
+bool gateway_user_table_requires_issuers(const struct gateway_user_table *table)
+{
+    return atomic_load_explicit(&table->requires_issuers, memory_order_relaxed);
+}
+
 size_t gateway_user_table_count_unbound(const struct gateway_user_table *table)
 {
     return table->unbound_count;
@@ -504,8 +516,8 @@ static const struct user_entry *find_caller_entry(const struct gateway_user_tabl
     if (caller->token[0] != '\0') {
         return find_user_entry(table, hash);
     }
-    struct gateway_certificate_credentials credentials =
-        gateway_credentials_of_certificate(&caller->certificate_origin, hash);
+    struct gateway_certificate_credentials credentials = gateway_credentials_of_certificate(
+        &caller->certificate_origin, hash, gateway_user_table_requires_issuers(table));
     const struct user_entry *entry = NULL;
     for (size_t i = 0; i < credentials.count && entry == NULL; i++) {
         entry = find_user_entry(table, credentials.items[i]);

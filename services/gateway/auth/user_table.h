@@ -47,6 +47,11 @@ void gateway_user_table_free(struct gateway_user_table **table);
  * must not have any users yet. */
 void gateway_user_table_set_trust(struct gateway_user_table *table, struct nk_trust *trust);
 
+/* Ends the matching of unbound users by name alone, as cluster version 0.13.0 demands. This cannot
+ * be undone. Both functions are thread-safe. */
+void gateway_user_table_require_issuers(struct gateway_user_table *table);
+bool gateway_user_table_requires_issuers(const struct gateway_user_table *table);
+
 /* Returns the number of certificate users that are not bound to an issuer. Must be called on the
  * thread that updates the table. */
 size_t gateway_user_table_count_unbound(const struct gateway_user_table *table);

@@ -350,10 +350,11 @@ static const struct advice_row rows[] = {
        RUN("norikvctl nodes")}}},
 
     {NK_PROBLEM(ISSUERS_UNNAMED), WARNING, "tls",
-     "warning: tls.client_ca_file has several authorities, and certificate users are not bound to "
-     "one of them (users: {count})",
-     {{"Name the issuer of each unbound user with \"norikvctl user rotate NAME --certificate "
-       "--issuer FILE\". If all authorities are your own, use \"user confirm-issuers\".",
+     "warning: the gateways have several authorities in tls.client_ca_file, and certificate users "
+     "are not bound to one of them (users: {count})",
+     {{"Unbound users delay an upgrade, and cannot log in after it. Name the issuer of each with "
+       "\"norikvctl user rotate NAME --certificate --issuer FILE\". If all authorities are your "
+       "own, use \"user confirm-issuers\".",
        DO(MANUAL)}}},
     {NK_PROBLEM(CERTIFICATE_EXPIRING), WARNING, "tls",
      "warning: on {nodes}, a certificate in {detail} is about to expire (days left: {count})",

@@ -1,5 +1,6 @@
 #include "services/shardhost/membership/cluster_version.h"
 
+#include "common/service/schema.h"
 #include "common/service/version.h"
 #include "services/shardhost/host/host.h"
 
@@ -39,7 +40,10 @@ const struct nk_cluster_member *cluster_version_find_older(const struct host *ho
     return NULL;
 }
 
-bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry)
+/* Returns the version that the hold and the releases of the processes allow, which is at least the
+ * one in `registry`. */
+static uint32_t find_allowed_version(const struct host *host,
+                                     const struct nk_cluster_registry *registry)
 {
     size_t store_count = 0;
     size_t upgraded_count = 0;
@@ -61,6 +65,55 @@ bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *
     }
     if (registry->version_held || registry->cluster_version >= version ||
         upgraded_count <= store_count / 2 || cluster_version_find_older(host, version) != NULL) {
+        return registry->cluster_version;
+    }
+    return version;
+}
+
+static bool introduces_issuers(const struct nk_cluster_registry *registry, uint32_t version)
+{
+    return !nk_schema_has(registry->cluster_version, NK_SCHEMA_ISSUERS) &&
+           nk_schema_has(version, NK_SCHEMA_ISSUERS);
+}
+
+/* Returns whether a node with TLS has not started its gateway yet, whose tls.client_ca_file is
+ * therefore unknown. */
+static bool lacks_gateway(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
+    bool is_missing = false;
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->supervised && member->state != NK_MEMBER_FAILED) {
+            const struct nk_cluster_member *gateway =
+                nk_cluster_member(cluster, member->node_id, "gateway");
+            is_missing |= gateway == NULL || gateway->state == NK_MEMBER_FAILED;
+        }
+    }
+    return is_missing && host->config->tls.cert_file[0] != '\0';
+}
+
+/* Returns whether a gateway would lock out certificate users if it required their issuers. */
+static bool may_match_by_name(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
+    bool may_match = lacks_gateway(host);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        may_match |= member->tls && member->state != NK_MEMBER_FAILED &&
+                     (!member->has_client_ca_digest || member->matches_by_name);
+    }
+    return may_match;
+}
+
+bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry)
+{
+    uint32_t version = find_allowed_version(host, registry);
+    if (introduces_issuers(registry, version) && may_match_by_name(host)) {
+        /* A cluster that has skipped a release must become writable to bind its users. */
+        version = nk_version_oldest();
+    }
+    if (version <= registry->cluster_version) {
         return false;
     }
     registry->cluster_version = version;
@@ -70,9 +123,14 @@ bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry)
 {
     uint32_t version = registry != NULL ? registry->cluster_version : NK_VERSION_UNKNOWN;
-    if (nk_gossip_client_self(host->gossip_client)->cluster_version < version) {
-        struct nk_cluster_member self = *nk_gossip_client_self(host->gossip_client);
-        self.cluster_version = version;
+    const struct nk_cluster_member *current = nk_gossip_client_self(host->gossip_client);
+    bool finalizing = version >= nk_version_oldest() && version < nk_version_current() &&
+                      introduces_issuers(registry, find_allowed_version(host, registry)) &&
+                      !lacks_gateway(host);
+    if (current->cluster_version < version || current->finalizing != finalizing) {
+        struct nk_cluster_member self = *current;
+        self.cluster_version = version > self.cluster_version ? version : self.cluster_version;
+        self.finalizing = finalizing;
         nk_gossip_client_set_self(host->gossip_client, &self);
     }
 }

@@ -133,7 +133,6 @@ class ClientCaFile(IssuersTest):
         self.wait_for_user(tenant.issue("t"), "t")
         alice = own.issue("alice")
         self.assertEqual(self.whoami(alice), "alice")
-        self.assertEqual(self.whoami(Authority("team", parent=own).issue("alice")), "alice")
         for pair in tenant.issue("alice"), own.issue("t"):
             self.assertIn("no user has the certificate", self.whoami(pair))
 
@@ -148,6 +147,24 @@ class ClientCaFile(IssuersTest):
         write_bundle(self.file, other)
         self.wait_for_user(alice, "no user has the certificate")
         self.assertEqual(self.whoami(own.issue("bob")), "bob")
+
+    def test_an_intermediate_never_issues_certificates_for_the_users_of_its_root(self) -> None:
+        in_file, stored = Authority("in file"), Authority("stored")
+        self.start_with_file(in_file)
+        self.run_ctl("user", "add", "alice", "--certificate", "--admin")
+        self.run_ctl("user", "add", "bob", "--certificate", "--admin", "--issuer", stored.pem)
+        for name, root in ("alice", in_file), ("bob", stored):
+            with self.subTest(name):
+                tenant = Authority("tenant", parent=root)
+                member = tenant.issue("t")
+                self.run_ctl("user", "add", "t", "--certificate", "--issuer", tenant.pem)
+                self.wait_for_user(member, "t")
+                self.run_ctl("user", "remove", "t")
+                self.wait_for_user(member, "no user has the certificate")
+                self.assertIn("an intermediate authority", self.whoami(tenant.issue(name)))
+                self.assertEqual(status_of(self.connect(tenant.issue(name)).call, "Range",
+                                           key=b"k"), "UNAUTHENTICATED")
+                self.assertEqual(self.whoami(root.issue(name)), name)
 
     def test_the_authority_is_rotated_under_load_without_a_failed_request(self) -> None:
         old, new = Authority("old"), Authority("new")
@@ -218,58 +235,193 @@ class Connections(IssuersTest):
 
 @harness.long_only("issuer-upgrade")
 class Upgrade(IssuersTest):
-    def upgrade(self, *authorities: Authority) -> None:
-        """Adds the users a and b with the last release, and upgrades the node."""
-        self.keys, old = Keys(), releases.last()
+    def start_last_release(self, *files: tuple[Authority, ...]) -> None:
+        """Starts one node for each tls.client_ca_file, and adds the users a and b."""
+        self.keys = Keys()
         directory = harness.make_directory(self._testMethodName[:30])
-        self.file = write_bundle(directory / "ca.pem", *authorities)
-        pair = authorities[0].issue("operator")
+        self.files = [write_bundle(directory / f"ca{i}.pem", *authorities)
+                      for i, authorities in enumerate(files)]
+        pair = files[0][0].issue("operator")
         self.ctl_flags = ("--cert-file", pair[0], "--key-file", pair[1])
-        self.node = harness.Node(directory, "--total-shards", "1", *self.keys.secure_flags,
-                                 *settings(tls__client_ca_file=self.file))
-        self.addCleanup(self.node.kill)
-        self.node.command_path = old.server
-        self.node.start()
-        self.run_ctl("cluster-version", "hold")
-        self.run_ctl("user", "add", "a", "--certificate")
-        self.run_ctl("user", "add", "x", "--certificate", "--issuer", authorities[0].pem, code=2)
-        self.node.stop()
-        self.node.command_path = releases.current().server
-        self.node.start()
-        self.run_ctl("user", "add", "b", "--certificate")
-        self.assertIn("require cluster version 0.13.0", self.run_ctl(
-            "user", "add", "x", "--certificate", "--issuer", authorities[0].pem, code=1))
-        for authority in authorities:
-            self.wait_for_user(authority.issue("b"), "b")
-        self.assertEqual(self.run_ctl("user", "list").count("unbound"), 2)
-        self.run_ctl("cluster-version", "release", "--yes")
+        target = harness.make_directory(f"{directory.name}-target")
+        self.cluster = Cluster(self, *settings(backup__target=target), size=len(files), shards=1,
+                               credentials=self.keys)
+        for node, file in zip(self.cluster.nodes, self.files):
+            node.flags += tuple(settings(tls__client_ca_file=file))
+            node.command_path = releases.last().server
+        self.node = self.cluster.start().nodes[0]
+        for name in "ab":
+            self.run_ctl("user", "add", name, "--certificate")
+
+    def install(self, release: releases.Release) -> None:
+        for node in self.cluster.nodes:
+            node.stop()
+            node.command_path = release.server
+            node.start()
+
+    def version(self) -> str:
+        return self.node.page("gateway", "/health")["cluster_version"]
+
+    def wait_for_finalization(self) -> None:
+        harness.wait_for(lambda: self.version() == releases.current().version, "the finalization")
 
     def is_reported(self) -> bool:
         return "ISSUERS_UNNAMED" in self.keys.ctl(self.node, "status", "--json",
                                                   *self.ctl_flags).stdout
 
+    def expect_to_wait_for_issuers(self) -> None:
+        harness.wait_for(lambda: self.is_reported() or self.version() != "0.12.0", "the problem")
+        self.assertEqual(self.version(), "0.12.0")
+
     def test_one_authority_is_bound_automatically(self) -> None:
         own, later = Authority(), Authority()
-        self.upgrade(own)
-        harness.wait_for(lambda: "unbound" not in self.run_ctl("user", "list"), "the binding")
-        write_bundle(self.file, own, later)
-        self.wait_for_user(later.issue("a"), "no user has the certificate")
-        self.assertEqual(self.whoami(own.issue("a")), "a")
+        pairs = {"a": own.issue("a"), "b": Authority("team", parent=own).issue("b")}
+        self.start_last_release((own,))
+        self.run_ctl("cluster-version", "hold")
+        self.run_ctl("user", "add", "x", "--certificate", "--issuer", own.pem, code=2)
+        self.install(releases.current())
+        self.run_ctl("user", "add", "c", "--certificate")
+        for verb, name in ("add", "x"), ("rotate", "a"):
+            self.assertIn("require cluster version 0.13.0", self.run_ctl(
+                "user", verb, name, "--certificate", "--issuer", own.pem, code=1))
+        self.assertEqual(self.run_ctl("user", "list").count("unbound"), 3)
 
-    def test_several_authorities_are_named_or_confirmed(self) -> None:
+        def log_in() -> None:
+            for name, pair in pairs.items():
+                self.assertEqual(self.whoami(pair), name)
+
+        self.wait_for_user(own.issue("c"), "c")
+        with harness.repeating(log_in):
+            self.run_ctl("cluster-version", "release", "--yes")
+            self.wait_for_finalization()
+            self.assertNotIn("unbound", self.run_ctl("user", "list"))
+            write_bundle(self.files[0], own, later)
+            self.wait_for_user(later.issue("a"), "no user has the certificate")
+
+    def test_a_tenant_gets_no_intermediate_while_other_users_would_accept_it(self) -> None:
+        own = Authority()
+        teams = {name: Authority(name, parent=own) for name in "ab"}
+        tenant = Authority("tenant", parent=own)
+        self.start_last_release((own,))
+        self.install(releases.current())
+        self.wait_for_finalization()
+        add_tenant = ("user", "add", "t", "--certificate", "--issuer", tenant.pem)
+        self.assertIn("accepts every intermediate", self.run_ctl(*add_tenant, code=1))
+        other = Authority("other")
+        self.run_ctl("user", "add", "u", "--certificate", "--issuer", other.pem)
+        self.assertIn("accepts every intermediate", self.run_ctl(
+            "user", "add-issuer", other.pem, "--issuer", tenant.pem, code=1))
+
+        listed = re.search(r"file:\w+\+", self.run_ctl("user", "list"))[0]
+        for team in teams.values():
+            self.run_ctl("user", "add-issuer", listed, "--issuer", team.pem)
+        self.assertIn("accepts every intermediate",
+                      self.run_ctl("user", "remove-issuer", teams["a"].pem, code=1))
+        self.run_ctl("user", "add-issuer", own.pem, "--issuer", own.pem)
+        self.run_ctl(*add_tenant)
+        self.wait_for_user(tenant.issue("t"), "t")
+        self.run_ctl("user", "remove", "t")
+        self.wait_for_user(tenant.issue("t"), "no user has the certificate")
+        for name, team in teams.items():
+            self.assertIn("no user has the certificate", self.whoami(tenant.issue(name)))
+            self.assertEqual(self.whoami(team.issue(name)), name)
+
+    def test_several_authorities_are_named_or_confirmed_before_the_finalization(self) -> None:
         own, other = Authority("own"), Authority("other")
-        self.upgrade(own, other)
-        harness.wait_for(self.is_reported, "the problem")
-        self.assertIn("both users need an issuer", self.run_ctl(
-            "user", "add", "x", "--certificate", "--common-name", "a", "--issuer", other.pem,
-            code=1))
+        self.start_last_release((own, other))
+        self.install(releases.current())
+        self.expect_to_wait_for_issuers()
+        self.assertIn("require cluster version 0.13.0", self.run_ctl(
+            "user", "add", "x", "--certificate", "--issuer", other.pem, code=1))
+        self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", other.pem)
+        self.run_ctl("user", "rotate", "a", "--certificate")
+        self.run_ctl("user", "set", "a", "--read", "a/")
+        self.wait_for_user(own.issue("a"), "no user has the certificate")
+        self.assertEqual(self.whoami(own.issue("b")), "b")
+
+        # The upgrade can still be rolled back.
+        self.install(releases.last())
+        for name in "ab":
+            self.wait_for_user(other.issue(name), name)
+        self.run_ctl("user", "add", "c", "--certificate")
+        self.install(releases.current())
+        self.expect_to_wait_for_issuers()
+
         self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", other.pem)
         self.run_ctl("user", "confirm-issuers", own.pem, code=1)
-        self.run_ctl("user", "confirm-issuers", self.file)
-        harness.wait_for(lambda: not self.is_reported(), "the end of the problem")
+        self.run_ctl("user", "confirm-issuers", self.files[0])
+        self.wait_for_finalization()
+        self.assertFalse(self.is_reported())
         self.assertIn("no user has the certificate", self.whoami(own.issue("a")))
-        for authority, name in (other, "a"), (own, "b"), (other, "b"):
+        for authority, name in ((other, "a"), (own, "b"), (other, "b"),
+                                (Authority("team", parent=other), "b")):
             self.assertEqual(self.whoami(authority.issue(name)), name)
+
+    def test_gateways_with_different_authorities_delay_a_rolling_upgrade(self) -> None:
+        own, other = Authority("own"), Authority("other")
+        team = Authority("team", parent=own)
+        self.start_last_release((own,), (own,), (other,))
+        self.install(releases.current())
+        self.expect_to_wait_for_issuers()
+
+        # Naming an intermediate for one user does not lock out the others.
+        self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", team.pem)
+        self.wait_for_user(own.issue("a"), "no user has the certificate")
+        self.assertEqual(self.whoami(team.issue("b")), "b")
+        self.assertEqual(self.version(), "0.12.0")
+
+        self.run_ctl("user", "rotate", "b", "--certificate", "--issuer", own.pem)
+        self.wait_for_finalization()
+        self.node = self.cluster.nodes[2]
+        self.assertEqual(self.whoami(team.issue("a")), "a")
+        for name in "ab":
+            self.assertIn("no user has the certificate", self.whoami(other.issue(name)))
+
+    def test_a_restore_adds_no_user_that_another_authority_can_impersonate(self) -> None:
+        own, other = Authority("own"), Authority("other")
+        tenant = Authority("tenant", parent=own)
+
+        def create_backup() -> str:
+            return self.cluster.json("backup", "create", *self.ctl_flags)["backup_id"]
+
+        def restore_users(backup: str) -> None:
+            for name in "ab":
+                self.run_ctl("user", "remove", name)
+            self.run_ctl("user", "add", "t", "--certificate", "--issuer", tenant.pem)
+            self.run_ctl("restore", backup, "--restore-users", "--yes")
+
+        self.start_last_release((own,))
+        unbound = create_backup()
+        self.install(releases.current())
+        self.wait_for_finalization()
+        restore_users(create_backup())
+        harness.wait_for(lambda: "+" not in self.run_ctl("user", "list"), "the restriction")
+        self.run_ctl("user", "remove", "t")
+        self.wait_for_user(own.issue("a"), "a")
+        self.wait_for_user(tenant.issue("t"), "no user has the certificate")
+        self.assertIn("no user has the certificate", self.whoami(tenant.issue("a")))
+
+        write_bundle(self.files[0], own, other)
+        harness.wait_for(lambda: "several authorities" in self.keys.ctl(
+            self.node, "user", "add", "a", "--certificate", *self.ctl_flags).stderr,
+            "the admin process to learn of the second authority")
+        restore_users(unbound)
+        harness.wait_for(self.is_reported, "the problem")
+        for authority in own, other:
+            self.assertIn("no user has the certificate", self.whoami(authority.issue("a")))
+        self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", own.pem)
+        self.wait_for_user(own.issue("a"), "a")
+
+    def test_user_set_keeps_the_grants_of_anonymous_in_the_last_release(self) -> None:
+        self.keys = Keys()
+        self.node, = Cluster(self, *self.keys.secret, size=1, shards=1).nodes
+        self.node.command_path = releases.last().server
+        self.node.start()
+        self.run_ctl("user", "set", "anonymous", "--read", "public/")
+        self.run_ctl("user", "set", "anonymous", "--write", "inbox/")
+        row, = [line for line in self.run_ctl("user", "list").splitlines()
+                if line.startswith("anonymous")]
+        self.assertRegex(row, "public/.*inbox/")
 
 
 if __name__ == "__main__":

@@ -287,11 +287,18 @@ Test(tls_trust, a_stored_intermediate_takes_its_certificates_from_the_root)
     const struct holder *client = issue(tenant, "alice", 0);
     set_file(root);
     struct connection connection = connect_as(NK_TLS_HTTP2, client, tenant, NULL);
-    cr_expect(is_from(origin_of(connection), NK_ISSUER_ALONE_IN_FILE, root));
+    cr_expect(is_from(origin_of(connection), NK_ISSUER_IN_FILE, root));
+    cr_expect(origin_of(connection)->is_indirect);
     change_trust(nk_trust_add, tenant);
     cr_expect_eq(exchange_data(connection), NK_DENIED);
     connection = connect_as(NK_TLS_HTTP2, client, tenant, disconnect(connection));
     cr_expect(is_from(origin_of(connection), NK_ISSUER_STORED, tenant));
+    cr_expect(!origin_of(connection)->is_indirect && origin_of(connection)->is_below_file);
+
+    change_trust(nk_trust_drop, tenant);
+    cr_expect_eq(exchange_data(connection), NK_DENIED);
+    connection = connect_as(NK_TLS_HTTP2, client, tenant, disconnect(connection));
+    cr_expect(origin_of(connection)->is_indirect);
     SSL_SESSION_free(disconnect(connection));
 }
 
@@ -302,7 +309,7 @@ Test(tls_trust, an_intermediate_does_not_count_as_its_root_before_the_issuers_ar
     const struct holder *middle = issue(root, "middle", IS_CA);
     set_file(root);
     struct connection direct = connect_as(NK_TLS_HTTP2, issue(root, "bob", 0), NULL, NULL);
-    cr_expect(is_from(origin_of(direct), NK_ISSUER_ALONE_IN_FILE, root));
+    cr_expect(is_from(origin_of(direct), NK_ISSUER_IN_FILE, root));
     SSL_SESSION_free(disconnect(direct));
 
     /* The connection is admitted, because the token of root must work without the user list. */
@@ -314,7 +321,7 @@ Test(tls_trust, an_intermediate_does_not_count_as_its_root_before_the_issuers_ar
 
     nk_trust_set_loaded(trust);
     cr_expect_eq(exchange_data(connection), NK_OK);
-    cr_expect(is_from(origin_of(connection), NK_ISSUER_ALONE_IN_FILE, root));
+    cr_expect(is_from(origin_of(connection), NK_ISSUER_IN_FILE, root));
     SSL_SESSION_free(disconnect(connection));
 }
 

@@ -96,8 +96,9 @@ Test(gateway_users, a_range_is_allowed_if_and_only_if_each_of_its_keys_is)
         message.n_read = round % 6;
         set_only_user(table, &message);
         struct gateway_user_ref ref = gateway_user_table_find(
-            table, &(struct gateway_caller){.certificate_name = "u",
-                                            .certificate_origin.source = NK_ISSUER_ALONE_IN_FILE});
+            table, &(struct gateway_caller){
+                       .certificate_name = "u",
+                       .certificate_origin = {.source = NK_ISSUER_IN_FILE, .is_below_file = true}});
         const struct gateway_user *user = ref.user;
         struct nk_key_range range = {nk_bytes_of(keys[0].data, keys[0].len),
                                      nk_bytes_of(keys[1].data, keys[1].len)};
@@ -243,23 +244,34 @@ Test(gateway_users, a_certificate_matches_only_a_user_that_accepts_its_issuer)
 {
     static uint8_t fingerprint[NK_FINGERPRINT_BYTES] = {0, 0, 1};
 
-    /* For each kind of user, the result for the sources from NK_ISSUER_NONE on. The second string
-     * is for another authority. */
+    static const struct nk_certificate_origin origins[] = {
+        {.source = NK_ISSUER_NONE},
+        {.source = NK_ISSUER_POSTPONED, .is_below_file = true},
+        {.source = NK_ISSUER_STORED},
+        {.source = NK_ISSUER_STORED, .is_below_file = true},
+        {.source = NK_ISSUER_IN_FILE, .is_below_file = true},
+        {.source = NK_ISSUER_STORED, .is_indirect = true},
+        {.source = NK_ISSUER_IN_FILE, .is_indirect = true, .is_below_file = true},
+    };
+
+    /* For each kind of user, the result for each origin. The second string is for another
+     * authority. */
     static const struct {
         size_t issuer_count;
-        size_t fingerprint_bytes;
         bool stored;
+        bool includes_intermediates;
         const char *matches[2];
     } kinds[] = {
-        {1, sizeof fingerprint, true, {"--xxx", "-----"}},
-        {1, sizeof fingerprint, false, {"---xx", "-----"}},
-        {1, 0, false, {"----x", "----x"}},
-        {0, 0, false, {"---xx", "---xx"}},
+        {1, true, false, {"--xxx--", "-------"}},
+        {1, false, false, {"----x--", "-------"}},
+        {1, false, true, {"----x-x", "-------"}},
+        {0, false, false, {"---xx-x", "---xx-x"}},
     };
     for (size_t i = 0; i < NK_COUNT_OF(kinds); i++) {
         Norikv__V1__Issuer issuer = NORIKV__V1__ISSUER__INIT;
-        issuer.fingerprint = (ProtobufCBinaryData){kinds[i].fingerprint_bytes, fingerprint};
+        issuer.fingerprint = (ProtobufCBinaryData){sizeof fingerprint, fingerprint};
         issuer.stored = kinds[i].stored;
+        issuer.includes_intermediates = kinds[i].includes_intermediates;
         Norikv__V1__User user = NORIKV__V1__USER__INIT;
         user.name = (char *)"billing";
         user.common_name = (char *)"client";
@@ -269,12 +281,13 @@ Test(gateway_users, a_certificate_matches_only_a_user_that_accepts_its_issuer)
         Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
         list.users = (Norikv__V1__User *[]){&user};
         list.n_users = 1;
-        for (size_t k = 0; k < 10; k++) {
-            struct gateway_caller caller = {
-                .certificate_name = "client",
-                .certificate_origin = {(enum nk_issuer_source)(k % 5), {0, (uint8_t)(k / 5), 1}}};
+        for (size_t k = 0; k < 2 * NK_COUNT_OF(origins); k++) {
+            struct gateway_caller caller = {.certificate_name = "client",
+                                            .certificate_origin = origins[k / 2]};
+            memcpy(caller.certificate_origin.fingerprint, fingerprint, sizeof fingerprint);
+            caller.certificate_origin.fingerprint[1] = (uint8_t)(k % 2);
             cr_expect_str_eq(select_user(&list, caller).name,
-                             kinds[i].matches[k / 5][k % 5] == 'x' ? "billing" : "", "%zu, %zu", i,
+                             kinds[i].matches[k % 2][k / 2] == 'x' ? "billing" : "", "%zu, %zu", i,
                              k);
             strcpy(caller.certificate_name, "billing");
             cr_expect_eq(select_user(&list, caller).name[0], '\0');
@@ -304,7 +317,8 @@ static void init_tenant(struct tenant *tenant, const char *name, const char *key
 
 static struct gateway_user_ref find_tenant(struct gateway_user_table *table, const char *name)
 {
-    struct gateway_caller caller = {.certificate_origin.source = NK_ISSUER_ALONE_IN_FILE};
+    struct gateway_caller caller = {
+        .certificate_origin = {.source = NK_ISSUER_IN_FILE, .is_below_file = true}};
     memcpy(caller.certificate_name, name, strlen(name));
     return gateway_user_table_find(table, &caller);
 }
@@ -318,6 +332,25 @@ static int64_t quota_of(struct gateway_user_table *table, const char *name)
                                       : (int64_t)ref.keyspace.quota_bytes;
     gateway_user_ref_release(&ref);
     return quota;
+}
+
+Test(gateway_users, an_unbound_user_is_not_matched_once_issuers_are_required)
+{
+    struct tenant tenant;
+    init_tenant(&tenant, "a", "a", 0);
+    struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_LISTED);
+    set_only_user(table, &tenant.user);
+    cr_expect_eq(quota_of(table, "a"), 0);
+    gateway_user_table_require_issuers(table);
+    cr_expect_eq(quota_of(table, "a"), -2);
+
+    /* This user was added before tls.client_ca_file was set. */
+    Norikv__V1__Issuer issuer = NORIKV__V1__ISSUER__INIT;
+    tenant.user.issuers = (Norikv__V1__Issuer *[]){&issuer};
+    tenant.user.n_issuers = 1;
+    set_only_user(table, &tenant.user);
+    cr_expect_eq(quota_of(table, "a"), -2);
+    gateway_user_table_free(&table);
 }
 
 Test(gateway_users, a_quota_comes_from_the_users_until_the_list_has_records)
