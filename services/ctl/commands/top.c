@@ -29,9 +29,8 @@ static const char help[] =
     "  --limit N         number of rows in each list, with at most 20 keys; default 10\n"
     "  --no-keys         omit the keys and keyspaces, for example because you share the output\n"
     "  --watch           refresh every 2 seconds until interrupted\n" CTL_COMMON_HELP "\n"
-    "Exit status: 0 on success; 1 if the result is incomplete, because a node did not respond or "
-    "a\n"
-    "shard has no leader; 2 on any error.\n"
+    "Exit status: 0 on success; 1 if the result is incomplete, because a node did not respond, a\n"
+    "shard has no leader or the keyspaces could not be read; 2 on any other error.\n"
     "\n"
     "Examples:\n"
     "  norikvctl top --watch\n"
@@ -61,6 +60,9 @@ struct summary {
     /* NULL unless the keyspaces are shown. The first `keyspace_count` are the costliest. */
     const Norikv__V1__Usage *usage;
     size_t keyspace_count;
+
+    /* The reason why the keyspaces are missing or incomplete, or an empty string. */
+    char usage_warning[CLIENT_ERROR_BYTES_MAX];
 
     /* The sums over all shards. */
     Norikv__V1__ShardLoad total;
@@ -178,6 +180,10 @@ static void print_json(const struct top *top, const struct summary *summary)
         write_messages(&json, "costliest_keyspaces", summary->usage->keyspaces,
                        summary->keyspace_count);
     }
+    if (summary->usage_warning[0] != '\0') {
+        nk_json_name(&json, "keyspaces_warning");
+        nk_json_text(&json, summary->usage_warning);
+    }
     ctl_json_end(&json);
 }
 
@@ -210,6 +216,9 @@ static void print_totals(const struct summary *summary)
     if (summary->leaderless_count > 0) {
         (void)printf("warning: the load and size of %zu shard%s are unknown: no leader responded\n",
                      summary->leaderless_count, summary->leaderless_count == 1 ? "" : "s");
+    }
+    if (summary->usage_warning[0] != '\0') {
+        (void)printf("warning: %s\n", summary->usage_warning);
     }
 }
 
@@ -254,8 +263,9 @@ static void print_keyspaces(const struct summary *summary)
         char cell[CTL_CELL_SIZE];
         ctl_table_add_number(&table, keyspace->shard);
         ctl_table_add(&table, leader[0] != '\0' ? leader : "-");
-        (void)snprintf(cell, sizeof cell, "%.1f%%", 100 * keyspace->time_us_per_s / NK_US_PER_SEC);
-        ctl_table_add(&table, cell);
+        double percent = 100 * keyspace->time_us_per_s / NK_US_PER_SEC;
+        (void)snprintf(cell, sizeof cell, "%.1f%%", percent);
+        ctl_table_add(&table, percent < 0.1 ? "<0.1%" : cell);
         ctl_table_add(&table, format_rate(keyspace->requests_per_s, cell));
         ctl_table_add(&table, format_rate(keyspace->errors_per_s, cell));
         ctl_table_add_number(&table, keyspace->watches);
@@ -296,7 +306,8 @@ static void print_keys(const struct top *top, const struct summary *summary)
         (void)printf("\nThe hottest keys are not shown, because you are not an administrator.\n");
         return;
     }
-    (void)printf("\nHottest keys (estimated):%s\n", summary->key_count == 0 ? " none" : "");
+    (void)printf("\nHottest keys (estimated):%s\n",
+                 summary->key_count == 0 ? " none in the native API" : "");
     if (summary->key_count > 0) {
         print_key_table(summary);
     }
@@ -337,26 +348,33 @@ static const Norikv__V1__Load *fetch_load(struct top *top, char out_error[CLIENT
     return result == CLIENT_OK ? (const Norikv__V1__Load *)response : NULL;
 }
 
-/* Adds the keyspaces to the summary if the user may see any. On failure, returns false and sets
- * `out_error`. */
-static bool fetch_usage(struct top *top, struct summary *summary,
-                        char out_error[CLIENT_ERROR_BYTES_MAX])
+/* Adds the keyspaces to the summary if the user may see any. A failure only sets the warning,
+ * because the load of the shards is most useful when the cluster is overloaded. */
+static void fetch_usage(struct top *top, struct summary *summary)
 {
     if (top->no_keys || !summary->load->usage_available) {
-        return true;
+        return;
     }
     const struct client_method method = {.path = "/norikv.v1.Admin/GetUsage",
                                          .response = &norikv__v1__usage__descriptor};
+    char error[CLIENT_ERROR_BYTES_MAX];
     struct nk_text reason;
-    nk_text_init(&reason, out_error, CLIENT_ERROR_BYTES_MAX);
+    nk_text_init(&reason, error, sizeof error);
+    struct nk_text warning;
+    nk_text_init(&warning, summary->usage_warning, sizeof summary->usage_warning);
     struct client client = ctl_client(&top->command.common, &top->command.arena);
     Norikv__V1__GetUsageRequest request = NORIKV__V1__GET_USAGE_REQUEST__INIT;
     ProtobufCMessage *response = NULL;
     if (client_call(&client, &method, &request.base, &response, &reason) != CLIENT_OK) {
-        return false;
+        nk_text_printf(&warning, "the keyspaces are not shown: %s", error);
+        return;
     }
-    rank_keyspaces((Norikv__V1__Usage *)response, top->limit, summary);
-    return true;
+    Norikv__V1__Usage *usage = (Norikv__V1__Usage *)response;
+    rank_keyspaces(usage, top->limit, summary);
+    for (size_t i = 0; i < usage->n_missing_nodes; i++) {
+        nk_text_add(&warning, i == 0 ? "the usage of the keyspaces does not include " : ", ");
+        nk_text_add(&warning, usage->missing_nodes[i]->node_id);
+    }
 }
 
 static enum ctl_exit fetch_and_print_load(struct top *top)
@@ -365,13 +383,15 @@ static enum ctl_exit fetch_and_print_load(struct top *top)
     char error[CLIENT_ERROR_BYTES_MAX];
     const Norikv__V1__Load *load = fetch_load(top, error);
     struct summary summary = load != NULL ? summarize_load(top, load) : (struct summary){0};
-    bool has_failed = load == NULL || !fetch_usage(top, &summary, error);
+    if (load != NULL) {
+        fetch_usage(top, &summary);
+    }
     if (top->watch && !top->command.common.json && isatty(STDOUT_FILENO)) {
         /* Move the cursor to the top and clear the screen. */
         (void)fputs("\033[H\033[2J", stdout);
         (void)fflush(stdout);
     }
-    if (has_failed) {
+    if (load == NULL) {
         return ctl_fail(top->command.name, error);
     }
     if (top->command.common.json) {
@@ -387,7 +407,9 @@ static enum ctl_exit fetch_and_print_load(struct top *top)
             print_keys(top, &summary);
         }
     }
-    return load->n_missing_nodes == 0 && summary.leaderless_count == 0 ? CTL_OK : CTL_BAD;
+    bool is_complete = load->n_missing_nodes == 0 && summary.leaderless_count == 0 &&
+                       summary.usage_warning[0] == '\0';
+    return is_complete ? CTL_OK : CTL_BAD;
 }
 
 enum ctl_exit ctl_top(int argc, char **argv)

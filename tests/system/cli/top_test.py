@@ -1,6 +1,7 @@
 """Tests `norikvctl top` on three nodes."""
 
 import base64
+import concurrent.futures
 import itertools
 import json
 import os
@@ -8,7 +9,9 @@ import signal
 import subprocess
 import unittest
 
-from support import harness
+import grpc
+
+from support import clients, harness
 from support.cluster import Cluster
 from support.keys import Keys
 
@@ -149,6 +152,45 @@ class Top(unittest.TestCase):
         top.send_signal(signal.SIGCONT)
         harness.wait_for(lambda: "hot_keys" not in json.loads(top.stdout.readline()),
                          "a report without keys")
+
+
+class PreparedResponses(unittest.TestCase):
+    """Runs the command against a server that reports one healthy shard."""
+
+    def run_top(self, usage: dict | None, *words: str) -> subprocess.CompletedProcess:
+        """If `usage` is None, the server rejects the request for it."""
+        messages = clients.stub_module("norikv.v1.admin_pb2")
+        load = messages.Load(shards=[{"leader": "n0", "bytes": 1}], usage_available=True)
+
+        def get_usage(_: bytes, context: grpc.ServicerContext) -> bytes:
+            if usage is None:
+                context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many requests")
+            return messages.Usage(**usage).SerializeToString()
+        handler = grpc.method_handlers_generic_handler("norikv.v1.Admin", {
+            "GetLoad": grpc.unary_unary_rpc_method_handler(lambda *_: load.SerializeToString()),
+            "GetUsage": grpc.unary_unary_rpc_method_handler(get_usage)})
+        server = grpc.server(concurrent.futures.ThreadPoolExecutor(1), [handler])
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        self.addCleanup(server.stop, None)
+        return subprocess.run([harness.CTL, "top", "--addr", address, "--timeout", "1s", *words],
+                              capture_output=True, text=True, check=False)
+
+    def test_shows_the_shards_if_the_usage_is_rejected(self) -> None:
+        run = self.run_top(None)
+        self.assertEqual(run.returncode, 1, run.stderr)
+        self.assertRegex(run.stdout, "(?s)keyspaces are not shown: .*too many.*Largest shards")
+
+    def test_reports_an_incomplete_ranking(self) -> None:
+        run = self.run_top({"missing_nodes": [{"node_id": "n1"}, {"node_id": "n2"}]}, "--json")
+        self.assertEqual(run.returncode, 1, run.stderr)
+        self.assertIn("does not include n1, n2", json.loads(run.stdout)["keyspaces_warning"])
+
+    def test_does_not_show_a_small_cost_as_zero(self) -> None:
+        run = self.run_top({"keyspaces": [{"name": "a", "time_us_per_s": 5}, {"name": "idle"},
+                                          {"name": "b", "time_us_per_s": 250_000}]})
+        self.assertEqual(run.returncode, 0, run.stderr)
+        self.assertRegex(run.stdout, r"KEYSPACE\n0 +n0 +25.0% .* b\n0 +n0 +<0.1% .* a\n\n")
 
 
 if __name__ == "__main__":
