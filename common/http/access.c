@@ -129,8 +129,12 @@ bool access_check(const struct http_server_options *options, struct exchange *ex
                             "the token in auth.metrics_token_file is required");
     }
 
+    bool is_scrape = kind == ROUTE_TENANT_MONITORING && options->metrics_token != NULL &&
+                     has_metrics_token(options, base);
+
     /* The charge is opened last, because a connection that has work cannot change its user. */
-    return check_certificate(options, exchange) && handler->identify(handler->ctx, base) &&
-           exchange_charge(exchange, 0) &&
-           (kind == ROUTE_OTHER || handler->authorize(handler->ctx, base));
+    return (is_scrape || check_certificate(options, exchange)) &&
+           handler->identify(handler->ctx, base) && exchange_charge(exchange, 0) &&
+           (kind == ROUTE_OTHER || kind == ROUTE_TENANT_MONITORING ||
+            handler->authorize(handler->ctx, base));
 }

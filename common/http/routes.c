@@ -82,10 +82,15 @@ static const struct route {
     /* NULL if the role's handler serves the route. */
     void (*render)(struct page *page);
 } routes[] = {
-    {"/health/quick", ROUTE_PROBE, render_quick},   {"/health", ROUTE_PROBE, render_health},
-    {"/healthz", ROUTE_PROBE, render_live},         {"/readyz", ROUTE_PROBE, render_ready},
-    {"/metrics", ROUTE_MONITORING, render_metrics}, {"/meta/targets", ROUTE_MONITORING, NULL},
-    {"/settings", ROUTE_SETTINGS, render_settings}, {"/livez", ROUTE_PROBE, render_live},
+    {"/health/quick", ROUTE_PROBE, render_quick},
+    {"/health", ROUTE_PROBE, render_health},
+    {"/healthz", ROUTE_PROBE, render_live},
+    {"/readyz", ROUTE_PROBE, render_ready},
+    {"/metrics", ROUTE_MONITORING, render_metrics},
+    {"/meta/targets", ROUTE_MONITORING, NULL},
+    {"/settings", ROUTE_SETTINGS, render_settings},
+    {"/livez", ROUTE_PROBE, render_live},
+    {"/metrics/keyspaces", ROUTE_TENANT_MONITORING, NULL},
 };
 
 static const struct route *route_of(const struct exchange *exchange)

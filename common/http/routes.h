@@ -16,6 +16,10 @@ enum route_kind {
     /* A route for Prometheus, which accepts the metrics token. */
     ROUTE_MONITORING,
 
+    /* A route for Prometheus that names tenants. It is never public, so the handler authorizes each
+     * request, but a client with the metrics token needs no certificate. */
+    ROUTE_TENANT_MONITORING,
+
     /* The route that returns the effective settings. If the handler supports user authentication,
      * it must authorize the request. */
     ROUTE_SETTINGS,

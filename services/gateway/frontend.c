@@ -58,6 +58,12 @@ bool gateway_has_users(const struct gateway *gateway)
     return gateway->context.secret != NULL;
 }
 
+bool gateway_is_metrics_token(const struct gateway *gateway, const char *token)
+{
+    return gateway->context.metrics_token != NULL &&
+           nk_token_equal(token, gateway->context.metrics_token);
+}
+
 void gateway_set_trust(struct gateway *gateway, struct nk_trust *trust)
 {
     gateway->trust = trust;

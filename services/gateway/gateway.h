@@ -39,6 +39,9 @@ bool gateway_has_users(const struct gateway *gateway);
  * a new request must be rejected. Thread-safe. */
 bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller);
 
+/* Returns whether auth.metrics_token_file is set and contains `token`. Thread-safe. */
+bool gateway_is_metrics_token(const struct gateway *gateway, const char *token);
+
 /* Returns a number that increases whenever a caller may have lost a permission. The watches that
  * lost their permission have been closed by then. Thread-safe. */
 uint64_t gateway_permissions_generation(const struct gateway *gateway);

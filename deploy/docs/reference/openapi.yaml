@@ -548,7 +548,7 @@ paths:
     get:
       operationId: getKeyspaceMetrics
       summary: Report the usage of keyspaces to Prometheus
-      description: Has the same data and requires the same permissions as /meta/usage.
+      description: Has the same data and permissions as /meta/usage, and also accepts the metrics token.
       parameters:
         - {name: keyspace, in: query, description: Selects one keyspace., schema: {type: string}}
       responses:
@@ -1062,7 +1062,7 @@ components:
           reason: {type: string}
     Usage:
       type: object
-      required: [keyspaces, latency_bounds_us, unavailable_shards, missing_nodes, time_ms]
+      required: [keyspaces, latency_bounds_us, unavailable_shards, missing_nodes, time_ms, sizes_only]
       properties:
         keyspaces: {type: array, items: {$ref: "#/components/schemas/KeyspaceUsage"}}
         latency_bounds_us:
@@ -1072,10 +1072,11 @@ components:
         unavailable_shards: {type: array, items: {type: integer}}
         missing_nodes: {$ref: "#/components/schemas/MissingNodes"}
         time_ms: {type: integer, description: The Unix time of the response.}
+        sizes_only: {type: boolean, description: "Set until the cluster version is 0.13.0. The counters are then 0."}
     KeyspaceUsage:
       type: object
       required: [name, shard, unavailable, revision, keys, leases, bytes, quota_bytes, watches, time_us_per_s,
-                 requests_per_s, errors_per_s, epoch, counters]
+                 requests_per_s, errors_per_s, epoch, counters, id, state]
       properties:
         name: {type: string}
         shard: {type: integer}
@@ -1106,6 +1107,8 @@ components:
             latency_buckets: {type: array, description: Each request is in one bucket., items: {type: integer}}
             latency_sum_us: {type: integer}
         nodes: {type: array, maxItems: 0, items: {type: object}}
+        id: {type: integer, description: "Distinguishes keyspaces of the same name. It can exceed 2^53."}
+        state: {enum: [READY, NO_RECORD, NO_DATA, OTHER_DATA], description: READY if the shard could not be read.}
     HotKey:
       type: object
       required: [shard, reads_per_s, writes_per_s]

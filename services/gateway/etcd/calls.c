@@ -113,7 +113,8 @@ static void free_call(struct call *call)
 {
     end_slice(call);
     if (call->tenant.keyspace[0] != '\0') {
-        usage_meter_add(call->calls->meter, call->tenant.keyspace, call->work);
+        usage_meter_add(call->calls->meter, call->tenant.keyspace, call->tenant.keyspace_id,
+                        call->work);
     }
     keyspace_call_cancel(&call->shard);
     nk_list_remove(&call->packing_link);

@@ -19,9 +19,14 @@
 #define WATCH_RESPONSE_US ((uint64_t)15)
 #define READ_BYTES_PER_US ((uint64_t)200)
 
+struct tally_key {
+    uint64_t instance;
+    char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+};
+
 /* The unreported usage of a keyspace. It exists only while there is something to report. */
 struct tally {
-    char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+    struct tally_key key;
     struct usage_counters counters;
 
     /* Set if the tally has changed since it was last sent. */
@@ -46,7 +51,7 @@ struct update {
 struct usage_meter {
     struct usage_meter_options options;
 
-    /* Maps the names of keyspaces to their tallies. The lock protects the map and the tallies. */
+    /* Maps the results of bytes_of_key to tallies. The lock protects the map and the tallies. */
     struct nk_mutex lock;
     struct nk_map tallies;
 
@@ -58,14 +63,19 @@ struct usage_meter {
 
 /* ---- Counting ---- */
 
-/* Returns the tally of a keyspace, and marks it as changed. The caller must hold the lock. */
-static struct tally *touch_tally(struct usage_meter *meter, const char *keyspace)
+static struct nk_bytes bytes_of_key(const struct tally_key *key)
 {
-    struct tally *tally = nk_map_get(&meter->tallies, nk_bytes_of_string(keyspace));
+    return nk_bytes_of(key, offsetof(struct tally_key, keyspace) + strlen(key->keyspace));
+}
+
+/* Returns the tally of a keyspace, and marks it as changed. The caller must hold the lock. */
+static struct tally *touch_tally(struct usage_meter *meter, const struct tally_key *key)
+{
+    struct tally *tally = nk_map_get(&meter->tallies, bytes_of_key(key));
     if (tally == NULL) {
         tally = nk_alloc_zero(1, sizeof *tally);
-        nk_copy_string(tally->keyspace, sizeof tally->keyspace, keyspace);
-        (void)nk_map_put(&meter->tallies, nk_bytes_of_string(keyspace), tally);
+        tally->key = *key;
+        (void)nk_map_put(&meter->tallies, bytes_of_key(key), tally);
     }
     tally->has_changed = true;
     return tally;
@@ -103,16 +113,20 @@ static void count_result(struct usage_meter *meter, const struct gateway_caller 
                          uint64_t duration_us)
 {
     /* A login is not counted, because its credentials are in its message. */
-    char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+    struct tally_key key = {};
     if (op == GATEWAY_OP_NONE || op == GATEWAY_OP_ETCD_AUTHENTICATE ||
         !gateway_permission_is_for_keyspace(gateway_operation_of(op)->permission) ||
-        !gateway_authorizer_caller_keyspace(meter->options.authorizer, caller, keyspace)) {
+        !gateway_authorizer_caller_keyspace(meter->options.authorizer, caller, key.keyspace)) {
         return;
+    }
+    struct gateway_keyspace record;
+    if (gateway_authorizer_find_keyspace(meter->options.authorizer, key.keyspace, &record)) {
+        key.instance = record.id;
     }
     enum usage_kind kind = usage_kind_of(op);
     unsigned status = status_of(error, caller);
     nk_mutex_lock(&meter->lock);
-    struct tally *tally = touch_tally(meter, keyspace);
+    struct tally *tally = touch_tally(meter, &key);
     usage_counters_add_request(&tally->counters, kind, status);
     add_work(tally, (struct usage_work){.time_us = REQUEST_US, .read_bytes = response_bytes});
     if (duration_us != UINT64_MAX) {
@@ -146,10 +160,13 @@ void usage_meter_count_rejection(struct usage_meter *meter, const struct gateway
     count_result(meter, caller, op, ETCD_ERROR(err, GATEWAY_REJECTED_TEXT), 0, UINT64_MAX);
 }
 
-void usage_meter_add(struct usage_meter *meter, const char *keyspace, struct usage_work work)
+void usage_meter_add(struct usage_meter *meter, const char *keyspace, uint64_t instance,
+                     struct usage_work work)
 {
+    struct tally_key key = {.instance = instance};
+    nk_copy_string(key.keyspace, sizeof key.keyspace, keyspace);
     nk_mutex_lock(&meter->lock);
-    add_work(touch_tally(meter, keyspace), work);
+    add_work(touch_tally(meter, &key), work);
     nk_mutex_unlock(&meter->lock);
 }
 
@@ -196,12 +213,13 @@ static void clear_counts(struct tally *tally)
  * its own, because protobuf merges concatenated messages. */
 static void move_counts(struct usage_meter *meter, struct tally *tally)
 {
-    struct update *update = find_update(meter, tally->keyspace);
+    struct update *update = find_update(meter, tally->key.keyspace);
     if (update == NULL) {
         return;
     }
     Norikv__Internal__V1__UsageEntry entry = NORIKV__INTERNAL__V1__USAGE_ENTRY__INIT;
-    entry.keyspace = tally->keyspace;
+    entry.keyspace = tally->key.keyspace;
+    entry.instance = tally->key.instance;
     entry.watches = (uint64_t)tally->watch_count;
     entry.counters = tally->counters.values;
     entry.n_counters = USAGE_COUNTER(END);
@@ -241,7 +259,7 @@ static bool log_rejections(const struct usage_meter *meter, struct tally *tally,
         return false;
     }
     nk_log_info(meter->options.log, "gateway", "rejected requests",
-                NK_LOG_TEXT("keyspace", tally->keyspace),
+                NK_LOG_TEXT("keyspace", tally->key.keyspace),
                 NK_LOG_NUMBER("count", tally->rejected_count),
                 NK_LOG_TEXT("kind", usage_kind_name(tally->rejected_kind)),
                 NK_LOG_TEXT("status", usage_status_name(tally->rejected_status)),
@@ -267,7 +285,7 @@ static void flush_tallies(struct usage_meter *meter, uint32_t cluster_version, u
         }
         if (!tally->has_changed && tally->watch_count == 0 && tally->rejected_count == 0 &&
             now_us >= tally->next_log_us) {
-            nk_free(nk_map_remove(&meter->tallies, nk_bytes_of_string(tally->keyspace)));
+            nk_free(nk_map_remove(&meter->tallies, bytes_of_key(&tally->key)));
         }
     }
 }

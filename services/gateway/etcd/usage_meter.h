@@ -50,8 +50,9 @@ struct usage_work {
     int watches;
 };
 
-/* Counts work for a keyspace, whose name must come from the authorizer. */
-void usage_meter_add(struct usage_meter *meter, const char *keyspace, struct usage_work work);
+/* Counts work for a keyspace, whose name and instance must come from the authorizer. */
+void usage_meter_add(struct usage_meter *meter, const char *keyspace, uint64_t instance,
+                     struct usage_work work);
 
 /* Sends the counts and logs the rejections if that is due. Returns the time of the next tick, or
  * UINT64_MAX. Call it before gateway_dispatcher_tick. */

@@ -15,7 +15,7 @@
 /* The memory of a call for each node, including a small report in transit. */
 #define NODE_BYTES ((size_t)(8 * NK_KIB))
 
-/* A keyspace that is listed, or for which a node has counters. */
+/* An instance of a keyspace that is listed, or for which a node has counters. */
 struct row {
     Norikv__V1__KeyspaceUsage usage;
     struct usage_counters counters;
@@ -33,12 +33,16 @@ struct call {
     bool is_own;
     bool by_node;
 
+    /* If `is_own` is set, the instance at the time of the authorization. */
+    uint64_t own_instance;
+
     /* The two queries, and the number of those that are incomplete. */
     struct gateway_request listing;
     struct node_query nodes;
     unsigned pending_count;
 
-    /* Maps names to rows. The arena holds the rows and everything that `response` points to. */
+    /* Maps an instance, followed by a name, to a row. The arena holds the rows and everything that
+     * `response` points to. */
     struct nk_map rows;
     Norikv__V1__Usage response;
     struct nk_arena arena;
@@ -93,20 +97,35 @@ static void charge_memory(struct call *call, size_t extra_bytes)
 
 /* ---- Rows ---- */
 
+/* Returns the instance in the record of a keyspace, or `fallback` if there is no record. */
+static uint64_t find_instance(const struct call *call, const char *name, uint64_t fallback)
+{
+    struct gateway_keyspace record;
+    return gateway_authorizer_find_keyspace(call->calls->authorizer, name, &record) ? record.id
+                                                                                    : fallback;
+}
+
 /* Returns the row of a keyspace, or NULL if the call does not select it. */
-static struct row *select_row(struct call *call, const char *name)
+static struct row *select_row(struct call *call, const char *name, uint64_t instance)
 {
     if (call->is_overloaded || !nk_cluster_node_id_valid(name) ||
-        (call->keyspace[0] != '\0' && strcmp(name, call->keyspace) != 0)) {
+        (call->keyspace[0] != '\0' && strcmp(name, call->keyspace) != 0) ||
+        (call->is_own && instance != call->own_instance)) {
         return NULL;
     }
-    struct nk_bytes key = nk_bytes_of_string(name);
+    size_t name_size = strlen(name);
+    uint8_t memory[sizeof instance + NK_KEYSPACE_NAME_BYTES_MAX + 1];
+    NK_ASSERT(name_size <= NK_KEYSPACE_NAME_BYTES_MAX);
+    memcpy(memory, &instance, sizeof instance);
+    memcpy(memory + sizeof instance, name, name_size + 1);
+    struct nk_bytes key = nk_bytes_of(memory, sizeof instance + name_size);
     struct row *row = nk_map_get(&call->rows, key);
     if (row == NULL) {
         row = memset(nk_arena_alloc(&call->arena, sizeof *row), 0, sizeof *row);
         norikv__v1__keyspace_usage__init(&row->usage);
-        row->usage.name = memcpy(nk_arena_alloc(&call->arena, key.size + 1), name, key.size + 1);
-        row->usage.shard = gateway_router_shard_of_key(router_of(call), key);
+        row->usage.name = memcpy(nk_arena_alloc(&call->arena, name_size + 1), name, name_size + 1);
+        row->usage.id = instance;
+        row->usage.shard = gateway_router_shard_of_key(router_of(call), nk_bytes_of_string(name));
         (void)nk_map_put(&call->rows, key, row);
     }
     return row;
@@ -143,7 +162,7 @@ static bool add_report(struct node_query *nodes, char *node_id, const ProtobufCM
     double seconds = (double)nk_max_u64(report->window_ms, 1) / NK_MS_PER_SEC;
     for (size_t i = 0; i < report->n_entries; i++) {
         const Norikv__Internal__V1__UsageEntry *entry = report->entries[i];
-        struct row *row = select_row(call, entry->keyspace);
+        struct row *row = select_row(call, entry->keyspace, entry->instance);
         if (row == NULL) {
             continue;
         }
@@ -169,13 +188,15 @@ static void add_listing(struct call *call, const Norikv__V1__ListKeyspacesRespon
     call->response.n_unavailable_shards = listing->n_unavailable_shards;
     for (size_t i = 0; i < listing->n_keyspaces; i++) {
         const Norikv__V1__Keyspace *keyspace = listing->keyspaces[i];
-        struct row *row = select_row(call, keyspace->name);
+        struct row *row =
+            select_row(call, keyspace->name, find_instance(call, keyspace->name, keyspace->id));
         if (row == NULL) {
             continue;
         }
 
         /* In the other states, the shard may have the data of another tenant. */
         row->exists = true;
+        row->usage.state = keyspace->state;
         row->usage.unavailable = keyspace->state != NORIKV__V1__KEYSPACE__STATE__READY;
         if (!row->usage.unavailable) {
             row->usage.revision = keyspace->revision;
@@ -211,7 +232,8 @@ static void build_response(struct call *call)
     const struct nk_map_entry *item;
     for (size_t position = 0; (item = nk_map_next(&call->rows, &position)) != NULL;) {
         struct row *row = item->value;
-        row->usage.unavailable |= is_unavailable(call, row->usage.shard);
+        row->usage.unavailable |= is_unavailable(call, row->usage.shard) &&
+                                  row->usage.id == find_instance(call, row->usage.name, 0);
         if (row->exists || row->usage.unavailable || call->is_own) {
             row->usage.quota_bytes =
                 gateway_authorizer_quota_bytes(call->calls->authorizer, row->usage.name);
@@ -271,7 +293,8 @@ static void handle_listing_done(struct gateway_request *listing)
 static enum nk_err authorize_call(struct call *call, const char *name, struct nk_text *text)
 {
     struct gateway_authorizer *authorizer = call->calls->authorizer;
-    if (gateway_authorizer_permits(authorizer, call->request, GATEWAY_OP_LIST_KEYSPACES)) {
+    if (call->request->has_metrics_token ||
+        gateway_authorizer_permits(authorizer, call->request, GATEWAY_OP_LIST_KEYSPACES)) {
         nk_copy_string(call->keyspace, sizeof call->keyspace, name);
         return NK_OK;
     }
@@ -288,7 +311,9 @@ static enum nk_err admit_call(struct call *call, const struct nk_cluster_registr
                               struct nk_text *text)
 {
     struct gateway_request *request = call->request;
-    enum nk_err err = gateway_authorizer_check_admin(call->calls->authorizer, request, text);
+    enum nk_err err = request->has_metrics_token
+                          ? NK_OK
+                          : gateway_authorizer_check_admin(call->calls->authorizer, request, text);
     if (err != NK_OK) {
         return err;
     }
@@ -308,11 +333,9 @@ static enum nk_err admit_call(struct call *call, const struct nk_cluster_registr
     if (err != NK_OK) {
         return err;
     }
-    if (!nk_schema_has(nk_cluster_version(nk_gossip_client_cluster(call->calls->gossip_client)),
-                       NK_SCHEMA_KEYSPACE_USAGE)) {
-        nk_text_add(text, "the usage of keyspaces requires cluster version 0.13.0");
-        return NK_CONFLICT;
-    }
+    call->response.sizes_only =
+        !nk_schema_has(nk_cluster_version(nk_gossip_client_cluster(call->calls->gossip_client)),
+                       NK_SCHEMA_KEYSPACE_USAGE);
     charge_memory(call, gateway_router_node_count(router_of(call)) * NODE_BYTES);
     if (call->is_overloaded) {
         nk_text_add(text, GATEWAY_REJECTED_TEXT);
@@ -339,7 +362,8 @@ void usage_query_accept(struct etcd_calls *calls, const struct nk_cluster_regist
         complete_call(call, ETCD_ERROR(err, reason));
         return;
     }
-    const struct row *selected = select_row(call, call->keyspace);
+    call->own_instance = find_instance(call, call->keyspace, 0);
+    const struct row *selected = select_row(call, call->keyspace, call->own_instance);
     uint64_t now_us = nk_mono_us(&calls->client->clock);
     uint64_t deadline_us = node_query_deadline_us(calls->client->dispatcher, request, now_us);
     call->pending_count = 2;
@@ -348,6 +372,10 @@ void usage_query_accept(struct etcd_calls *calls, const struct nk_cluster_regist
     call->listing.charge = request->charge;
     call->listing.done = handle_listing_done;
     etcd_keyspaces_list(calls, &call->listing, selected != NULL ? &selected->usage.shard : NULL);
+    if (call->response.sizes_only) {
+        release_pending(call);
+        return;
+    }
 
     Norikv__Internal__V1__UsageRequest query = NORIKV__INTERNAL__V1__USAGE_REQUEST__INIT;
     query.keyspace = call->keyspace;
@@ -368,7 +396,9 @@ void usage_query_cancel(struct gateway_request *request)
     struct call *call = request->entry;
     if (call != NULL) {
         etcd_keyspaces_cancel(&call->listing);
-        node_query_cancel(&call->nodes);
+        if (!call->response.sizes_only) {
+            node_query_cancel(&call->nodes);
+        }
         free_call(call);
     }
 }

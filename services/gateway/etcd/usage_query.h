@@ -1,7 +1,7 @@
 #pragma once
 
 /* Implements Admin.GetUsage. A call lists the keyspaces, requests the counters of every shardhost,
- * and joins the two by name. All functions must be called on the event loop thread. */
+ * and joins the two by name and instance. All functions must be called on the event loop thread. */
 
 #include "common/registry/cluster_registry.h"
 #include "services/gateway/etcd/calls.h"

@@ -57,7 +57,8 @@ static void count_usage(struct etcd_keyspace *keyspace, struct usage_work work)
     work.read_bytes = keyspace->sent_bytes;
     work.watch_response_count = keyspace->sent_count;
     keyspace->sent_count = keyspace->sent_bytes = 0;
-    usage_meter_add(keyspace->owner->options.meter, keyspace->key.name, work);
+    usage_meter_add(keyspace->owner->options.meter, keyspace->key.name, keyspace->key.instance,
+                    work);
 }
 
 static etcd_header header_at(const struct etcd_keyspace *keyspace, int64_t revision)

@@ -10,6 +10,8 @@
 #include "common/base/units.h"
 #include "common/data_json/data_json.h"
 #include "common/env/http.h"
+#include "services/gateway/auth/users.h"
+#include "services/gateway/http/usage_metrics.h"
 #include "services/gateway/request/status.h"
 
 #include "services/gateway/http/etcd_routes.h"
@@ -71,12 +73,29 @@ static void reject_etcd_request(struct nk_http_exchange *exchange, enum nk_err e
     http_etcd_respond_error(exchange, err == NK_BUSY ? ETCD_OVERLOADED : ETCD_TOO_LARGE);
 }
 
+/* Returns whether the metrics token authorizes a request, which it does on only one route. */
+static bool is_usage_scrape(const struct gateway *gateway, const struct nk_http_exchange *exchange,
+                            const struct gateway_caller *caller)
+{
+    return strcmp(exchange->path, HTTP_USAGE_METRICS_PATH) == 0 &&
+           gateway_is_metrics_token(gateway, caller->token);
+}
+
+/* Gives the metrics token an account, because the response can exceed the memory that is available
+ * to unauthenticated clients. The name is not valid for a user. */
+static bool identify_scraper(struct gateway_caller *caller)
+{
+    caller->user = gateway_user_id_of("metrics token", false);
+    return caller->account == NULL || nk_account_assign(caller->account, caller->user);
+}
+
 bool http_call_identify(void *gateway, struct nk_http_exchange *exchange)
 {
     exchange->reject = http_etcd_has_version(exchange->path) ? reject_etcd_request : NULL;
     struct gateway_caller caller;
     http_call_read_caller(exchange, &caller);
-    if (!gateway_identify(gateway, &caller)) {
+    if (!(is_usage_scrape(gateway, exchange, &caller) ? identify_scraper(&caller)
+                                                      : gateway_identify(gateway, &caller))) {
         respond_to_caller(exchange, &caller, NK_BUSY, "OVERLOADED: " GATEWAY_REJECTED_TEXT);
         return false;
     }
@@ -92,7 +111,7 @@ bool http_call_is_revoked(void *gateway, struct nk_http_exchange *exchange)
     char memory[1];
     struct nk_text ignored;
     nk_text_init(&ignored, memory, sizeof memory);
-    return caller.user != NK_USER_ID_UNKNOWN &&
+    return caller.user != NK_USER_ID_UNKNOWN && !is_usage_scrape(gateway, exchange, &caller) &&
            gateway_authorize(gateway, &caller, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0},
                              &ignored) == NK_UNAUTHENTICATED;
 }
@@ -118,6 +137,7 @@ void *http_call_new(struct gateway *gateway, struct nk_http_exchange *exchange, 
     call->gateway = gateway;
     call->exchange = exchange;
     http_call_read_caller(exchange, &call->request.caller);
+    call->request.has_metrics_token = is_usage_scrape(gateway, exchange, &call->request.caller);
     exchange->state = call;
     return call;
 }

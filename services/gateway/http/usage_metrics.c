@@ -135,13 +135,14 @@ static const struct family gauge_families[] = {
     {PREFIX "watches", "Number of open watches.", .offset = offsetof(keyspace_usage, watches)},
 };
 
-static bool has_gauge(const struct family *family, const keyspace_usage *keyspace)
+static bool has_gauge(const struct family *family, const Norikv__V1__Usage *usage,
+                      const keyspace_usage *keyspace)
 {
     switch (family->offset) {
     case offsetof(keyspace_usage, quota_bytes):
         return keyspace->quota_bytes != 0;
     case offsetof(keyspace_usage, watches):
-        return true;
+        return !usage->sizes_only;
     default:
         return !keyspace->unavailable;
     }
@@ -153,7 +154,7 @@ static void write_gauge_family(const struct family *family, const Norikv__V1__Us
     write_header(family->name, family->help, "gauge", out);
     for (size_t i = 0; i < usage->n_keyspaces; i++) {
         const keyspace_usage *keyspace = usage->keyspaces[i];
-        if (has_gauge(family, keyspace)) {
+        if (has_gauge(family, usage, keyspace)) {
             nk_buf_printf(out, "%s{keyspace=\"%s\"} %" PRIu64 "\n", family->name, keyspace->name,
                           field_at(keyspace, family->offset));
         }

@@ -124,6 +124,9 @@ struct gateway_request {
     /* Set for a request of etcd's JSON interface. */
     bool is_http;
 
+    /* Set for a request of /metrics/keyspaces that has the token of auth.metrics_token_file. */
+    bool has_metrics_token;
+
     /* For a unary call of the etcd API, whether the client has connected to the HTTP port, and its
      * Host or :authority header, which is unvalidated and may be empty. */
     bool is_on_http_port;

@@ -198,11 +198,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     batch->now_us = host_now_us(replica->host);
     replica->apply.entry_us += batch->now_us - started_us;
     if (err == NK_OK) {
-        if (replica->is_leader) {
-            tenant_charge_entry(scheduler_tenant(replica->host, result.keyspace_name),
-                                replica->apply.entry_us);
-        }
-        scheduler_observe_result(replica->host, &result);
+        scheduler_observe_result(replica, &result, replica->apply.entry_us);
         replica->apply.entry_us = 0;
     }
     return err;

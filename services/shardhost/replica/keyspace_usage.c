@@ -19,6 +19,11 @@ struct gateway_watches {
 
 struct account {
     char name[NK_KEYSPACE_NAME_BYTES_MAX + 1];
+    uint64_t instance;
+
+    /* The account of another instance of the name, or NULL. */
+    struct account *next;
+
     uint32_t epoch;
     uint64_t counters[COUNTER(END)];
 
@@ -32,7 +37,8 @@ struct account {
 };
 
 struct keyspace_usage {
-    /* Maps the names of keyspaces to their accounts. */
+    /* Maps the names of keyspaces to lists of accounts. A list has several elements if a gateway
+     * has sent counts for a keyspace after its deletion, or if this host has missed the deletion. */
     struct nk_map accounts;
 
     /* The epochs have their own generator, so that they do not affect the host's decisions. */
@@ -43,10 +49,20 @@ struct keyspace_usage {
 
 /* ---- Accounts ---- */
 
-static void free_account(struct account *account)
+/* Frees an account, and returns the next one. */
+static struct account *free_account(struct account *account)
 {
+    struct account *next = account->next;
     nk_buf_deinit(&account->watches);
     nk_free(account);
+    return next;
+}
+
+static void free_accounts(struct account *first)
+{
+    while (first != NULL) {
+        first = free_account(first);
+    }
 }
 
 static uint64_t window_of(const struct keyspace_usage *usage, uint64_t time_us)
@@ -55,13 +71,19 @@ static uint64_t window_of(const struct keyspace_usage *usage, uint64_t time_us)
 }
 
 /* Returns the account of a keyspace, whose windows have been advanced to the current time. */
-static struct account *touch_account(struct host *host, struct nk_bytes name)
+static struct account *touch_account(struct host *host, struct nk_bytes name, uint64_t instance)
 {
     struct keyspace_usage *usage = host->keyspace_usage;
     uint64_t now_us = host_now_us(host);
-    struct account *account = nk_map_get(&usage->accounts, name);
+    struct account *first = nk_map_get(&usage->accounts, name);
+    struct account *account = first;
+    while (account != NULL && account->instance != instance) {
+        account = account->next;
+    }
     if (account == NULL) {
         account = nk_alloc_zero(1, sizeof *account);
+        account->instance = instance;
+        account->next = first;
         memcpy(account->name, name.data, nk_min_size(name.size, NK_KEYSPACE_NAME_BYTES_MAX));
         account->epoch = (uint32_t)nk_prng_between(&usage->prng, 1, UINT32_MAX);
         account->updated_us = now_us;
@@ -107,18 +129,16 @@ static void set_watches(struct account *account, struct gateway_watches latest)
     }
 }
 
-void keyspace_usage_add_time(struct host *host, struct nk_bytes name, uint64_t duration_us)
+void keyspace_usage_add_time(struct host *host, struct nk_bytes name, uint64_t instance,
+                             uint64_t duration_us)
 {
     static_assert(COUNTER(TIME_US) == 0, "the time must be the first counter");
-    add_counters(touch_account(host, name), &duration_us, 1);
+    add_counters(touch_account(host, name, instance), &duration_us, 1);
 }
 
 void keyspace_usage_forget(struct host *host, struct nk_bytes name)
 {
-    struct account *account = nk_map_remove(&host->keyspace_usage->accounts, name);
-    if (account != NULL) {
-        free_account(account);
-    }
+    free_accounts(nk_map_remove(&host->keyspace_usage->accounts, name));
 }
 
 /* ---- Requests ---- */
@@ -140,7 +160,8 @@ void keyspace_usage_serve_update(struct host *host, struct caller caller,
     }
     for (size_t i = 0; i < update->n_entries; i++) {
         const usage_entry *entry = update->entries[i];
-        struct account *account = touch_account(host, nk_bytes_of_string(entry->keyspace));
+        struct account *account =
+            touch_account(host, nk_bytes_of_string(entry->keyspace), entry->instance);
         add_counters(account, entry->counters, entry->n_counters);
         set_watches(account,
                     (struct gateway_watches){update->gateway, entry->watches, account->updated_us});
@@ -155,6 +176,7 @@ static usage_entry *report_account(const struct keyspace_usage *usage, struct ac
     usage_entry *entry = nk_arena_alloc(arena, sizeof *entry);
     norikv__internal__v1__usage_entry__init(entry);
     entry->keyspace = account->name;
+    entry->instance = account->instance;
     entry->epoch = account->epoch;
     entry->counters = account->counters;
     entry->n_counters = COUNTER(END);
@@ -172,6 +194,16 @@ static usage_entry *report_account(const struct keyspace_usage *usage, struct ac
         entry->watches += is_current(&items[i], now_us) ? items[i].count : 0;
     }
     return entry;
+}
+
+/* Appends pointers to the entries for a list of accounts. */
+static void report_accounts(const struct keyspace_usage *usage, struct account *first,
+                            uint64_t now_us, struct nk_arena *arena, struct nk_buf *entries)
+{
+    for (struct account *account = first; account != NULL; account = account->next) {
+        usage_entry *entry = report_account(usage, account, now_us, arena);
+        nk_buf_append(entries, nk_bytes_of(&entry, sizeof(void *)));
+    }
 }
 
 void keyspace_usage_serve_report(struct host *host, struct caller caller,
@@ -193,35 +225,49 @@ void keyspace_usage_serve_report(struct host *host, struct caller caller,
     nk_arena_init(&arena, 64 * NK_KIB, 0);
     Norikv__Internal__V1__UsageReport report = NORIKV__INTERNAL__V1__USAGE_REPORT__INIT;
     report.window_ms = (uint32_t)((now_us - since_us) / NK_US_PER_MS);
-    report.entries = nk_arena_alloc(&arena, (usage->accounts.count + 1) * sizeof(void *));
+    struct nk_buf entries = {0};
     if (query->keyspace[0] == '\0') {
         const struct nk_map_entry *item;
         for (size_t position = 0; (item = nk_map_next(&usage->accounts, &position)) != NULL;) {
-            report.entries[report.n_entries++] = report_account(usage, item->value, now_us, &arena);
+            report_accounts(usage, item->value, now_us, &arena, &entries);
         }
     } else {
-        struct account *account = nk_map_get(&usage->accounts, nk_bytes_of_string(query->keyspace));
-        if (account != NULL) {
-            report.entries[report.n_entries++] = report_account(usage, account, now_us, &arena);
-        }
+        report_accounts(usage, nk_map_get(&usage->accounts, nk_bytes_of_string(query->keyspace)),
+                        now_us, &arena, &entries);
     }
+    report.entries = (void *)entries.data;
+    report.n_entries = entries.size / sizeof(void *);
     caller.response_bytes_max = NK_RESPONSE_BYTES_MAX;
     replies_add(host->replies, caller, NK_OK, NULL, &report.base);
+    nk_buf_deinit(&entries);
     nk_arena_deinit(&arena);
 }
 
 /* ---- The module ---- */
+
+/* Frees the idle accounts of a list, and returns the first remaining one, or NULL. */
+static struct account *discard_idle_accounts(struct account *first, uint64_t now_us)
+{
+    for (struct account **link = &first; *link != NULL;) {
+        if (now_us >= (*link)->updated_us + KEYSPACE_USAGE_IDLE_US) {
+            *link = free_account(*link);
+        } else {
+            link = &(*link)->next;
+        }
+    }
+    return first;
+}
 
 uint64_t keyspace_usage_tick(struct host *host)
 {
     struct keyspace_usage *usage = host->keyspace_usage;
     if (host->tick_us >= usage->sweep_us) {
         usage->sweep_us = host->tick_us + KEYSPACE_USAGE_WINDOW_US;
-        const struct nk_map_entry *item;
+        struct nk_map_entry *item;
         for (size_t position = 0; (item = nk_map_next(&usage->accounts, &position)) != NULL;) {
-            const struct account *account = item->value;
-            if (host->tick_us >= account->updated_us + KEYSPACE_USAGE_IDLE_US) {
-                keyspace_usage_forget(host, nk_bytes_of(item->key, item->key_size));
+            item->value = discard_idle_accounts(item->value, host->tick_us);
+            if (item->value == NULL) {
+                (void)nk_map_remove(&usage->accounts, nk_bytes_of(item->key, item->key_size));
             }
         }
     }
@@ -242,7 +288,7 @@ void keyspace_usage_close(struct host *host)
     struct keyspace_usage *usage = host->keyspace_usage;
     const struct nk_map_entry *item;
     for (size_t position = 0; (item = nk_map_next(&usage->accounts, &position)) != NULL;) {
-        free_account(item->value);
+        free_accounts(item->value);
     }
     nk_map_deinit(&usage->accounts);
     nk_free(usage);

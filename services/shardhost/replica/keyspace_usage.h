@@ -21,9 +21,10 @@ void keyspace_usage_close(struct host *host);
 uint64_t keyspace_usage_tick(struct host *host);
 
 /* Adds time that this host has spent on a keyspace. */
-void keyspace_usage_add_time(struct host *host, struct nk_bytes name, uint64_t duration_us);
+void keyspace_usage_add_time(struct host *host, struct nk_bytes name, uint64_t instance,
+                             uint64_t duration_us);
 
-/* Discards the counters of a keyspace, so that a later keyspace of that name starts from 0. */
+/* Discards the counters of all instances of a name. */
 void keyspace_usage_forget(struct host *host, struct nk_bytes name);
 
 /* These functions respond to SHARD_OP_USAGE_UPDATE and SHARD_OP_USAGE_REPORT. */

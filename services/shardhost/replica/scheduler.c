@@ -2,48 +2,51 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/keyspace_instance.h"
 #include "common/base/map.h"
 #include "proto/wire.h"
 #include "services/shardhost/replica/keyspace_usage.h"
 
-/* The numbers of the fields `purge`, `drop` and `bind` of a KeyspaceWrite. */
-#define PURGE_FIELD         14
-#define DROP_FIELD          15
-#define BIND_FIELD          22
+/* The numbers of the fields `purge`, `drop` and `instance` of a KeyspaceWrite, and of the field
+ * `instance` of a KeyspaceRead. */
+#define PURGE_FIELD          14
+#define DROP_FIELD           15
+#define WRITE_INSTANCE_FIELD 23
+#define READ_INSTANCE_FIELD  9
 
 /* The usage of all tenants is halved at this interval. A tenant that has been idle can therefore
  * overtake a busy tenant for about this long. */
-#define USAGE_HALF_LIFE_US  (100 * NK_US_PER_MS)
+#define USAGE_HALF_LIFE_US   (100 * NK_US_PER_MS)
 
 /* A log entry is charged one microsecond for each of these units. The charge stands for the work
  * that is not measured, which is the entry's replication, its flush and its compactions. */
-#define LOG_UNIT_BYTES      ((size_t)64)
+#define LOG_UNIT_BYTES       ((size_t)64)
 
 /* A window holds the work of this many time slices, according to the recent measurements. */
-#define WINDOW_SLICES       10
+#define WINDOW_SLICES        10
 
 /* A window also holds at most this many records, which take about as long to apply. A lookup on
  * disk counts as several records, and so does a large entry. */
-#define WINDOW_RECORDS      ((size_t)16384)
-#define RECORDS_PER_LOOKUP  ((size_t)16)
-#define RECORD_BYTES        ((size_t)256)
+#define WINDOW_RECORDS       ((size_t)16384)
+#define RECORDS_PER_LOOKUP   ((size_t)16)
+#define RECORD_BYTES         ((size_t)256)
 
 /* Once the other tenants have started more than one part in COMPETITION_DIVISOR of the recent
  * records of a resource, a window holds only SHARED_RECORDS. */
-#define COMPETITION_DIVISOR 16
-#define SHARED_RECORDS      (WINDOW_RECORDS / 8)
+#define COMPETITION_DIVISOR  16
+#define SHARED_RECORDS       (WINDOW_RECORDS / 8)
 
 /* The latest measurement has a weight of one in this number in a window's average. */
-#define AVERAGE_DIVISOR     8
+#define AVERAGE_DIVISOR      8
 
 /* There are as many slots as can have SLOT_BYTES each, but at least SLOTS_MIN. */
-#define SLOT_BYTES          ((size_t)(16 * NK_MIB))
-#define SLOTS_MIN           ((size_t)4)
+#define SLOT_BYTES           ((size_t)(16 * NK_MIB))
+#define SLOTS_MIN            ((size_t)4)
 
 /* The queues of all tenants, and the started requests of one keyspace, may use these fractions of
  * memory.pending_bytes. */
-#define QUEUE_DIVISOR       4
-#define STARTED_DIVISOR     8
+#define QUEUE_DIVISOR        4
+#define STARTED_DIVISOR      8
 
 /* The work that a tenant has started and that cannot be canceled. The work of other tenants may
  * have to wait for all of it. */
@@ -68,8 +71,10 @@ struct proposed_entry {
 struct tenant {
     uint64_t usage_us;
 
-    /* The time that has not been added to the keyspace's counters (keyspace_usage.h). */
+    /* The time that has not been added to the keyspace's counters (keyspace_usage.h), and the
+     * instance of the latest request or entry, to which that time belongs. */
     uint64_t uncounted_us;
+    uint64_t instance;
 
     /* The tenant is linked into scheduler->waiting at least while any of its queues has a request.
      * The queues take turns, starting with `next_resource`. */
@@ -193,20 +198,66 @@ void tenant_charge(struct tenant *tenant, uint64_t duration_us)
     add_usage(tenant, cost_us(duration_us));
 }
 
-void scheduler_observe_result(struct host *host, const struct kv_result *result)
+/* ---- Counters ---- */
+
+/* The keyspace that pays for a request. */
+struct payer {
+    /* NK_KEYSPACE_DELETED if the request removes the data of a deleted keyspace. */
+    uint64_t instance;
+    bool is_drop;
+};
+
+/* Reads a packed KeyspaceWrite or KeyspaceRead without decoding it. */
+static struct payer parse_payer(struct nk_bytes message, bool is_write)
 {
-    if (result->keyspace_name.size == 0 || result->keyspace_id != 0) {
-        return;
-    }
-    bool starts_again = false;
+    struct payer payer = {0};
+    bool is_purge = false;
     struct wire_field field;
-    for (size_t position = 0; wire_next(result->keyspace_request, &position, &field) == NK_OK;) {
-        starts_again |=
-            field.number == DROP_FIELD || field.number == PURGE_FIELD || field.number == BIND_FIELD;
+    for (size_t position = 0; wire_next(message, &position, &field) == NK_OK;) {
+        if (field.number == (is_write ? WRITE_INSTANCE_FIELD : READ_INSTANCE_FIELD)) {
+            payer.instance = field.value;
+        }
+        is_purge |= is_write && field.number == PURGE_FIELD;
+        payer.is_drop |= is_write && field.number == DROP_FIELD;
     }
-    if (starts_again) {
-        scheduler_tenant(host, result->keyspace_name)->uncounted_us = 0;
-        keyspace_usage_forget(host, result->keyspace_name);
+    payer.instance = is_purge || payer.is_drop ? NK_KEYSPACE_DELETED : payer.instance;
+    return payer;
+}
+
+static void count_time(struct host *host, struct tenant *tenant, struct nk_bytes name)
+{
+    if (tenant->uncounted_us > 0 && tenant->instance != NK_KEYSPACE_DELETED) {
+        keyspace_usage_add_time(host, name, tenant->instance, tenant->uncounted_us);
+    }
+    tenant->uncounted_us = 0;
+}
+
+/* Assigns the following charges to an instance. All instances of a name share one tenant. */
+static void select_instance(struct host *host, struct tenant *tenant, struct nk_bytes name,
+                            uint64_t instance)
+{
+    if (instance != tenant->instance) {
+        count_time(host, tenant, name);
+        tenant->instance = instance;
+    }
+}
+
+void scheduler_observe_result(struct replica *replica, const struct kv_result *result,
+                              uint64_t duration_us)
+{
+    struct host *host = replica->host;
+    struct nk_bytes name = result->keyspace_name;
+    if (name.size > 0 && (replica->is_leader || result->keyspace_id == 0)) {
+        struct payer payer = parse_payer(result->keyspace_request, true);
+        select_instance(host, scheduler_tenant(host, name), name, payer.instance);
+
+        /* A keyspace that still has data has rejected the deletion. */
+        if (payer.is_drop && result->keyspace_id == 0) {
+            keyspace_usage_forget(host, name);
+        }
+    }
+    if (replica->is_leader) {
+        tenant_charge_entry(scheduler_tenant(host, name), duration_us);
     }
 }
 
@@ -524,6 +575,10 @@ static void run_step(const struct request *request, struct tenant *tenant,
     /* Native requests are not counted, because one unavailable shard would delay all others. */
     struct request started = *request;
     started.total = tenant != &host->scheduler->native ? &tenant->started : NULL;
+    if (started.total != NULL) {
+        select_instance(host, tenant, scheduler_keyspace_of(request),
+                        parse_payer(request->bytes, request_is_write(request)).instance);
+    }
     serve(&started);
     uint64_t duration_us = host_now_us(host) - started_us;
     tenant_charge(tenant, duration_us);
@@ -628,10 +683,7 @@ static void decay_usage(struct host *host, uint64_t count)
     for (size_t position = 0; (entry = nk_map_next(&scheduler->keyspaces, &position)) != NULL;) {
         struct tenant *tenant = entry->value;
         struct nk_bytes name = nk_bytes_of(entry->key, entry->key_size);
-        if (tenant->uncounted_us > 0) {
-            keyspace_usage_add_time(host, name, tenant->uncounted_us);
-            tenant->uncounted_us = 0;
-        }
+        count_time(host, tenant, name);
         report_busy_keyspace(host, tenant, name);
         decay_tenant(tenant, shift);
         release_entries(host, tenant);

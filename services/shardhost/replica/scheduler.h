@@ -101,9 +101,10 @@ void scheduler_add_entry(const struct request *write, raft_index index, size_t r
 /* Charges the time that a leader has taken to apply an entry. */
 void tenant_charge_entry(struct tenant *tenant, uint64_t duration_us);
 
-/* Discards the counters of a keyspace that an applied entry has created or deleted. Every replica
- * must call it, because any of them can have counters. */
-void scheduler_observe_result(struct host *host, const struct kv_result *result);
+/* Charges an applied entry if the replica leads, and discards the counters of a keyspace that the
+ * entry has deleted. Every replica must call it, because any of them can have counters. */
+void scheduler_observe_result(struct replica *replica, const struct kv_result *result,
+                              uint64_t duration_us);
 
 /* Record the start and the end of a job for SCHEDULER_WORKER that looks up `key_count` keys. */
 void tenant_begin_job(struct tenant *tenant, size_t key_count);

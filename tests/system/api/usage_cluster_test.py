@@ -14,7 +14,7 @@ import grpc
 
 from support import etcd, harness
 from support.etcd import ALL_KEYS
-from support.keys import bearer
+from support.keys import Keys, bearer, settings
 from support.keyspace_usage import Tenant, UsageTest, counts_of
 
 
@@ -213,9 +213,10 @@ class ManyKeyspaces(UsageTest):
         harness.wait_for(lambda: sum(each["counters"]["request_count"]
                                      for each in self.usage().values()) == 4 * count, "all counts")
         sizes = []
-        for path in ("/meta/usage", "/metrics/keyspaces"):
+        for path, token in (("/meta/usage", self.keys.root), ("/metrics/keyspaces", self.scraper)):
             started_s, cpu_s = time.monotonic(), self.cpu_s()
-            sizes.append(max(len(self.get(path, self.keys.root).body) for _ in range(10)))
+            sizes.append(max(len(self.get(path, token).body) for _ in range(10)))
+            self.assertGreater(sizes[-1], 100 * count)
             print(f"{count} keyspaces, {path}: {sizes[-1]} bytes, "
                   f"{(time.monotonic() - started_s) * 100:.0f} ms, "
                   f"{(self.cpu_s() - cpu_s) * 100:.0f} ms of CPU")
@@ -224,7 +225,9 @@ class ManyKeyspaces(UsageTest):
         return sizes
 
     def test_pages_grow_linearly(self) -> None:
-        self.start(1)
+        token_file = Keys().metrics_token_file
+        self.scraper = token_file.read_text("utf-8").strip()
+        self.start(1, *settings(auth__metrics_token_file=token_file))
         for few, many in zip(self.measure(200), self.measure(2000)):
             self.assertLess(many, 10.5 * few)
 

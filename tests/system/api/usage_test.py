@@ -2,13 +2,16 @@
 usage_cluster_test.py checks the counts and the ranking."""
 
 from support import harness
-from support.keys import settings
+from support.keys import Keys, settings
 from support.keyspace_usage import Tenant, UsageTest, counts_of
 
 
 class OneNode(UsageTest):
     def test_access_rejections_and_deletion(self) -> None:
-        self.start(1, *settings(limits__user_requests_per_s=50))
+        token_file = Keys().metrics_token_file
+        scraper = token_file.read_text("utf-8").strip()
+        self.start(1, *settings(limits__user_requests_per_s=50,
+                                auth__metrics_token_file=token_file))
         node = self.cluster.nodes[0]
         operator = self.cluster.json("user", "add", "operator", "--operator")["token"]
         native = self.cluster.json("user", "add", "native", "--read", "")["token"]
@@ -31,6 +34,12 @@ class OneNode(UsageTest):
                     (operator, f"?keyspace={'a' * 65}", 400), (operator, "?name=shop", 400)):
                 for path in ("/meta/usage", "/metrics/keyspaces"):
                     self.assertEqual(self.get(path + query, token).status, status, path + query)
+
+        with self.subTest("metrics token"):
+            self.assertEqual(self.series(scraper)['norikv_keyspace_available{keyspace="shop"}'], 1)
+            for path, token in (("/meta/usage", scraper), ("/meta/keyspaces", scraper),
+                                ("/kv/k", scraper), ("/metrics/keyspaces", scraper[1:])):
+                self.assertEqual(self.get(path, token).status, 401, path)
 
         with self.subTest("rejections"):
             while shop.sent["range", "overloaded"] < 100:
@@ -56,6 +65,32 @@ class OneNode(UsageTest):
             successor = Tenant(self, "shop").wait_until_known()
             successor.call("Put", key=b"k")
             successor.wait_until_counted()
+
+
+class TwoNodes(UsageTest):
+    def test_a_successor_does_not_inherit_late_counts(self) -> None:
+        self.start(2)
+        predecessor = Tenant(self, "shop").wait_until_known()
+        predecessor_usage = self.usage()["shop"]
+        predecessor.clients[1].call("Put", key=b"k")
+
+        # The second gateway cannot send its counts until the name belongs to another tenant.
+        with self.cluster.nodes[1].paused("gateway"):
+            self.cluster.json("user", "remove", "shop")
+            self.cluster.json("keyspace", "delete", "shop", "--yes")
+            successor = Tenant(self, "shop")
+        successor.wait_until_known()
+        for _ in self.cluster.nodes:
+            successor.call("Range", key=b"k")
+        harness.wait_for(lambda: counts_of(self.usage()["shop"]).get(("range", "success")) == 2,
+                         "the counts of both gateways")
+
+        usage = successor.wait_until_counted()
+        self.assertEqual(usage["counters"]["written_bytes"], 0)
+        self.assertNotEqual(usage["id"], predecessor_usage["id"])
+        self.assertNotIn('kind="put"', str(self.series()))
+        ranked, = self.cluster.json("top")["costliest_keyspaces"]
+        self.assertEqual(counts_of(ranked), dict(successor.sent))
 
 
 if __name__ == "__main__":

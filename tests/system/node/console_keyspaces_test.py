@@ -11,7 +11,7 @@ import time
 from support import browser, clients, harness
 from support.browser import ENTER
 from support.console import ConsoleTest, encode, post
-from support.keys import Keys, bearer, settings
+from support.keys import Keys, audit, bearer, settings
 
 KIB, MIB = 1 << 10, 1 << 20
 CHARTS = [f"#keyspace-{name}-chart" for name in ("request", "error", "latency", "size", "time")]
@@ -128,6 +128,11 @@ class TwoHundredTenants(TenantsTest):
         self.click("#keyspace-problems a")
         self.wait_for_text("#keyspace-problem", f"keyspace set {self.FULLEST} --quota SIZE")
 
+    def test_polling_is_not_audited(self) -> None:
+        self.open("keyspaces", token=self.root, sort="state")
+        self.wait_for_text("#keyspace-rows", r"\tready\t")
+        self.assertNotIn("ListKeyspaces", str(audit(self.node)))
+
     def test_the_history_and_a_reload_keep_the_page_the_order_and_the_filter(self) -> None:
         matches = [f"team-{i}" for i in reversed(range(200)) if str(i).startswith("1")]
 
@@ -215,19 +220,15 @@ class TwoHundredTenants(TenantsTest):
 
 def make_keyspace(name: str, buckets: tuple[int, ...] = (0, 0, 0), **fields: object) -> dict:
     numbers = ("shard revision keys leases bytes quota_bytes watches time_us_per_s requests_per_s "
-               "errors_per_s epoch").split()
+               "errors_per_s epoch id").split()
     counters = {"requests": [], "read_bytes": 0, "written_bytes": 0, "latency_buckets": buckets}
     return {"name": name, "unavailable": False, **dict.fromkeys(numbers, 0), "counters": counters,
-            **fields}
+            "state": "READY", **fields}
 
 
 def make_usage(*keyspaces: dict, **fields: object) -> dict:
     return {"keyspaces": keyspaces, "latency_bounds_us": [1000, 4000], "unavailable_shards": [],
             "missing_nodes": [], **fields}
-
-
-def make_listing(*keyspaces: dict) -> dict:
-    return {"keyspaces": keyspaces, "unavailable_shards": []}
 
 
 class PreparedResponses(KeyspacesTest):
@@ -245,9 +246,8 @@ class PreparedResponses(KeyspacesTest):
         keyspaces = [make_keyspace(f"k{i}", quota_bytes=2000,
                                    **{field: values[field][i] for field in values})
                      for i in range(2000)]
-        states = [{"name": "k7", "state": "NO_RECORD"}, {"name": "k1999", "state": "OTHER_DATA"}]
-        self.open_with_responses({"/meta/usage": make_usage(*keyspaces),
-                                  "/meta/keyspaces": make_listing(*states)})
+        keyspaces[7]["state"], keyspaces[1999]["state"] = "NO_RECORD", "OTHER_DATA"
+        self.open_with_responses({"/meta/usage": make_usage(*keyspaces)})
         self.wait_for_text("#keyspace-problems", "k7 serves no clients.*\nk1999 serves no clients")
         self.assertRegex(self.text("#keyspace-problems"), r"(.* has used 99% .*\n){5}394 more")
         self.click("#keyspace-problems li:last-child a")
@@ -278,14 +278,26 @@ class PreparedResponses(KeyspacesTest):
         self.assertNotIn("idle", self.text("#costliest-card"))
 
     def test_shows_sizes_and_quotas_during_an_upgrade(self) -> None:
-        old = {"name": "old", "shard": 1, "revision": 2, "keys": 3, "leases": 4, "bytes": 90,
-               "quota_bytes": 100}
-        for status in (404, 412):
-            self.open_with_responses({"/meta/usage": status, "/meta/keyspaces": make_listing(old)},
-                                     "keyspaces")
-            self.wait_for_text("#keyspace-warning", "require cluster version 0.13.0")
-            self.assertEqual(self.rows("#keyspace-rows"), [
-                ["old", "–", "–", "–", "1", "2", "3", "4", "–", "90 B", "90% of 100 B"]])
+        old = make_keyspace("old", shard=1, revision=2, keys=3, leases=4, bytes=90, quota_bytes=100)
+        self.open_with_responses({"/meta/usage": make_usage(old, sizes_only=True)}, "keyspaces")
+        self.wait_for_text("#keyspace-warning", "require cluster version 0.13.0")
+        self.assertEqual(self.rows("#keyspace-rows"), [
+            ["old", "–", "–", "–", "1", "2", "3", "4", "–", "90 B", "90% of 100 B"]])
+
+    def test_names_the_state_of_a_keyspace_without_a_size(self) -> None:
+        usage = make_usage(make_keyspace("a", unavailable=True, state="NO_DATA"))
+        self.open_with_responses({"/meta/usage": usage}, "keyspaces")
+        self.wait_for_text("#keyspace-rows", r"a\tno-data\t")
+
+    def test_the_charts_of_a_successor_start_empty(self) -> None:
+        def respond(**fields: int) -> dict:
+            return {"/meta/usage?keyspace=a": make_usage(make_keyspace("a", **fields))}
+
+        self.open_with_responses(respond(id=2, bytes=900 * MIB), "keyspaces", keyspace="a")
+        self.wait_for_text("#keyspace-size", "900 MiB")
+        self.change_responses(respond(id=3, bytes=KIB))
+        self.wait_for_text("#keyspace-size", "KiB")
+        self.assertNotRegex(self.property_of("#keyspace-size-chart", "textContent"), "[MG]iB")
 
     def test_subtracts_only_the_counters_of_one_epoch(self) -> None:
         def respond(epoch: int, *buckets: int) -> dict:

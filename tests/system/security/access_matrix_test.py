@@ -231,7 +231,7 @@ HTTP = (
     ("GET", "/meta/hotkeys", ADMINS, None),
     ("GET", "/meta/keyspaces", OPERATORS, None),
     ("GET", "/meta/usage", OPERATORS | KEYSPACE_USERS, None),
-    ("GET", "/metrics/keyspaces", OPERATORS | KEYSPACE_USERS, None),
+    ("GET", "/metrics/keyspaces", OPERATORS | KEYSPACE_USERS | {"metrics token"}, None),
     ("GET", "/meta/user", VIEWERS, None),
     ("GET", "/meta/targets", MONITORS, None),
     ("GET", "/metrics", MONITORS, None),

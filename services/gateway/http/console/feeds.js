@@ -138,15 +138,13 @@ async function readClusterView(signal) {
   return {...await requestJson("/meta/cluster", signal, {onHeaders}), clusterId};
 }
 
-/* Returns the usage of all keyspaces that the user may see. During an upgrade, the cluster version
- * or the gateway may be too old to report usage, so an operator receives only the sizes. */
+/* Returns the usage of all keyspaces that the user may see. During an upgrade, the response has
+ * only sizes, and its other fields are removed so that they do not appear as 0. */
 async function readUsage(signal) {
-  try {
-    return await requestJson("/meta/usage", signal);
-  } catch (error) {
-    if (![404, 412].includes(error.status) || !isOperator()) throw error;
-    return {...await requestJson("/meta/keyspaces", signal), missing_nodes: [], hasOnlySizes: true};
-  }
+  const usage = await requestJson("/meta/usage", signal);
+  if (!usage.sizes_only) return usage;
+  const unknown = {watches: undefined, time_us_per_s: undefined, requests_per_s: undefined, errors_per_s: undefined};
+  return {...usage, keyspaces: usage.keyspaces.map(keyspace => ({...keyspace, ...unknown}))};
 }
 
 const readSelectedUsage = signal => requestJson(`/meta/usage?keyspace=${percentEncode(route.keyspace)}`, signal);
@@ -182,9 +180,8 @@ const feeds = {
   selectedUsage: new Feed("selected-usage", 2000, readSelectedUsage,
     () => isKeyspacePage() && maySeeKeyspace(route.keyspace)),
 
-  // These two requests read every shard. Only the listing has the states, which rarely change.
+  // This request reads every shard.
   usage: new Feed("usage", 5000, readUsage, () => maySeeUsage() && (isOverview() || isKeyspaceList())),
-  keyspaces: metaFeed("keyspaces", 10000, () => isOperator() && route.view !== "keys"),
 };
 
 /* Calls `listener` whenever one of the feeds has changed. */

@@ -43,6 +43,9 @@ function estimateKeyspaceLatency(boundsUs) {
 /** @param {Usage} usage */
 function recordKeyspaceUsage({keyspaces: [keyspace], latency_bounds_us}) {
   if (keyspace === recentUsage.at(-1)?.keyspace) return;
+
+  // The keyspace may have been deleted and created again between two responses.
+  if (keyspace.id !== recentUsage.at(-1)?.keyspace.id) clearKeyspaceCharts();
   const timeMs = Date.now();
   recentUsage = [...recentUsage.filter(earlier =>
     earlier.keyspace.epoch === keyspace.epoch && earlier.timeMs > timeMs - LATENCY_WINDOW_MS), {timeMs, keyspace}];
@@ -58,7 +61,8 @@ function recordKeyspaceUsage({keyspaces: [keyspace], latency_bounds_us}) {
 /** @type {(keyspace: Keyspace) => any[]} */
 function describeKeyspaceRemedy({name, state}) {
   const set = ["norikvctl", "keyspace", "set", name];
-  if (state === "no-record") return ["To serve the data again, run ", renderCommand(set), "."];
+  if (Object.hasOwn(STATE_CAUSES, state) && !isOperator()) return ["Contact the operator of the cluster."];
+  if (state === "NO_RECORD") return ["To serve the data again, run ", renderCommand(set), "."];
   if (Object.hasOwn(STATE_CAUSES, state)) return ["Restore the keyspace from a backup, or delete it."];
   return ["To free space, delete keys and compact the history.",
     isAdmin() && [" To raise the quota, run ", renderCommand([...set, "--quota", "SIZE"]), "."]];
@@ -79,7 +83,7 @@ function showRequestKinds({requests}) {
 
 /** @param {Usage} usage */
 function showKeyspaceUsage(usage) {
-  const [keyspace] = withStates(usage.keyspaces);
+  const [keyspace] = usage.keyspaces;
   const problem = findKeyspaceProblem(keyspace);
   setMessage("keyspace-problem",
     problem && [html("b", {}, `This keyspace ${problem.text}`), " ", describeKeyspaceRemedy(keyspace)], problem?.tone);
@@ -148,4 +152,4 @@ function showKeyspacePage() {
   if (usage) showKeyspaceUsage(usage);
 }
 
-subscribe([feeds.selectedUsage, feeds.keyspaces, feeds.user, feeds.cluster], showKeyspacePage);
+subscribe([feeds.selectedUsage, feeds.user, feeds.cluster], showKeyspacePage);

@@ -1,24 +1,25 @@
 /* Interprets the usage and the state of keyspaces, and defines the columns of their tables. */
 
 /**
- * A keyspace in a response of /meta/usage. If the response has only sizes, the fields from
- * `unavailable` on are missing.
+ * A keyspace in a response of /meta/usage. If the response has only sizes, the watches and the
+ * rates are missing.
  * @typedef {object} Keyspace
  * @property {string} name
+ * @property {number} id Distinguishes keyspaces of the same name.
+ * @property {string} state An enum name such as NO_RECORD.
  * @property {number} shard
  * @property {string} revision
  * @property {number} keys
  * @property {number} leases
  * @property {number} bytes
  * @property {number} quota_bytes
- * @property {boolean} [unavailable] If set, the revision, keys, leases and bytes are unknown.
+ * @property {boolean} unavailable If set, the revision, keys, leases and bytes are unknown.
  * @property {number} [watches]
  * @property {number} [time_us_per_s]
  * @property {number} [requests_per_s]
  * @property {number} [errors_per_s]
  * @property {number} [epoch] Counters can be subtracted only if their epochs are equal.
  * @property {Counters} [counters]
- * @property {string} [state] Added by withStates. It is missing if the state is unknown.
  *
  * @typedef {object} Counters
  * @property {{kind: string, status: string, count: number}[]} requests
@@ -31,7 +32,7 @@
  * @property {number[]} unavailable_shards
  * @property {{node_id: string}[]} missing_nodes
  * @property {number[]} [latency_bounds_us]
- * @property {boolean} [hasOnlySizes]
+ * @property {boolean} [sizes_only]
  */
 
 /* Puts fail only above the quota, so a keyspace is highlighted before it gets there. */
@@ -41,23 +42,12 @@ const US_PER_S = 1e6;
 
 /* The states in which a keyspace serves no clients, and their causes. */
 const STATE_CAUSES = {
-  "no-record": "its settings have been lost",
-  "no-data": "its shard has lost the data",
-  "other-data": "its shard has the data of another keyspace of this name",
+  NO_RECORD: "its settings have been lost",
+  NO_DATA: "its shard has lost the data",
+  OTHER_DATA: "its shard has the data of another keyspace of this name",
 };
 
 /* ---- Status ---- */
-
-/**
- * @param {Keyspace[]} keyspaces
- * @returns {Keyspace[]} Copies with the states from the listing, which only operators can read.
- */
-function withStates(keyspaces) {
-  // The response has enum names such as NO_RECORD, which norikvctl prints as no-record.
-  const states = new Map(feeds.keyspaces.current?.keyspaces
-    .map(({name, state}) => [name, state?.toLowerCase().replaceAll("_", "-")]));
-  return keyspaces.map(keyspace => ({...keyspace, state: states.get(keyspace.name)}));
-}
 
 /** @type {(keyspace: Keyspace) => boolean} */
 const isOutOfService = ({state}) => Object.hasOwn(STATE_CAUSES, state);
@@ -96,16 +86,14 @@ function findKeyspaceProblem(keyspace) {
  * @param {Usage} usage
  * @returns {string} Sentences that name the data that is missing, or "" if the data is complete.
  */
-function describeGaps({unavailable_shards: shards, missing_nodes, hasOnlySizes}) {
+function describeGaps({unavailable_shards: shards, missing_nodes, sizes_only}) {
   const nodes = missing_nodes.map(node => node.node_id).sort(compareNames).join(", ");
-  const listingError = isOperator() && feeds.keyspaces.error;
   return [
-    hasOnlySizes && "Times and rates require cluster version 0.13.0.",
+    sizes_only && "Times and rates require cluster version 0.13.0.",
     shards.length > 0 && (isKeyspacePage() || !isOperator()
       ? "The size is unknown, because the shard of the keyspace is unavailable."
       : `The keyspaces of ${plural(shards.length, "unavailable shard")} are omitted or have no size.`),
     nodes && `Times, rates and counts exclude nodes that did not respond: ${nodes}.`,
-    listingError && `The states of the keyspaces are unknown: ${listingError.message}.`,
   ].filter(Boolean).join(" ");
 }
 
@@ -148,8 +136,10 @@ function createQuotaCell(keyspace) {
 
 /** @type {(keyspace: Keyspace) => Element} */
 function createStateCell(keyspace) {
-  if (!keyspace.unavailable && !isOutOfService(keyspace)) return cell(keyspace.state ?? MISSING, "muted");
-  return cell(html("span", {class: "badge unhealthy"}, keyspace.unavailable ? "unavailable" : keyspace.state));
+  // The states are spelled as norikvctl prints them.
+  const state = keyspace.state.toLowerCase().replaceAll("_", "-");
+  if (!keyspace.unavailable && !isOutOfService(keyspace)) return cell(state, "muted");
+  return cell(html("span", {class: "badge unhealthy"}, isOutOfService(keyspace) ? state : "unavailable"));
 }
 
 /** @type {Record<string, Column>} */

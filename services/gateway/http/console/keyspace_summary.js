@@ -42,8 +42,8 @@ function showCostliestKeyspaces(usage) {
 }
 
 setChildren($("costliest-columns"), SUMMARY_COLUMNS.map(column => createColumnHeader(column, column.label)));
-subscribe([feeds.usage, feeds.keyspaces, feeds.user], () => {
+subscribe([feeds.usage, feeds.user], () => {
   const usage = maySeeUsage() ? feeds.usage.data : undefined;
-  showKeyspaceProblems(withStates(usage?.keyspaces ?? []));
+  showKeyspaceProblems(usage?.keyspaces ?? []);
   showCostliestKeyspaces(usage);
 });

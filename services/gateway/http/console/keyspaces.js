@@ -84,7 +84,7 @@ const showKeyspaceNote = () => setChildren($("keyspace-note"), currentUser() && 
 function showKeyspaceList() {
   $("keyspace-list").hidden = !isKeyspaceList();
   const usage = isKeyspaceList() && isOperator() ? feeds.usage.data : undefined;
-  const keyspaces = withStates(usage?.keyspaces ?? []);
+  const keyspaces = usage?.keyspaces ?? [];
   $("keyspace-filter").hidden = !isOperator();
   if (encodeUtf8($("keyspace-filter").value) !== route.filter) {
     $("keyspace-filter").value = decodeUtf8(route.filter) ?? toPrintable(route.filter);
@@ -128,5 +128,5 @@ $("keyspace-filter").addEventListener("input",
   () => redirect(keyspacesUrl({...route, filter: encodeUtf8($("keyspace-filter").value), page: "1"})));
 $("previous-keyspaces").addEventListener("click", () => turnKeyspacePage(-1));
 $("next-keyspaces").addEventListener("click", () => turnKeyspacePage(1));
-subscribe([feeds.usage, feeds.keyspaces, feeds.user], showKeyspaceList);
+subscribe([feeds.usage, feeds.user], showKeyspaceList);
 subscribe([feeds.cluster], showKeyspaceNote);

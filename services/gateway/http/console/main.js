@@ -71,7 +71,7 @@ function switchUser(event) {
   token = $("token").value.trim();
   $("token").value = "";
   $("sign-in").close();
-  for (const feed of [feeds.user, feeds.hotKeys, feeds.keyspaces, feeds.usage]) feed.reset();
+  for (const feed of [feeds.user, feeds.hotKeys, feeds.usage]) feed.reset();
 }
 
 function start() {

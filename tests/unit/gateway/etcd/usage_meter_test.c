@@ -28,7 +28,7 @@ static void run_interval(uint32_t cluster_version)
 
 static void add_time(uint64_t time_us)
 {
-    usage_meter_add(rig.calls.meter, "shop", (struct usage_work){.time_us = time_us});
+    usage_meter_add(rig.calls.meter, "shop", 0, (struct usage_work){.time_us = time_us});
 }
 
 /* Answers the only pending update, and returns the time in it. */
@@ -68,6 +68,20 @@ Test(usage_meter, counts_wait_for_an_unknown_version_and_are_dropped_at_an_older
     cr_expect_eq(rig.request_count, 0);
     run_interval(NK_VERSION_0_13);
     cr_expect_eq(answer_update(NK_OK), 10);
+}
+
+Test(usage_meter, the_instances_of_a_name_are_counted_separately)
+{
+    usage_meter_add(rig.calls.meter, "shop", 2, (struct usage_work){.time_us = 20});
+    usage_meter_add(rig.calls.meter, "shop", 3, (struct usage_work){.time_us = 30});
+    run_interval(NK_VERSION_0_13);
+    cr_assert_eq(rig.request_count, 1);
+    const Norikv__Internal__V1__UsageUpdate *update = rig.requests[0].usage;
+    cr_assert_eq(update->n_entries, 2);
+    for (size_t i = 0; i < update->n_entries; i++) {
+        cr_expect_eq(update->entries[i]->counters[0], 10 * update->entries[i]->instance);
+    }
+    cr_expect_eq(answer_update(NK_OK), 50);
 }
 
 Test(usage_meter, rejections_are_logged_once_per_interval)

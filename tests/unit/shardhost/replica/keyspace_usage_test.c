@@ -89,6 +89,19 @@ Test(shardhost_keyspace_usage, recent_counts_expire_and_totals_remain_for_a_day)
     cr_expect_neq(fetch_entry()->epoch, first->epoch);
 }
 
+Test(shardhost_keyspace_usage, the_counters_of_an_earlier_instance_expire_separately)
+{
+    struct nk_bytes name = nk_bytes_of_string("shop");
+    keyspace_usage_add_time(node.role, name, 2, 20);
+    keyspace_usage_add_time(node.role, name, 3, 30);
+    keyspace_usage_add_time(node.role, name, 4, 40);
+    advance(KEYSPACE_USAGE_IDLE_US / 2);
+    keyspace_usage_add_time(node.role, name, 3, 1);
+    advance(KEYSPACE_USAGE_IDLE_US / 2);
+    cr_expect_eq(fetch_entry()->instance, 3);
+    cr_expect_eq(fetch_entry()->counters[0], 31);
+}
+
 Test(shardhost_keyspace_usage, watches_of_a_silent_gateway_expire)
 {
     cr_assert_eq(send_update(1, (char[]){"shop"}, 5), NK_OK);
@@ -115,6 +128,14 @@ static void write_keyspace(write_message *request)
     cr_assert_eq(test_host_err(&node, id), NK_OK);
     advance(200 * NK_US_PER_MS);
     test_host_settle(&node);
+}
+
+Test(shardhost_keyspace_usage, time_is_counted_for_the_instance_of_the_request)
+{
+    write_message *put = test_write_txn(TEST_OPS({.put = "k", .value = "v"}));
+    put->instance = 7;
+    write_keyspace(put);
+    cr_expect_eq(fetch_entry()->instance, 7);
 }
 
 Test(shardhost_keyspace_usage, time_is_counted_until_the_keyspace_is_deleted)
