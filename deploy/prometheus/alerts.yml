@@ -556,7 +556,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape the usage of the keyspaces, so their alerts cannot fire"
-          action: "Check the error of the target in Prometheus. Its token must belong to an operator."
+          action: "Check the error of the target in Prometheus. The job must send the metrics token."
           runbook: deploy/docs/troubleshooting.md#the-usage-of-the-keyspaces-is-missing
 
       - alert: NorikvTokenExpires

@@ -939,7 +939,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "Prometheus cannot scrape the usage of the keyspaces, so their alerts cannot fire"
-              action: "Check the error of the target in Prometheus. Its token must belong to an operator."
+              action: "Check the error of the target in Prometheus. The job must send the metrics token."
               runbook: deploy/docs/troubleshooting.md#the-usage-of-the-keyspaces-is-missing
 
   - interval: 1m

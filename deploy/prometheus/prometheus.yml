@@ -17,7 +17,7 @@ scrape_configs:
     # Only gateways and complete nodes use TLS.
     relabel_configs:
       - {source_labels: [role], regex: "|gateway", target_label: __scheme__, replacement: https}
-    http_sd_configs:
+    http_sd_configs: &gateways
       - &discovery
         url: https://norikv:8080/meta/targets
         refresh_interval: 15s
@@ -26,3 +26,17 @@ scrape_configs:
       - {<<: *discovery, url: "https://gateway0:8080/meta/targets"}
       - {<<: *discovery, url: "https://gateway1:8080/meta/targets"}
       - {<<: *discovery, url: "https://gateway2:8080/meta/targets"}
+
+  # Every gateway returns the usage of all keyspaces. In a large cluster, use the job in
+  # keyspaces.yml instead, which has one target. The dashboard's queries have the same interval.
+  - job_name: norikv-keyspaces
+    metrics_path: /metrics/keyspaces
+    scrape_interval: 30s
+    scheme: https
+    tls_config: *tls
+    authorization: *token
+    http_sd_configs: *gateways
+    relabel_configs:
+      - {source_labels: [role], regex: "|gateway", action: keep}
+      # The label node_id of these metrics names the node that keeps a counter, and not the target.
+      - {regex: node_id|role, action: labeldrop}

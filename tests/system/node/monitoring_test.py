@@ -4,6 +4,7 @@ query must return data.
 
 In the long run, a full load on 1,024 shards must not cause any alert or election."""
 
+import itertools
 import json
 import math
 import re
@@ -14,9 +15,11 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
+import yaml
+
 from support import harness, keyspace_usage
 from support.cluster import Cluster
-from support.keys import Keys, bearer
+from support.keys import Keys, bearer, settings
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
 KEYSPACE_DASHBOARD = harness.SOURCE / "deploy/grafana/dashboards/keyspaces.json"
@@ -47,6 +50,20 @@ class Rules(unittest.TestCase):
                             "".join(test.read_text("utf-8") for test in tests))
         self.assertEqual(set(alerts), set(tested))
 
+    def test_the_rates_of_the_keyspace_dashboard_span_several_scrapes(self) -> None:
+        """Grafana derives $__rate_interval from the data source unless a query has an interval."""
+        _, job = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_bytes())["scrape_configs"]
+        panels = json.loads(KEYSPACE_DASHBOARD.read_bytes())["panels"]
+        self.assertEqual({target.get("interval") for panel in panels for target in panel["targets"]
+                          if "$__rate_interval" in target["expr"]}, {job["scrape_interval"]})
+
+    def test_both_jobs_for_the_keyspaces_send_the_same_request(self) -> None:
+        discovered, single = (yaml.safe_load((PROMETHEUS / name).read_bytes())["scrape_configs"][-1]
+                              for name in ("prometheus.yml", "keyspaces.yml"))
+        for field in ("job_name", "metrics_path", "scrape_interval", "scheme", "tls_config",
+                      "authorization"):
+            self.assertEqual(discovered[field], single[field])
+
 
 class PrometheusTest(unittest.TestCase):
     def start(self, shards, interval):
@@ -54,15 +71,17 @@ class PrometheusTest(unittest.TestCase):
         target = harness.make_directory("backups")
         self.nodes = Cluster(self, *self.keys.tls, "--set", f"backup.target={target}",
                              shards=shards).start().nodes
-        text = (PROMETHEUS / "prometheus.yml").read_text("utf-8")
-        for name, node in zip(("norikv", "gateway0", "gateway1", "gateway2"),
-                              (self.nodes[0], *self.nodes)):
-            text = text.replace(f"//{name}:8080", f"//{node.http_address()}")
-        self.start_prometheus(text.replace("interval: 5s", f"interval: {interval}").replace(
-            "[alerts.yml]", f"[{PROMETHEUS}/alerts.yml]"))
+        self.start_prometheus(interval)
         harness.wait_for(self.all_are_up, "Prometheus to find and scrape the three nodes")
 
-    def start_prometheus(self, text: str) -> None:
+    def start_prometheus(self, interval: str) -> None:
+        """Starts Prometheus for self.nodes, with the configuration of the Compose files."""
+        text = (PROMETHEUS / "prometheus.yml").read_text("utf-8")
+        for name, node in zip(("norikv", "gateway0", "gateway1", "gateway2"),
+                              itertools.cycle(self.nodes)):
+            text = text.replace(f"//{name}:8080", f"//{node.http_address()}")
+        text = re.sub(r"(scrape|evaluation)_interval: \w+", rf"\1_interval: {interval}", text)
+        text = text.replace("[alerts.yml]", f"[{PROMETHEUS}/alerts.yml]")
         self.address = f"127.0.0.1:{harness.free_port()}"
         directory = harness.make_directory(f"prometheus-{type(self).__name__}")
         text = text.replace("/etc/norikv/secrets", str(self.keys.directory))
@@ -77,7 +96,7 @@ class PrometheusTest(unittest.TestCase):
 
     def all_are_up(self):
         data = self.api("targets")
-        return data and [target["health"] for target in data["activeTargets"]] == ["up"] * 3
+        return data and [target["health"] for target in data["activeTargets"]] == ["up"] * 6
 
     def api(self, path, **fields):
         """Calls the Prometheus HTTP API. Returns the data, or None if Prometheus is not ready
@@ -152,15 +171,11 @@ class Scraping(PrometheusTest):
 class Keyspaces(PrometheusTest):
     def test_dashboard_queries_return_data_and_alerts_name_the_keyspace(self) -> None:
         self.keys = Keys()
-        cluster = Cluster(self, size=1, shards=4, credentials=self.keys).start()
-        node, = cluster.nodes
-        (self.keys.directory / "operator.token").write_text(
-            cluster.json("user", "add", "prometheus", "--operator")["token"], "ascii")
+        cluster = Cluster(self, *settings(auth__metrics_token_file=self.keys.metrics_token_file),
+                          size=1, shards=4, credentials=self.keys).start()
+        node, = self.nodes = cluster.nodes
         token = keyspace_usage.add_tenant(cluster, "shop", quota="1KiB")
-        text = (PROMETHEUS / "keyspaces.yml").read_text("utf-8")
-        self.start_prometheus(
-            text.replace("norikv:8080", node.http_address()).replace("30s", "1s") +
-            f"global: {{evaluation_interval: 1s}}\nrule_files: [{PROMETHEUS}/alerts.yml]\n")
+        self.start_prometheus("1s")
 
         def has_data(query: str) -> bool:
             node.http("gateway", "POST", "/v3/kv/put", '{"key": "aw=="}', bearer(token))
@@ -174,7 +189,8 @@ class Keyspaces(PrometheusTest):
             harness.wait_for(lambda alert=alert: has_data(
                 f'ALERTS{{alertname="{alert}",keyspace="shop"}}'), alert)
         known = {re.sub("_(bucket|sum|count)$", "", name)
-                 for name in self.api("label/__name__/values") if name.startswith("norikv_")}
+                 for name in self.api("label/__name__/values")
+                 if name.startswith("norikv_keyspace_")}
         manual = (harness.SOURCE / "deploy/docs/reference/usage.md").read_text("utf-8")
         self.assertEqual(set(re.findall(r"(?m)^\| `(norikv_\w+)`", manual)), known)
 

@@ -198,7 +198,7 @@ class DockerCompose(podman.Test):
         self.expect_backup_to_survive(THREE_NODES, "gateway0",
                                       lambda: self.follow_guide("Stop the cluster"))
         self.expect_metrics_to_require_the_token()
-        self.expect_prometheus_to_scrape(THREE_NODES, 12)
+        self.expect_prometheus_to_scrape(THREE_NODES, 15)
         self.expect_only_required_secrets()
 
     def test_open_mode_requires_neither_tls_nor_a_token(self):
@@ -228,7 +228,7 @@ class DockerCompose(podman.Test):
         self.shell(f"{ONE_NODE} exec norikv norikvctl backup create")
         self.expect_backup_to_survive(ONE_NODE, "norikv", lambda: self.shell(f"{ONE_NODE} down"))
         self.expect_metrics_to_require_the_token()
-        self.expect_prometheus_to_scrape(ONE_NODE, 1)
+        self.expect_prometheus_to_scrape(ONE_NODE, 2)
         self.expect_only_required_secrets()
 
 

@@ -355,13 +355,25 @@ class Chart(unittest.TestCase):
         service, = (each for each in render(PRODUCTION, "Service") if manifests.selects(
             monitor["spec"]["selector"]["matchLabels"], each["metadata"]["labels"]))
         self.assertEqual(service["metadata"]["labels"][monitor["spec"]["jobLabel"]], "norikv")
-        endpoint, = monitor["spec"]["endpoints"]
+        endpoint, _ = monitor["spec"]["endpoints"]
         self.assertEqual([endpoint["port"]], [each["name"] for each in service["spec"]["ports"]])
         self.assertEqual(endpoint["authorization"]["credentials"],
                          {"name": "norikv-auth", "key": "metrics.token"})
         for pod in pods(PRODUCTION).values():
             self.assertTrue(manifests.selects(service["spec"]["selector"],
                                               pod["metadata"]["labels"]))
+
+    def test_the_monitor_scrapes_the_keyspaces_once_through_the_service(self) -> None:
+        monitor, = render(PRODUCTION, "ServiceMonitor")
+        processes, keyspaces = monitor["spec"]["endpoints"]
+        self.assertEqual((keyspaces["path"], keyspaces["scheme"]), ("/metrics/keyspaces", "https"))
+        for field in ("authorization", "tlsConfig", "port", "honorLabels"):
+            self.assertEqual(keyspaces[field], processes[field])
+        self.assertEqual(
+            {rule["targetLabel"]: rule["replacement"]
+             for rule in keyspaces["relabelings"] if "targetLabel" in rule},
+            {"job": "norikv-keyspaces",
+             "__address__": f"{processes['tlsConfig']['serverName']}:8080"})
 
     def test_the_package_contains_the_alert_rules_and_the_dashboards(self):
         directory = harness.make_directory("package")

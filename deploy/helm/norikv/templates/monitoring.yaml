@@ -1,3 +1,12 @@
+{{- define "norikv.scrapeCredentials" }}
+      {{- if not .Values.plaintext }}
+      authorization:
+        credentials: {name: {{ include "norikv.authSecret" . }}, key: metrics.token}
+      tlsConfig:
+        ca: {secret: {name: {{ include "norikv.tlsSecret" . }}, key: ca.crt}}
+        serverName: {{ include "norikv.host" . }}
+      {{- end }}
+{{- end }}
 {{- with .Values.monitoring }}
 {{- if .serviceMonitor.enabled }}
 ---
@@ -17,13 +26,7 @@ spec:
       path: /metrics
       # The labels node_id and role have the same meaning in targets and in metrics.
       honorLabels: true
-      {{- if not $.Values.plaintext }}
-      authorization:
-        credentials: {name: {{ include "norikv.authSecret" $ }}, key: metrics.token}
-      tlsConfig:
-        ca: {secret: {name: {{ include "norikv.tlsSecret" $ }}, key: ca.crt}}
-        serverName: {{ include "norikv.host" $ }}
-      {{- end }}
+      {{- include "norikv.scrapeCredentials" $ }}
       relabelings:
         {{- if not $.Values.plaintext }}
         - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]
@@ -35,6 +38,19 @@ spec:
           targetLabel: node_id
         - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]
           targetLabel: role
+    - port: http
+      path: /metrics/keyspaces
+      scheme: {{ ternary "http" "https" $.Values.plaintext }}
+      # The dashboard's queries have the same interval.
+      interval: 30s
+      honorLabels: true
+      {{- include "norikv.scrapeCredentials" $ }}
+      # Every gateway returns all keyspaces. These rules give all pods the address of the Service and
+      # the same labels, so that Prometheus merges them into one target.
+      relabelings:
+        - {targetLabel: __address__, replacement: "{{ include "norikv.host" $ }}:8080"}
+        - {targetLabel: job, replacement: norikv-keyspaces}
+        - {action: labeldrop, regex: pod|container}
 {{- end }}
 {{- if .alerts.enabled }}
 ---
