@@ -124,9 +124,9 @@ void cluster_version_announce(struct host *host, const struct nk_cluster_registr
 {
     uint32_t version = registry != NULL ? registry->cluster_version : NK_VERSION_UNKNOWN;
     const struct nk_cluster_member *current = nk_gossip_client_self(host->gossip_client);
-    bool finalizing = version >= nk_version_oldest() && version < nk_version_current() &&
-                      introduces_issuers(registry, find_allowed_version(host, registry)) &&
-                      !lacks_gateway(host);
+    bool finalizing =
+        registry != NULL && version >= nk_version_oldest() && version < nk_version_current() &&
+        introduces_issuers(registry, find_allowed_version(host, registry)) && !lacks_gateway(host);
     if (current->cluster_version < version || current->finalizing != finalizing) {
         struct nk_cluster_member self = *current;
         self.cluster_version = version > self.cluster_version ? version : self.cluster_version;
