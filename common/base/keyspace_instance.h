@@ -6,7 +6,8 @@
 
 #include <stdint.h>
 
-/* The shard's instance for a name whose keyspace has been deleted. No request has it. */
+/* The shard's instance for a name whose keyspace has been deleted, or for any unknown name once the
+ * shard may have lost keyspaces. No client's request has it. */
 constexpr uint64_t NK_KEYSPACE_DELETED = 1;
 
 /* Returns whether an instance belongs to a keyspace that has been created explicitly. */

@@ -13,9 +13,9 @@ nk_library(admin LAYER 8
     recovery/closure.c recovery/lost_stores.c recovery/plan.c recovery/reports.c
     recovery/round.c recovery/shard_plan.c
     state/admin_state.c state/identity.c state/messages.c state/system_record.c state/user_pager.c
-    state/user_claims.c state/user_limits.c state/user_views.c
+    state/user_claims.c state/user_index.c state/user_limits.c state/user_views.c
     state/issuers.c
-    state/keyspaces.c state/stability.c state/users.c
+    state/keyspace_survey.c state/keyspaces.c state/stability.c state/users.c
   DEPS archive checkpoint_reader raft_configuration placement nk_secret nk_rpc nk_view nk_bus
     nk_tls nk_registry nk_service nk_observe nk_config nk_proto nk_env nk_base)
 nk_layers(admin . placement,recovery backup jobs state)

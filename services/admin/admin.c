@@ -20,6 +20,7 @@
 #include "services/admin/placement/loop.h"
 #include "services/admin/state/stability.h"
 #include "services/admin/state/issuers.h"
+#include "services/admin/state/keyspace_survey.h"
 #include "services/admin/state/users.h"
 
 /* The maximum interval between ticks, which update the health and check the schedules. */
@@ -41,6 +42,7 @@ struct role {
     struct admin admin;
     struct nk_bus *bus;
     struct stability stability;
+    struct keyspace_survey *survey;
 
     /* Whether the process had a gossip lease at the last tick. */
     bool had_lease;
@@ -121,6 +123,7 @@ static void admin_deinit(void **ctx)
     job_queue_free(&admin->queue);
     ownership_free(&admin->ownership);
     backup_manager_free(&admin->backups);
+    keyspace_survey_free(&role->survey);
     system_record_free(&admin->users);
     system_record_free(&admin->state);
     nk_calls_close(&admin->calls);
@@ -160,6 +163,7 @@ static enum nk_err admin_init(const struct nk_service_context *context, void **o
     nk_calls_open(admin->context, admin->gossip_client, &admin->calls);
     admin->state = system_record_new(admin, &admin_state_type);
     admin->users = system_record_new(admin, &users_record_type);
+    role->survey = keyspace_survey_new(admin);
     admin->backups = backup_manager_new(admin);
     admin->ownership = ownership_new();
     admin->queue = job_queue_new(admin, job_types, &backup_queue_hooks);
@@ -329,6 +333,7 @@ static uint64_t admin_tick(void *ctx)
     next_us = nk_min_u64(next_us, placement_loop_tick(admin->placement));
     if (!role->stopping) {
         api_tick(admin);
+        keyspace_survey_tick(role->survey);
     }
     next_us = nk_min_u64(next_us, job_queue_tick(admin));
     next_us = nk_min_u64(next_us, system_record_tick(admin->users));

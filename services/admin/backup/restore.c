@@ -589,8 +589,8 @@ static bool check_name_is_not_reused(struct job *job)
         return true;
     }
     job_fail(job,
-             "the keyspace %s in %s was deleted, and its name has been given to another; choose a "
-             "name with --as, which may be the same name",
+             "the keyspace %s was created separately from the one in %s, and may belong to another "
+             "tenant; choose a name with --as, which may be the same name",
              source_keyspace(job), job->operation->backup_id);
     return false;
 }
@@ -803,8 +803,35 @@ static void clear_shard(struct task *task)
 
 static void open_shard(struct task *task)
 {
+    const Norikv__Internal__V1__JobRecord *record = task->job->record;
     restore_command command = command_of(task->job, STEP(OPEN));
+
+    /* The cluster may have keyspaces that were first written after the backup. */
+    command.may_lack_keyspaces =
+        keyspaces_are_enabled(task->job->admin) &&
+        (selection_of(task->job) != NULL ||
+         (task->index < record->n_may_lack_keyspaces && record->may_lack_keyspaces[task->index]));
     send_command(task, shard_of_task(task), &command, task_finish);
+}
+
+/* Records that a shard of the backup may lack keyspaces, for the shards that receive its data. */
+static void mark_incomplete_source(struct job *job, uint32_t source)
+{
+    Norikv__Internal__V1__JobRecord *record = job->record;
+    const Norikv__V1__Backup *summary = ((struct restore *)job->state)->manifest->summary;
+    uint32_t total_shards = job->admin->identity.total_shards;
+    if (!is_full_restore(job)) {
+        return;
+    }
+    if (record->n_may_lack_keyspaces == 0) {
+        record->n_may_lack_keyspaces = total_shards;
+        record->may_lack_keyspaces =
+            nk_alloc_zero(total_shards, sizeof *record->may_lack_keyspaces);
+    }
+    for (uint32_t shard = 0; shard < record->n_may_lack_keyspaces; shard++) {
+        record->may_lack_keyspaces[shard] |=
+            shard == source || summary->total_shards != total_shards;
+    }
 }
 
 /* ---- Fences ----
@@ -1098,6 +1125,13 @@ static void finish_import(struct task *task)
 {
     struct job *job = task->job;
     const struct restore *restore = job->state;
+    const struct import *import = task->state;
+
+    /* A corrupt shard is skipped without being opened. */
+    if (import->tree == NULL ||
+        checkpoint_reader_may_lack_keyspaces(archive_tree_reader(import->tree))) {
+        mark_incomplete_source(job, restore->manifest->shards[manifest_index(task)]->summary->id);
+    }
     restore->shard_progress[manifest_index(task)].finished = true;
     uint32_t *done = &job->record->shards_done;
     for (; *done < restore->manifest->n_shards && restore->shard_progress[*done].finished;
@@ -1228,6 +1262,9 @@ static size_t count_imports(struct job *job)
 {
     struct restore *restore = job->state;
     size_t count = restore->manifest->n_shards;
+    for (size_t i = 0; i < restore->manifest->summary->n_missing_shards; i++) {
+        mark_incomplete_source(job, restore->manifest->summary->missing_shards[i]);
+    }
     restore->first = nk_min_size(job->record->shards_done, count);
     restore->shard_progress = nk_alloc_zero(count + 1, sizeof *restore->shard_progress);
     bool is_empty = restore->limit.size > 0 && nk_bytes_compare(nk_buf_bytes(&restore->start),
@@ -1349,6 +1386,12 @@ static void add_restored_keyspaces(struct task *task)
                        "some restored keyspaces are not served, because their names belong to "
                        "other keyspaces; to find them, run",
                        "norikvctl keyspace list");
+    }
+
+    /* The manifest of an earlier release names only the keyspaces that have users. */
+    if (is_full_restore(job) && !restore->manifest->has_records) {
+        users_stored(admin)->needs_survey = true;
+        (void)system_record_save_indexed(admin->users);
     }
     if (users_stored(admin)->n_keyspaces > count) {
         task_await_record(task, admin->users, system_record_save(admin->users), await_new_records);
@@ -1474,6 +1517,9 @@ static void wait_for_gateways(struct task *task)
 static void report_restore_result(struct job *job)
 {
     const Norikv__V1__Operation *operation = job->operation;
+    nk_free(job->record->may_lack_keyspaces);
+    job->record->may_lack_keyspaces = NULL;
+    job->record->n_may_lack_keyspaces = 0;
     if (selection_of(job) != NULL) {
         job_set_message(job,
                         "the selected shards were restored from %s; shards: %zu, keys: %" PRIu64,

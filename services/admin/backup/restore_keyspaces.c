@@ -4,7 +4,6 @@
 
 #include "common/base/hash.h"
 #include "common/base/keyspace_instance.h"
-#include "common/base/map.h"
 #include "common/registry/users.h"
 #include "services/admin/backup/archive/archive.h"
 
@@ -23,31 +22,18 @@ static keyspace_record find_in_backup(const Norikv__Internal__V1__Manifest *mani
     return found;
 }
 
-static void index_records(const struct admin *admin, struct nk_map *out_records)
-{
-    const Norikv__Internal__V1__UserList *list = system_record_value(admin->users);
-    nk_map_init(out_records);
-    for (size_t i = 0; i < list->n_keyspaces; i++) {
-        (void)nk_map_put(out_records, nk_bytes_of_string(list->keyspaces[i]->name),
-                         list->keyspaces[i]);
-    }
-}
-
 const char *restore_keyspaces_find_conflict(const struct admin *admin,
                                             const Norikv__Internal__V1__Manifest *manifest)
 {
     const char *name = NULL;
-    struct nk_map existing;
-    index_records(admin, &existing);
     struct nk_buf buffer = {0};
     keyspaces_of_backup(manifest, &buffer);
     const keyspace_record *records = (const void *)buffer.data;
     for (size_t i = 0; i < buffer.size / sizeof *records && name == NULL; i++) {
-        const keyspace_record *record = nk_map_get(&existing, nk_bytes_of_string(records[i].name));
+        const keyspace_record *record = keyspaces_find(admin, records[i].name);
         name = record != NULL && record->id != records[i].id ? record->name : NULL;
     }
     nk_buf_deinit(&buffer);
-    nk_map_deinit(&existing);
     return name;
 }
 
@@ -56,29 +42,24 @@ size_t restore_keyspaces_add_records(struct admin *admin,
                                      const uint32_t *shards, size_t shard_count)
 {
     size_t unmatched_count = 0;
-    struct nk_map existing;
-    index_records(admin, &existing);
     struct nk_buf buffer = {0};
     keyspaces_of_backup(manifest, &buffer);
     keyspace_record *records = (void *)buffer.data;
     for (size_t i = 0; i < buffer.size / sizeof *records; i++) {
         struct nk_bytes name = nk_bytes_of_string(records[i].name);
         uint32_t shard = nk_shard_of_key(name, admin->identity.total_shards);
-        const keyspace_record *record = nk_map_get(&existing, name);
+        const keyspace_record *record = keyspaces_find(admin, records[i].name);
         if (shards != NULL &&
             bsearch(&shard, shards, shard_count, sizeof shard, nk_compare_u32) == NULL) {
             continue;
         }
         if (record != NULL) {
             unmatched_count += record->id != records[i].id;
-        } else if (keyspaces_append(admin, &records[i])) {
-            (void)nk_map_put(&existing, name, &records[i]);
-        } else {
+        } else if (!keyspaces_add(admin, &records[i])) {
             unmatched_count++;
         }
     }
     nk_buf_deinit(&buffer);
-    nk_map_deinit(&existing);
     return unmatched_count;
 }
 
@@ -86,8 +67,7 @@ bool restore_keyspaces_is_reused(const struct admin *admin,
                                  const Norikv__Internal__V1__Manifest *manifest, const char *name)
 {
     const keyspace_record *record = keyspaces_find(admin, name);
-    return record != NULL && record->id != find_in_backup(manifest, name).id &&
-           archive_manifest_has_origin(manifest, admin->identity.cluster_id);
+    return record != NULL && record->id != find_in_backup(manifest, name).id;
 }
 
 uint64_t restore_keyspaces_instance_in_backup(const Norikv__Internal__V1__Manifest *manifest,
@@ -105,10 +85,12 @@ bool restore_keyspaces_add_copy(struct admin *admin, const Norikv__Internal__V1_
         return true;
     }
 
-    /* A deleted keyspace that returns under its own name is the same instance, so that its other
+    /* A keyspace that is restored under its own name is the same instance, so that its other
      * backups can still be restored. With a new name, even an equal one, the keys may not belong to
-     * the backup's record. */
-    if (new_name[0] != '\0' || !archive_manifest_has_origin(manifest, admin->identity.cluster_id)) {
+     * the backup's record. The instance 0 identifies a keyspace only within its own cluster. */
+    if (new_name[0] != '\0' ||
+        (!nk_keyspace_is_bound(record.id) &&
+         !archive_manifest_has_origin(manifest, admin->identity.cluster_id))) {
         record.id = nk_keyspace_new_instance(random);
     }
     return keyspaces_add(admin, &record);

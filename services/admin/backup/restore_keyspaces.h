@@ -19,8 +19,8 @@ size_t restore_keyspaces_add_records(struct admin *admin,
                                      const Norikv__Internal__V1__Manifest *manifest,
                                      const uint32_t *shards, size_t shard_count);
 
-/* Returns whether the backup was made by this cluster, and the name has since been given to another
- * keyspace. */
+/* Returns whether the name belongs to another keyspace than in the backup. The origin of the backup
+ * does not matter, because this cluster may have been restored from that origin. */
 bool restore_keyspaces_is_reused(const struct admin *admin,
                                  const Norikv__Internal__V1__Manifest *manifest, const char *name);
 

@@ -24,39 +24,25 @@ bool keyspaces_are_enabled(const struct admin *admin)
                          NK_SCHEMA_KEYSPACE_RECORDS);
 }
 
-/* Returns the index of a name's record, or the number of records if it has none. */
-static size_t find_record_index(const user_list *list, const char *name)
-{
-    size_t at = 0;
-    while (at < list->n_keyspaces && strcmp(list->keyspaces[at]->name, name) != 0) {
-        at++;
-    }
-    return at;
-}
-
 const keyspace_record *keyspaces_find(const struct admin *admin, const char *name)
 {
-    const user_list *list = system_record_value(admin->users);
-    size_t at = find_record_index(list, name);
-    return at < list->n_keyspaces ? list->keyspaces[at] : NULL;
+    return user_index_find_record(system_record_index(admin->users), name);
 }
 
 bool keyspaces_add(struct admin *admin, const keyspace_record *record)
 {
-    return keyspaces_find(admin, record->name) != NULL || keyspaces_append(admin, record);
-}
-
-bool keyspaces_append(struct admin *admin, const keyspace_record *record)
-{
     user_list *list = system_record_value(admin->users);
     NK_ASSERT(list->has_records);
+    if (keyspaces_find(admin, record->name) != NULL) {
+        return true;
+    }
     if (!nk_cluster_node_id_valid(record->name) || record->id == NK_KEYSPACE_DELETED ||
         (is_default(record->name) && record->id != 0) || list->n_keyspaces >= NK_KEYSPACES_MAX) {
         return false;
     }
     keyspace_record known = *record;
     known.base.n_unknown_fields = 0;
-    message_append(&list->keyspaces, &list->n_keyspaces, message_copy(&known.base));
+    user_index_put_record(system_record_index(admin->users), &known);
     return true;
 }
 
@@ -96,16 +82,21 @@ void keyspaces_migrate(struct admin *admin)
         return;
     }
 
+    /* A list that has an entry but has never been written replaces one that a recovery has lost.
+     * The operator must then adopt the keyspaces, because their quotas are unknown. */
+    list->needs_survey = list->serial > 0 || list->n_users == 0;
+
     /* A list with records counts as new unless it has an entry. */
+    struct user_index *index = system_record_index(admin->users);
     if (list->n_users == 0 && !nk_user_list_is_new(list)) {
         Norikv__V1__User anonymous = nk_user_list_anonymous(list);
-        message_append(&list->users, &list->n_users, message_copy(&anonymous.base));
+        user_index_put_user(index, &anonymous);
     }
     list->has_records = true;
     struct nk_buf records = {0};
     derive_records(list->users, list->n_users, &records);
     for (size_t i = 0; i < records.size / sizeof(keyspace_record); i++) {
-        (void)keyspaces_append(admin, (keyspace_record *)records.data + i);
+        (void)keyspaces_add(admin, (keyspace_record *)records.data + i);
     }
     nk_buf_deinit(&records);
     for (size_t i = 0; i < list->n_users; i++) {
@@ -113,6 +104,7 @@ void keyspaces_migrate(struct admin *admin)
             list->users[i]->keyspace->quota_bytes = 0;
         }
     }
+    (void)system_record_save(admin->users);
 }
 
 void keyspaces_of_backup(const Norikv__Internal__V1__Manifest *manifest, struct nk_buf *out_records)
@@ -137,31 +129,34 @@ static enum nk_err reject_missing_keyspace(const char *name, enum nk_err err,
     return err;
 }
 
-static bool is_granted_to_anonymous(const user_list *list, const char *name)
+/* Returns the name of a user that prevents the removal of a keyspace, or NULL. The default keyspace
+ * may be emptied while anonymous has it. */
+static const char *find_user_of_keyspace(const struct admin *admin, const char *name)
 {
-    const Norikv__V1__KeyspaceAccess *access = nk_user_list_anonymous(list).keyspace;
-    return access != NULL && strcmp(access->name, name) == 0;
+    const struct user_index *index = system_record_index(admin->users);
+    if (user_index_has_tenant(index, name)) {
+        return nk_user_list_find_tenant(system_record_value(admin->users), name)->name;
+    }
+    const Norikv__V1__KeyspaceAccess *access = user_index_restrictions(index).anonymous.keyspace;
+    bool is_granted = access != NULL && strcmp(access->name, name) == 0;
+    return is_granted && !is_default(name) ? NK_USER_ANONYMOUS : NULL;
 }
 
-/* The default keyspace keeps its record, and may be emptied while anonymous has it. */
+/* The default keyspace keeps its record. */
 static enum nk_err remove_record(struct admin *admin, const char *name, struct nk_buf *response,
                                  struct nk_text *reason)
 {
-    user_list *list = system_record_value(admin->users);
-    for (size_t i = 0; i < list->n_users; i++) {
-        const Norikv__V1__User *user = list->users[i];
-        if (user->keyspace != NULL && strcmp(user->keyspace->name, name) == 0 &&
-            !(is_default(name) && strcmp(user->name, NK_USER_ANONYMOUS) == 0)) {
-            nk_text_printf(reason, "the keyspace %s has the user %s; remove its users first", name,
-                           user->name);
-            return NK_CONFLICT;
-        }
+    const char *user = find_user_of_keyspace(admin, name);
+    if (user != NULL) {
+        nk_text_printf(reason, "the keyspace %s has the user %s; remove its users first", name,
+                       user);
+        return NK_CONFLICT;
     }
-    size_t at = find_record_index(list, name);
-    if (at < list->n_keyspaces && !is_default(name)) {
-        nk_pack(&list->keyspaces[at]->base, response);
-        message_remove(&list->keyspaces, &list->n_keyspaces, at);
-        (void)system_record_save(admin->users);
+    const keyspace_record *record = keyspaces_find(admin, name);
+    if (record != NULL && !is_default(name)) {
+        nk_pack(&record->base, response);
+        user_index_remove_record(system_record_index(admin->users), name);
+        (void)system_record_save_indexed(admin->users);
     }
     return NK_OK;
 }
@@ -184,14 +179,11 @@ enum nk_err keyspaces_change(struct admin *admin,
     if (change->action == ACTION(REMOVE)) {
         return remove_record(admin, settings->name, response, reason);
     }
-    size_t at = find_record_index(list, settings->name);
-    bool exists = at < list->n_keyspaces;
-    bool is_repeated =
-        exists && change->action == ACTION(CREATE) && list->keyspaces[at]->id == settings->id;
+    const keyspace_record *existing = keyspaces_find(admin, settings->name);
+    bool exists = existing != NULL;
+    bool is_repeated = exists && change->action == ACTION(CREATE) && existing->id == settings->id;
     if (exists && change->action == ACTION(CREATE) && !is_repeated &&
-        !(settings->adopt_data && list->keyspaces[at]->id != 0 &&
-          nk_user_list_find_tenant(list, settings->name) == NULL &&
-          !is_granted_to_anonymous(list, settings->name))) {
+        !(settings->adopt_data && find_user_of_keyspace(admin, settings->name) == NULL)) {
         nk_text_add(reason, NK_KEYSPACE_EXISTS_TEXT);
         return NK_EXISTS;
     }
@@ -207,12 +199,13 @@ enum nk_err keyspaces_change(struct admin *admin,
     }
 
     /* A repeated creation does not undo a later change of the quota. */
+    keyspace_record record = *keyspaces_find(admin, settings->name);
     if (settings->quota_bytes != 0 && !is_repeated) {
-        list->keyspaces[at]->quota_bytes =
-            settings->quota_bytes != QUOTA_UNLIMITED ? settings->quota_bytes : 0;
+        record.quota_bytes = settings->quota_bytes != QUOTA_UNLIMITED ? settings->quota_bytes : 0;
     }
-    nk_pack(&list->keyspaces[at]->base, response);
-    (void)system_record_save(admin->users);
+    nk_pack(&record.base, response);
+    user_index_put_record(system_record_index(admin->users), &record);
+    (void)system_record_save_indexed(admin->users);
     return NK_OK;
 }
 
@@ -245,24 +238,11 @@ enum nk_err keyspaces_bind_access(const struct admin *admin, Norikv__V1__Keyspac
 
 void keyspaces_show_quotas(const struct admin *admin, Norikv__V1__User *const *users, size_t count)
 {
-    const user_list *list = system_record_value(admin->users);
-    struct nk_map by_name;
-    nk_map_init(&by_name);
-    for (size_t i = 0; i < list->n_keyspaces; i++) {
-        /* A single user needs only its own record. */
-        if (count > 1 || (count == 1 && users[0]->keyspace != NULL &&
-                          strcmp(users[0]->keyspace->name, list->keyspaces[i]->name) == 0)) {
-            (void)nk_map_put(&by_name, nk_bytes_of_string(list->keyspaces[i]->name),
-                             list->keyspaces[i]);
-        }
-    }
     for (size_t i = 0; i < count; i++) {
         Norikv__V1__KeyspaceAccess *access = users[i]->keyspace;
-        const keyspace_record *record =
-            access != NULL ? nk_map_get(&by_name, nk_bytes_of_string(access->name)) : NULL;
+        const keyspace_record *record = access != NULL ? keyspaces_find(admin, access->name) : NULL;
         if (record != NULL) {
             access->quota_bytes = record->quota_bytes;
         }
     }
-    nk_map_deinit(&by_name);
 }

@@ -5,15 +5,14 @@
  * functions must be called on the event loop thread. */
 
 #include "services/admin/state/admin_state.h"
-
-typedef Norikv__Internal__V1__KeyspaceRecord keyspace_record;
+#include "services/admin/state/user_index.h"
 
 /* Returns whether the cluster version allows records. */
 bool keyspaces_are_enabled(const struct admin *admin);
 
 /* Gives each keyspace that has users a record with the smallest of their quotas, unless that has
- * been done or records are not enabled. Call it before any change to the list. The caller must save
- * the list if it changes anything else. */
+ * been done or records are not enabled. Call it before any change to the list. Requests a save if
+ * it changes the list. */
 void keyspaces_migrate(struct admin *admin);
 
 /* Returns the record of a name, or NULL. The result is valid until the list changes. */
@@ -28,9 +27,6 @@ enum nk_err keyspaces_change(struct admin *admin,
 /* Adds a copy of `record` unless its name has a record. Returns false if the record is invalid or
  * the cluster has too many keyspaces. The caller must save the list. */
 bool keyspaces_add(struct admin *admin, const keyspace_record *record);
-
-/* Works like keyspaces_add for a name that is known to have no record, in constant time. */
-bool keyspaces_append(struct admin *admin, const keyspace_record *record);
 
 /* Appends the records of the cluster that made a backup to `out_records`, as an array of
  * keyspace_record that points into the manifest. For a backup without records, these are the

@@ -6,7 +6,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/admin/state/messages.h"
-#include "services/admin/state/user_pager.h"
+#include "services/admin/state/user_index.h"
 
 #define CALL_TIMEOUT_US (10 * NK_US_PER_SEC)
 #define RETRY_US_MIN    (200 * NK_US_PER_MS)
@@ -41,6 +41,9 @@ struct system_record {
 
     /* NULL unless the type is paged. */
     struct user_pager *pager;
+
+    /* NULL until it is needed. */
+    struct user_index *user_index;
 
     /* The version of the key that was last read or written, or 0.0 if the key is missing. */
     uint64_t term;
@@ -81,8 +84,18 @@ void system_record_free(struct system_record **record)
     }
 }
 
+/* Discards everything that has been derived from the entries of a paged value. */
+static void discard_index(struct system_record *record)
+{
+    user_index_free(&record->user_index);
+    if (record->pager != NULL) {
+        user_pager_invalidate_all(record->pager);
+    }
+}
+
 static void replace_value(struct system_record *record, ProtobufCMessage *value)
 {
+    discard_index(record);
     message_free(record->value);
     record->value = value;
     record->epoch++;
@@ -121,6 +134,20 @@ uint64_t system_record_refresh(struct system_record *record)
 }
 
 uint64_t system_record_save(struct system_record *record)
+{
+    discard_index(record);
+    return system_record_save_indexed(record);
+}
+
+struct user_index *system_record_index(struct system_record *record)
+{
+    if (record->user_index == NULL) {
+        record->user_index = user_index_new((void *)record->value, record->pager);
+    }
+    return record->user_index;
+}
+
+uint64_t system_record_save_indexed(struct system_record *record)
 {
     record->dirty = true;
     return ++record->last_ticket;
@@ -294,7 +321,9 @@ static void start_write(struct system_record *record)
     record->dirty = false;
     record->type->stamp(record->value, record->admin->env->random_seed);
     if (record->pager != NULL) {
-        user_pager_start_write(record->pager, (const void *)record->value);
+        struct user_restrictions restrictions =
+            user_index_restrictions(system_record_index(record));
+        user_pager_start_write(record->pager, (const void *)record->value, &restrictions);
     }
     prepare_write_step(record);
 }

@@ -52,6 +52,14 @@ uint64_t system_record_refresh(struct system_record *record);
 /* Requests a write of the modified value, and returns a ticket. */
 uint64_t system_record_save(struct system_record *record);
 
+/* Returns the index of a paged value, which must be loaded. The index is valid until the epoch
+ * changes or system_record_save is called. */
+struct user_index *system_record_index(struct system_record *record);
+
+/* Works like system_record_save if all changes to users and records have been made through the
+ * index. The write then encodes only the affected pages. */
+uint64_t system_record_save_indexed(struct system_record *record);
+
 /* Returns the most recent ticket, which covers all changes so far. */
 uint64_t system_record_last_ticket(const struct system_record *record);
 

@@ -1,13 +1,14 @@
 #pragma once
 
-/* The names and credentials that users have claimed. With this set, a restore checks each of its
- * users in constant time, instead of comparing it with every other user. */
+/* The credentials and the keyspaces that users have claimed. With this set, a user is checked in
+ * constant time, instead of being compared with every other user. Anonymous claims nothing. */
 
 #include "common/base/map.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
 struct user_claims {
-    struct nk_map keys;
+    /* Maps each claim to the number of its users, as a size_t. */
+    struct nk_map counts;
 };
 
 void user_claims_init(struct user_claims *claims);
@@ -15,6 +16,12 @@ void user_claims_deinit(struct user_claims *claims);
 
 void user_claims_add(struct user_claims *claims, const Norikv__V1__User *user);
 
-/* Returns whether an added user has the name or the current token of `user`, or whether a
- * certificate could belong to both, as in issuers_check_storable. */
+/* Removes the claims of a user that has been added. */
+void user_claims_remove(struct user_claims *claims, const Norikv__V1__User *user);
+
+/* Returns whether an added user has the current token of `user`, or whether a certificate could
+ * belong to both, as in issuers_check_storable. */
 bool user_claims_conflict(const struct user_claims *claims, const Norikv__V1__User *user);
+
+/* Returns whether an added user is bound to a keyspace. */
+bool user_claims_has_keyspace(const struct user_claims *claims, const char *name);

@@ -51,6 +51,15 @@ void user_totals_add_user(struct user_totals *totals, const Norikv__V1__User *us
     }
 }
 
+void user_totals_remove_user(struct user_totals *totals, const Norikv__V1__User *user)
+{
+    struct user_totals own = {0};
+    user_totals_add_user(&own, user);
+    totals->count -= own.count;
+    totals->bytes -= own.bytes;
+    totals->certificate_bytes -= own.certificate_bytes;
+}
+
 static size_t bytes_without_certificate(const Norikv__V1__Issuer *issuer)
 {
     return protobuf_c_message_get_packed_size(&issuer->base) - issuer->certificate.len;

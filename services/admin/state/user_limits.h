@@ -20,6 +20,7 @@ struct user_totals user_totals_of(const Norikv__Internal__V1__UserList *list,
                                   const Norikv__V1__User *omitted);
 
 void user_totals_add_user(struct user_totals *totals, const Norikv__V1__User *user);
+void user_totals_remove_user(struct user_totals *totals, const Norikv__V1__User *user);
 void user_totals_add_issuer(struct user_totals *totals, const Norikv__V1__Issuer *issuer);
 void user_totals_remove_issuer(struct user_totals *totals, const Norikv__V1__Issuer *issuer);
 

@@ -5,7 +5,6 @@
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/base/prng.h"
-#include "common/registry/user_list.h"
 #include "common/registry/users.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
@@ -28,9 +27,22 @@ constexpr size_t SPARE_SLOTS = 64;
 typedef Norikv__Internal__V1__UserList user_list;
 typedef Norikv__Internal__V1__UserPage page_link;
 
+/* The users or records of a page, none of which has changed since the page was encoded. */
+struct span {
+    page_link link;
+    void **members;
+    size_t member_count;
+
+    /* The number of positions in the list, which includes any entry for anonymous in between. */
+    size_t length;
+};
+
 struct new_page {
     /* The index in `links`. */
     size_t index;
+
+    /* Valid only until the page has a slot. */
+    struct span *span;
     struct nk_buf entries;
 };
 
@@ -55,7 +67,41 @@ struct user_pager {
     /* Slots are used in rotation, so that a replaced page remains readable for a while. */
     uint32_t next_slot;
     struct write write;
+
+    /* Maps the address of each member of a span to that span. */
+    struct nk_map spans;
 };
+
+static struct span *find_span(const struct user_pager *pager, const void *entry)
+{
+    return nk_map_get(&pager->spans, nk_bytes_of(&entry, sizeof entry));
+}
+
+void user_pager_invalidate_entry(struct user_pager *pager, const void *entry)
+{
+    struct span *span = find_span(pager, entry);
+    if (span != NULL) {
+        for (size_t i = 0; i < span->member_count; i++) {
+            (void)nk_map_remove(&pager->spans, nk_bytes_of(&span->members[i], sizeof(void *)));
+        }
+        nk_free(span->members);
+        nk_free(span);
+    }
+}
+
+void user_pager_invalidate_all(struct user_pager *pager)
+{
+    struct nk_map_entry *entry;
+    for (size_t at = 0; (entry = nk_map_next(&pager->spans, &at)) != NULL;) {
+        struct span *span = entry->value;
+        if (--span->member_count == 0) {
+            nk_free(span->members);
+            nk_free(span);
+        }
+    }
+    nk_map_deinit(&pager->spans);
+    nk_map_init(&pager->spans);
+}
 
 static void clear_write(struct write *write)
 {
@@ -73,6 +119,7 @@ struct user_pager *user_pager_new(uint64_t seed)
     struct user_pager *pager = nk_alloc_zero(1, sizeof *pager);
     nk_user_pages_init(&pager->stored);
     nk_prng_init(&pager->prng, seed);
+    nk_map_init(&pager->spans);
     return pager;
 }
 
@@ -80,6 +127,8 @@ void user_pager_free(struct user_pager **pager)
 {
     if (*pager != NULL) {
         clear_write(&(*pager)->write);
+        user_pager_invalidate_all(*pager);
+        nk_map_deinit(&(*pager)->spans);
         nk_user_pages_deinit(&(*pager)->stored);
         nk_free(*pager);
         *pager = NULL;
@@ -89,6 +138,7 @@ void user_pager_free(struct user_pager **pager)
 void user_pager_clear(struct user_pager *pager)
 {
     clear_write(&pager->write);
+    user_pager_invalidate_all(pager);
     nk_user_pages_deinit(&pager->stored);
     nk_user_pages_init(&pager->stored);
 }
@@ -118,11 +168,17 @@ user_list *user_pager_assemble(const struct user_pager *pager)
 struct divider {
     struct user_pager *pager;
 
-    /* The links of the stored pages that have not been reused, indexed by prefix_of. */
+    /* The links of the stored pages that have not been reused, indexed by prefix_of. The map is
+     * filled only if no span is known. */
     struct nk_map reusable;
 
-    /* The encoded entries since the end of the last page. */
+    /* The entries since the end of the last page, in encoded form and by address, and the position
+     * of the first one in the list. */
     struct nk_buf entries;
+    void **members;
+    size_t member_count;
+    size_t member_capacity;
+    size_t start;
 };
 
 static struct nk_bytes prefix_of(struct nk_bytes entries)
@@ -135,61 +191,95 @@ static uint64_t new_stamp(struct user_pager *pager)
     return nk_prng_between(&pager->prng, 1, UINT64_MAX);
 }
 
-/* Links to the stored page that has the same entries, or else to a new page without a slot. */
-static void end_page(struct divider *divider, bool has_users)
+static void append_link(struct write *write, const page_link *link)
+{
+    write->links =
+        nk_grow(write->links, write->link_count, &write->link_capacity, sizeof *write->links);
+    write->links[write->link_count++] = *link;
+}
+
+/* Ends the current page at `position`. Links to the stored page that has the same entries, or else
+ * to a new page without a slot. */
+static void end_page(struct divider *divider, size_t position, bool has_users)
 {
     struct user_pager *pager = divider->pager;
     struct write *write = &pager->write;
     struct nk_bytes entries = nk_buf_bytes(&divider->entries);
-    write->links =
-        nk_grow(write->links, write->link_count, &write->link_capacity, sizeof *write->links);
-    page_link *link = &write->links[write->link_count++];
+    struct span *span = nk_alloc(sizeof *span);
+    *span = (struct span){.link = NORIKV__INTERNAL__V1__USER_PAGE__INIT,
+                          .members = divider->members,
+                          .member_count = divider->member_count,
+                          .length = position + 1 - divider->start};
+    divider->members = NULL;
+    divider->member_count = divider->member_capacity = 0;
+    for (size_t i = 0; i < span->member_count; i++) {
+        (void)nk_map_put(&pager->spans, nk_bytes_of(&span->members[i], sizeof(void *)), span);
+    }
+    span->link.size_bytes = (uint32_t)entries.size;
+    span->link.has_users = has_users;
     const page_link *stored = nk_map_remove(&divider->reusable, prefix_of(entries));
     if (stored != NULL &&
         nk_bytes_equal(entries, nk_user_pages_entries(&pager->stored, stored->stamp))) {
-        *link = *stored;
+        span->link.slot = stored->slot;
+        span->link.stamp = stored->stamp;
         nk_buf_clear(&divider->entries);
-        return;
+    } else {
+        span->link.stamp = new_stamp(pager);
+        write->pages =
+            nk_grow(write->pages, write->page_count, &write->page_capacity, sizeof *write->pages);
+        write->pages[write->page_count++] =
+            (struct new_page){write->link_count, span, divider->entries};
+        divider->entries = (struct nk_buf){0};
     }
-    *link = (page_link)NORIKV__INTERNAL__V1__USER_PAGE__INIT;
-    link->stamp = new_stamp(pager);
-    link->size_bytes = (uint32_t)entries.size;
-    link->has_users = has_users;
-    write->pages =
-        nk_grow(write->pages, write->page_count, &write->page_capacity, sizeof *write->pages);
-    write->pages[write->page_count++] = (struct new_page){write->link_count - 1, divider->entries};
-    divider->entries = (struct nk_buf){0};
+    append_link(write, &span->link);
 }
 
-/* Adds a list with one user or record to the current page. Returns whether that ends the page. */
-static bool add_entry(struct divider *divider, const user_list *entry, const char *name)
+/* Adds the user or record `member` to the current page, or links to the unchanged page that starts
+ * with it. `entry` is a list that has only this member. Returns the next position in the list. */
+static size_t add_entry(struct divider *divider, size_t position, void *member,
+                        const user_list *entry, const char *name)
 {
+    const struct span *span = find_span(divider->pager, member);
+    if (span != NULL && span->members[0] == member && divider->member_count == 0) {
+        append_link(&divider->pager->write, &span->link);
+        return position + span->length;
+    }
+    user_pager_invalidate_entry(divider->pager, member);
+    divider->start = divider->member_count == 0 ? position : divider->start;
+    divider->members = nk_grow(divider->members, divider->member_count, &divider->member_capacity,
+                               sizeof *divider->members);
+    divider->members[divider->member_count++] = member;
     size_t start = divider->entries.size;
     nk_pack(&entry->base, &divider->entries);
     size_t end = divider->entries.size;
     uint64_t hash = nk_xxh64(nk_bytes_of_string(name), 0);
     bool is_selected = hash % (PAGE_BYTES_MEAN - PAGE_BYTES_MIN) < end - start;
-    if (end < (is_selected ? PAGE_BYTES_MIN : PAGE_BYTES_MAX)) {
-        return false;
+    if (end >= (is_selected ? PAGE_BYTES_MIN : PAGE_BYTES_MAX)) {
+        end_page(divider, position, entry->n_users > 0);
     }
-    end_page(divider, entry->n_users > 0);
-    return true;
+    return position + 1;
 }
 
-/* Puts the users other than anonymous into pages, and appends the remaining ones to `head`. */
-static void divide_users(struct divider *divider, const user_list *list, user_list *head)
+/* Puts the users other than anonymous into pages. Gives `head` a new array that has `anonymous` and
+ * the remaining users. */
+static void divide_users(struct divider *divider, const user_list *list,
+                         Norikv__V1__User *anonymous, user_list *head)
 {
-    size_t first = head->n_users;
     user_list entry = NORIKV__INTERNAL__V1__USER_LIST__INIT;
     entry.n_users = 1;
-    for (size_t i = 0; i < list->n_users; i++) {
-        if (strcmp(list->users[i]->name, NK_USER_ANONYMOUS) != 0) {
-            entry.users = &list->users[i];
-            head->users[head->n_users++] = list->users[i];
-            head->n_users =
-                add_entry(divider, &entry, list->users[i]->name) ? first : head->n_users;
-        }
+    for (size_t i = 0; i < list->n_users;) {
+        entry.users = &list->users[i];
+        i = strcmp(list->users[i]->name, NK_USER_ANONYMOUS) != 0
+                ? add_entry(divider, i, list->users[i], &entry, list->users[i]->name)
+                : i + 1;
     }
+    head->users = nk_alloc((divider->member_count + 1) * sizeof *head->users);
+    head->users[0] = anonymous;
+    head->n_users = list->n_users > 0 ? 1 : 0;
+    for (size_t i = 0; i < divider->member_count; i++) {
+        head->users[head->n_users++] = divider->members[i];
+    }
+    divider->member_count = 0;
     nk_buf_clear(&divider->entries);
 }
 
@@ -198,14 +288,12 @@ static void divide_records(struct divider *divider, const user_list *list, user_
 {
     user_list entry = NORIKV__INTERNAL__V1__USER_LIST__INIT;
     entry.n_keyspaces = 1;
-    for (size_t i = 0; i < list->n_keyspaces; i++) {
+    for (size_t i = 0; i < list->n_keyspaces;) {
         entry.keyspaces = &list->keyspaces[i];
-        if (add_entry(divider, &entry, list->keyspaces[i]->name)) {
-            head->keyspaces = list->keyspaces + i + 1;
-            head->n_keyspaces = list->n_keyspaces - i - 1;
-        }
+        i = add_entry(divider, i, list->keyspaces[i], &entry, list->keyspaces[i]->name);
     }
-    nk_buf_clear(&divider->entries);
+    head->n_keyspaces = divider->member_count;
+    head->keyspaces = head->n_keyspaces > 0 ? &list->keyspaces[divider->start] : NULL;
 }
 
 /* Gives each new page a slot that the stored head does not name. */
@@ -227,31 +315,27 @@ static void assign_slots(struct user_pager *pager)
             pager->next_slot = slot + 1;
         } while (is_used[slot]);
         is_used[slot] = true;
-        write->links[write->pages[i].index].slot = slot;
+        write->links[write->pages[i].index].slot = write->pages[i].span->link.slot = slot;
     }
     nk_free(is_used);
 }
 
 /* Encodes the head of a list, and collects the pages that are not stored yet. */
-static void divide_list(struct user_pager *pager, const user_list *list)
+static void divide_list(struct user_pager *pager, const user_list *list,
+                        struct user_restrictions restrictions)
 {
     struct divider divider = {.pager = pager};
     nk_map_init(&divider.reusable);
-    for (size_t i = 0; i < pager->stored.head->n_pages; i++) {
+    for (size_t i = 0; i < pager->stored.head->n_pages && pager->spans.count == 0; i++) {
         page_link *link = pager->stored.head->pages[i];
         (void)nk_map_put(&divider.reusable,
                          prefix_of(nk_user_pages_entries(&pager->stored, link->stamp)), link);
     }
 
-    /* Gateways derive the access of anonymous clients from the head alone. */
     user_list head = *list;
-    head.has_had_tenants = nk_user_list_has_had_tenants(list);
-    head.has_had_certificates = nk_user_list_has_had_certificates(list);
-    Norikv__V1__User anonymous = nk_user_list_anonymous(list);
-    head.users = nk_alloc((list->n_users + 1) * sizeof *head.users);
-    head.users[0] = &anonymous;
-    head.n_users = list->n_users > 0 ? 1 : 0;
-    divide_users(&divider, list, &head);
+    head.has_had_tenants = restrictions.has_had_tenants;
+    head.has_had_certificates = restrictions.has_had_certificates;
+    divide_users(&divider, list, &restrictions.anonymous, &head);
     divide_records(&divider, list, &head);
     assign_slots(pager);
 
@@ -263,6 +347,7 @@ static void divide_list(struct user_pager *pager, const user_list *list)
     nk_pack(head.n_pages > 0 ? &head.base : &list->base, &write->head);
     nk_free(head.pages);
     nk_free(head.users);
+    nk_free(divider.members);
     nk_buf_deinit(&divider.entries);
     nk_map_deinit(&divider.reusable);
 }
@@ -286,11 +371,16 @@ static void start_next_step(struct user_pager *pager)
     pager->stored.head->stamp = new_stamp(pager);
 }
 
-void user_pager_start_write(struct user_pager *pager, const user_list *list)
+void user_pager_start_write(struct user_pager *pager, const user_list *list,
+                            const struct user_restrictions *restrictions)
 {
+    /* The spans of an abandoned write may name pages that have not been stored. */
+    if (pager->write.head.size > 0) {
+        user_pager_invalidate_all(pager);
+    }
     clear_write(&pager->write);
     if (list->has_records) {
-        divide_list(pager, list);
+        divide_list(pager, list, *restrictions);
     } else {
         nk_pack(&list->base, &pager->write.head);
     }

@@ -13,6 +13,14 @@
 
 struct user_pager;
 
+/* The facts that the head states about all users, because gateways derive the access of anonymous
+ * clients from the head alone. `anonymous` points into the list. */
+struct user_restrictions {
+    Norikv__V1__User anonymous;
+    bool has_had_tenants;
+    bool has_had_certificates;
+};
+
 /* Creates a pager without a head. `seed` must be unique to this process. */
 struct user_pager *user_pager_new(uint64_t seed);
 
@@ -29,8 +37,19 @@ struct nk_user_pages *user_pager_stored(struct user_pager *pager);
  * malformed. No page may be missing. */
 Norikv__Internal__V1__UserList *user_pager_assemble(const struct user_pager *pager);
 
-/* Starts a write of a complete list, and abandons any earlier write. */
-void user_pager_start_write(struct user_pager *pager, const Norikv__Internal__V1__UserList *list);
+/* Starts a write of a complete list, and abandons any earlier write.
+ *
+ * The pager remembers the addresses of the users and records in each page, and does not encode that
+ * page again. Before the next write, the caller may append entries and modify anonymous, but must
+ * report any other change with one of the following two functions. */
+void user_pager_start_write(struct user_pager *pager, const Norikv__Internal__V1__UserList *list,
+                            const struct user_restrictions *restrictions);
+
+/* Reports that a user or a record is modified or removed. */
+void user_pager_invalidate_entry(struct user_pager *pager, const void *entry);
+
+/* Reports that any entry may have changed. */
+void user_pager_invalidate_all(struct user_pager *pager);
 
 /* Appends the head that the current step stores, which differs from that of any other step. */
 void user_pager_append_head(const struct user_pager *pager, struct nk_buf *out);

@@ -7,8 +7,6 @@
 #include "common/registry/users.h"
 #include "services/admin/state/issuers.h"
 #include "services/admin/state/keyspaces.h"
-#include "services/admin/state/user_claims.h"
-#include "services/admin/state/user_limits.h"
 
 #define PREVIOUS_TOKENS_MAX ((size_t)8)
 
@@ -63,41 +61,19 @@ static struct nk_bytes hash_of(const previous_token *token)
     return nk_bytes_of(token->token_sha256.data, token->token_sha256.len);
 }
 
-/* Returns whether `hash` belongs to the user's current token or to a previous token. */
-static bool has_token(const user_message *user, struct nk_bytes hash)
+static struct user_index *index_of(const struct admin *admin)
 {
-    bool found = hash.size > 0 && nk_bytes_equal(token_of(user), hash);
-    for (size_t i = 0; i < user->n_previous_tokens && !found; i++) {
-        found = nk_bytes_equal(hash_of(user->previous_tokens[i]), hash);
-    }
-    return found;
-}
-
-static bool share_a_token(const user_message *left, const user_message *right)
-{
-    bool found = has_token(left, token_of(right));
-    for (size_t i = 0; i < right->n_previous_tokens && !found; i++) {
-        found = has_token(left, hash_of(right->previous_tokens[i]));
-    }
-    return found;
-}
-
-/* Returns the index of the named user, or the number of users if there is no such user. After a
- * recovery, anonymous can have several entries, of which only the first applies. */
-static size_t find_user_index(const user_list *list, const char *name)
-{
-    size_t at = 0;
-    while (at < list->n_users && strcmp(list->users[at]->name, name) != 0) {
-        at++;
-    }
-    return at;
+    return system_record_index(admin->users);
 }
 
 static const user_message *find_user(const struct admin *admin, const char *name)
 {
-    user_list *list = users_stored(admin);
-    size_t at = find_user_index(list, name);
-    return at < list->n_users ? list->users[at] : NULL;
+    return user_index_find_user(index_of(admin), name);
+}
+
+static user_message stored_anonymous(const struct admin *admin)
+{
+    return user_index_restrictions(index_of(admin)).anonymous;
 }
 
 static user_message anonymous(bool is_admin)
@@ -185,47 +161,33 @@ static enum nk_err validate_user(const user_message *user, struct nk_text *reaso
     return issuers_validate(user, reason);
 }
 
-/* Replaces the entry of the same name with a copy of `user`, or appends that copy. `user` may point
- * into the replaced entry. */
-static void put_entry(user_list *list, const user_message *user)
-{
-    size_t at = find_user_index(list, user->name);
-    user_message *copy = message_copy(&user->base);
-    if (at < list->n_users) {
-        message_free(list->users[at]);
-        list->users[at] = copy;
-    } else {
-        message_append(&list->users, &list->n_users, copy);
-    }
-}
-
 /* Stores the restrictions that the current users imply, so that they outlast those users. */
-static void record_restrictions(user_list *list)
+static void record_restrictions(struct admin *admin)
 {
-    list->has_had_tenants = nk_user_list_has_had_tenants(list);
-    list->has_had_certificates = nk_user_list_has_had_certificates(list);
+    user_list *list = users_stored(admin);
+    struct user_restrictions restrictions = user_index_restrictions(index_of(admin));
+    list->has_had_tenants = restrictions.has_had_tenants;
+    list->has_had_certificates = restrictions.has_had_certificates;
     if (!nk_user_list_is_new(list)) {
         /* Version 0.12.0 makes anonymous an administrator if it has no entry. */
-        user_message user = nk_user_list_anonymous(list);
-        put_entry(list, &user);
+        user_index_put_user(index_of(admin), &restrictions.anonymous);
     }
 }
 
 /* Rejects a change that would give anonymous and another user the same keyspace. */
-static enum nk_err check_keyspace_is_private(const user_list *list, const user_message *user,
+static enum nk_err check_keyspace_is_private(const struct admin *admin, const user_message *user,
                                              struct nk_text *reason)
 {
     if (user->keyspace == NULL) {
         return NK_OK;
     }
     const char *name = user->keyspace->name;
-    const user_message *tenant = nk_user_list_find_tenant(list, name);
-    if (is_anonymous(user) && tenant != NULL) {
+    if (is_anonymous(user) && user_index_has_tenant(index_of(admin), name)) {
         nk_text_printf(reason, "anonymous cannot share the keyspace %s with the user %s", name,
-                       tenant->name);
+                       nk_user_list_find_tenant(users_stored(admin), name)->name);
         return NK_CONFLICT;
     }
-    const Norikv__V1__KeyspaceAccess *granted = nk_user_list_anonymous(list).keyspace;
+    const Norikv__V1__KeyspaceAccess *granted = stored_anonymous(admin).keyspace;
     if (!is_anonymous(user) && granted != NULL && strcmp(granted->name, name) == 0) {
         nk_text_printf(reason,
                        "anonymous has the keyspace %s, and cannot share it with a user; first "
@@ -245,27 +207,33 @@ static enum nk_err prepare_entry(user_message *user, struct nk_text *reason)
     return err == NK_OK && user->keyspace != NULL ? validate_keyspace(user, reason) : err;
 }
 
+/* Checks that no other user has a credential of `user`. */
+static enum nk_err check_credentials(const struct admin *admin, const user_message *user,
+                                     struct nk_text *reason)
+{
+    bool has_conflict = user_index_has_conflict(index_of(admin), user);
+    if (has_conflict && !user->certificate) {
+        return reject_request(reason, NK_EXISTS, "another user already has this token");
+    }
+
+    /* The complete check examines all users, so it runs only if it could fail. */
+    return has_conflict || user_index_may_expose_users(index_of(admin), user)
+               ? issuers_check_storable(admin, user, reason)
+               : NK_OK;
+}
+
 /* Adds a user or replaces the user of the same name. `user` may point into the replaced entry. */
 static enum nk_err store_user(struct admin *admin, user_message user, struct nk_buf *response,
                               struct nk_text *reason)
 {
     user_list *list = users_stored(admin);
     enum nk_err err = prepare_entry(&user, reason);
-    err = err == NK_OK ? issuers_check_storable(admin, &user, reason) : err;
-    size_t at = find_user_index(list, user.name);
-    for (size_t i = 0; i < list->n_users && err == NK_OK; i++) {
-        if (i != at && share_a_token(&user, list->users[i])) {
-            err = reject_request(reason, NK_EXISTS, "another user already has this token");
-        }
-    }
+    err = err == NK_OK ? check_credentials(admin, &user, reason) : err;
 
     /* Disabling anonymous access must succeed even if the list is full. */
     bool disables_anonymous = is_anonymous(&user) && user.n_read + user.n_write == 0;
     if (err == NK_OK && !disables_anonymous) {
-        struct user_totals totals =
-            user_totals_of(list, at < list->n_users ? list->users[at] : NULL);
-        user_totals_add_user(&totals, &user);
-        err = user_totals_check(totals, list, reason);
+        err = user_totals_check(user_index_totals_with(index_of(admin), &user), list, reason);
     }
     if (err != NK_OK) {
         return err;
@@ -273,10 +241,10 @@ static enum nk_err store_user(struct admin *admin, user_message user, struct nk_
 
     /* `user` may point into the entry for anonymous, which record_restrictions replaces. */
     user_message *copy = message_copy(&user.base);
-    record_restrictions(list);
-    put_entry(list, copy);
-    record_restrictions(list);
-    (void)system_record_save(admin->users);
+    record_restrictions(admin);
+    user_index_put_user(index_of(admin), copy);
+    record_restrictions(admin);
+    (void)system_record_save_indexed(admin->users);
     err = encode_user(admin, copy, response);
     message_free(copy);
     return err;
@@ -320,7 +288,7 @@ static enum nk_err set_keyspace(const struct admin *admin, user_message *user,
     }
     storage->quota_bytes = storage->quota_bytes != QUOTA_UNLIMITED ? storage->quota_bytes : 0;
     user->keyspace = storage;
-    return err == NK_OK ? check_keyspace_is_private(users_stored(admin), user, reason) : err;
+    return err == NK_OK ? check_keyspace_is_private(admin, user, reason) : err;
 }
 
 enum nk_err users_add(struct admin *admin, const user_message *parameters, struct nk_buf *response,
@@ -386,8 +354,7 @@ enum nk_err users_set(struct admin *admin, const user_message *parameters, struc
     enum nk_err err = set_keyspace(admin, &user, parameters, existing, &access, reason);
 
     /* A repeated call finds the permissions that it has set. */
-    user_message before =
-        is_anonymous(parameters) ? nk_user_list_anonymous(users_stored(admin)) : *existing;
+    user_message before = is_anonymous(parameters) ? stored_anonymous(admin) : *existing;
     if (err == NK_OK && parameters->permissions_hash != 0 &&
         users_hash_permissions(&before) != parameters->permissions_hash &&
         users_hash_permissions(&before) != users_hash_permissions(&user)) {
@@ -471,18 +438,17 @@ enum nk_err users_rotate(struct admin *admin, const user_message *parameters,
 enum nk_err users_remove(struct admin *admin, const user_message *parameters,
                          struct nk_buf *response, struct nk_text *reason)
 {
-    user_list *list = users_stored(admin);
     if (is_anonymous(parameters)) {
         return store_user(admin, anonymous(false), response, reason);
     }
-    size_t at = find_user_index(list, parameters->name);
-    if (at == list->n_users) {
+    const user_message *existing = find_user(admin, parameters->name);
+    if (existing == NULL) {
         return no_such_user(parameters->name, reason);
     }
-    (void)encode_user(admin, list->users[at], response);
-    record_restrictions(list);
-    message_remove(&list->users, &list->n_users, at);
-    (void)system_record_save(admin->users);
+    (void)encode_user(admin, existing, response);
+    record_restrictions(admin);
+    user_index_remove_user(index_of(admin), parameters->name);
+    (void)system_record_save_indexed(admin->users);
     return NK_OK;
 }
 
@@ -611,43 +577,26 @@ void users_restore(struct admin *admin, user_message *const *users, size_t count
     struct nk_text ignored;
     nk_text_init(&ignored, memory, sizeof memory);
     user_list *list = users_stored(admin);
-    record_restrictions(list);
-    struct user_totals totals = user_totals_of(list, NULL);
-    struct user_claims claims;
-    user_claims_init(&claims);
-    for (size_t i = 0; i < list->n_users; i++) {
-        user_claims_add(&claims, list->users[i]);
-    }
-    struct nk_map records;
-    nk_map_init(&records);
-    for (size_t i = 0; i < list->n_keyspaces; i++) {
-        (void)nk_map_put(&records, nk_bytes_of_string(list->keyspaces[i]->name),
-                         list->keyspaces[i]);
-    }
+    struct user_index *index = index_of(admin);
+    record_restrictions(admin);
     for (size_t i = 0; i < count; i++) {
         user_message user = *users[i];
         Norikv__V1__KeyspaceAccess access;
         const keyspace_record *record =
-            user.keyspace != NULL ? nk_map_get(&records, nk_bytes_of_string(user.keyspace->name))
-                                  : NULL;
+            user.keyspace != NULL ? keyspaces_find(admin, user.keyspace->name) : NULL;
 
         /* Issuers need the same cluster version as records. */
         if (is_anonymous(&user) || (nk_user_has_issuer_fields(&user) && !list->has_records) ||
             !adapt_restored_user(list, record, &access, &user) ||
-            prepare_entry(&user, &ignored) != NK_OK || user_claims_conflict(&claims, &user)) {
+            prepare_entry(&user, &ignored) != NK_OK || find_user(admin, user.name) != NULL ||
+            user_index_has_conflict(index, &user)) {
             continue;
         }
-        struct user_totals with_user = totals;
-        user_totals_add_user(&with_user, &user);
-        if (user_totals_check(with_user, list, &ignored) == NK_OK) {
-            totals = with_user;
-            user_claims_add(&claims, &user);
-            message_append(&list->users, &list->n_users, message_copy(&user.base));
+        if (user_totals_check(user_index_totals_with(index, &user), list, &ignored) == NK_OK) {
+            user_index_put_user(index, &user);
         }
     }
-    record_restrictions(list);
-    nk_map_deinit(&records);
-    user_claims_deinit(&claims);
+    record_restrictions(admin);
 }
 
 void users_restore_history(struct admin *admin, const Norikv__Internal__V1__Manifest *manifest)

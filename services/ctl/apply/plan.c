@@ -63,7 +63,7 @@ static bool plan_keyspace(struct planner *planner, struct described_keyspace *de
 
     /* A creation has been interrupted, and no client can mistake the keyspace for its store. */
     if (old != NULL && old->state == NORIKV__V1__KEYSPACE__STATE__NO_DATA &&
-        find(&planner->used_keyspaces, old->name) == NULL) {
+        !is_default(old->name) && find(&planner->used_keyspaces, old->name) == NULL) {
         (void)nk_map_remove(&planner->keyspaces, nk_bytes_of_string(old->name));
         planner->keyspace_count--;
         old = NULL;

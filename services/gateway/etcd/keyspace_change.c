@@ -15,6 +15,19 @@ static bool is_default(const struct keyspace_change *change)
     return strcmp(change->settings.name, NK_DEFAULT_KEYSPACE) == 0;
 }
 
+static bool is_write(const struct keyspace_change *change)
+{
+    return change->kind == KEYSPACE_CHANGE_DELETE || change->kind == KEYSPACE_CHANGE_PUBLISH;
+}
+
+/* The instance of the default keyspace is always 0, so replacing or emptying it needs the admin
+ * process only to check for its users. */
+static bool needs_record(const struct keyspace_change *change)
+{
+    return !is_write(change) || !is_default(change) ||
+           (change->calls->has_users && change->kind == KEYSPACE_CHANGE_DELETE);
+}
+
 static void fail_with_shard_error(struct keyspace_change *change)
 {
     const struct gateway_request *failed = &change->shard.internal.request;
@@ -159,11 +172,15 @@ static void handle_status(struct keyspace_call *shard, const keyspace_response *
         create_record(change);
         break;
     case KEYSPACE_CHANGE_SET:
-        change->settings.id = shard->instance;
+        change->settings.id = is_default(change) ? 0 : shard->instance;
         change_record(change, exists_in_shard(change) ? ACTION(UPDATE_OR_CREATE) : ACTION(UPDATE));
         break;
     case KEYSPACE_CHANGE_DELETE:
-        change_record(change, ACTION(REMOVE));
+        if (needs_record(change)) {
+            change_record(change, ACTION(REMOVE));
+        } else {
+            write_to_shard(change, 0);
+        }
         break;
     case KEYSPACE_CHANGE_PUBLISH:
         /* The shard rejects such a request or recognizes a repetition, so it needs no record. */
@@ -185,21 +202,16 @@ void keyspace_change_start(struct keyspace_change *change)
                                            .arena = change->arena,
                                            .parent = change->request};
 
-    /* The instance of the default keyspace never changes, so replacing or emptying it needs the
-     * admin process only to check for its users. */
-    bool is_write =
-        change->kind == KEYSPACE_CHANGE_DELETE || change->kind == KEYSPACE_CHANGE_PUBLISH;
-    bool needs_record = !is_write || !is_default(change) ||
-                        (calls->has_users && change->kind == KEYSPACE_CHANGE_DELETE);
     uint32_t version = nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client));
-    if (needs_record && version == NK_VERSION_UNKNOWN) {
+    if (needs_record(change) && version == NK_VERSION_UNKNOWN) {
         change->done(change, ETCD_ERROR(NK_UNAVAILABLE,
                                         "this gateway does not know the cluster version yet"));
-    } else if (needs_record && nk_schema_has(version, NK_SCHEMA_KEYSPACE_RECORDS)) {
+    } else if ((needs_record(change) || change->kind == KEYSPACE_CHANGE_DELETE) &&
+               nk_schema_has(version, NK_SCHEMA_KEYSPACE_RECORDS)) {
         keyspace_read read = KEYSPACE_PB(READ__INIT);
         read.is_administrative = true;
         keyspace_client_read(calls->client, &change->shard, &read);
-    } else if (is_write) {
+    } else if (is_write(change)) {
         write_to_shard(change, 0);
     } else {
         change->done(change, ETCD_ERROR(NK_CONFLICT, NK_KEYSPACE_VERSION_TEXT));

@@ -2,10 +2,43 @@
 
 #include <stdlib.h>
 
+#include "common/base/keyspace_instance.h"
 #include "common/base/map.h"
 #include "common/registry/users.h"
+#include "common/service/schema.h"
 
 #define STATE(name) NORIKV__V1__KEYSPACE__STATE__##name
+
+struct expected_names {
+    struct nk_arena *arena;
+    struct nk_buf *names;
+};
+
+static void append_name(struct expected_names *expected, const char *name)
+{
+    size_t size = strlen(name);
+    ProtobufCBinaryData copy = {size, memcpy(nk_arena_alloc(expected->arena, size), name, size)};
+    nk_buf_append(expected->names, nk_bytes_of(&copy, sizeof copy));
+}
+
+static void collect_record(void *ctx, const char *name, const struct gateway_keyspace *record)
+{
+    if (record->id == 0 && strcmp(name, NK_DEFAULT_KEYSPACE) != 0) {
+        append_name(ctx, name);
+    }
+}
+
+void keyspace_states_collect_expected(const struct etcd_calls *calls, struct nk_arena *arena,
+                                      struct nk_buf *out_names)
+{
+    if (nk_schema_has(nk_cluster_version(nk_gossip_client_cluster(calls->gossip_client)),
+                      NK_SCHEMA_KEYSPACE_RECORDS)) {
+        struct expected_names expected = {arena, out_names};
+        append_name(&expected, NK_DEFAULT_KEYSPACE);
+        gateway_user_table_visit_keyspaces(gateway_authorizer_table(calls->authorizer),
+                                           collect_record, &expected);
+    }
+}
 
 struct merge {
     const struct gateway_router *router;
@@ -20,7 +53,9 @@ static void merge_record(void *ctx, const char *name, const struct gateway_keysp
     struct merge *merge = ctx;
     Norikv__V1__Keyspace *keyspace = nk_map_get(&merge->listed, nk_bytes_of_string(name));
     if (keyspace != NULL) {
-        keyspace->state = keyspace->id == record->id ? STATE(READY) : STATE(OTHER_DATA);
+        if (keyspace->state != STATE(NO_DATA)) {
+            keyspace->state = keyspace->id == record->id ? STATE(READY) : STATE(OTHER_DATA);
+        }
         keyspace->quota_bytes = record->quota_bytes;
         return;
     }
@@ -38,7 +73,8 @@ static void merge_record(void *ctx, const char *name, const struct gateway_keysp
     keyspace->shard = shard;
     keyspace->quota_bytes = record->quota_bytes;
 
-    /* A shard learns of a keyspace with the instance 0 only at its first write. */
+    /* A shard learns of a keyspace with the instance 0 only at its first write. It lists such a
+     * keyspace if it has deleted or lost it. */
     keyspace->state = record->id == 0 ? STATE(READY) : STATE(NO_DATA);
     nk_buf_append(merge->keyspaces, nk_bytes_of(&keyspace, sizeof(void *)));
     (void)nk_map_put(&merge->listed, nk_bytes_of_string(name), keyspace);
@@ -59,6 +95,10 @@ void keyspace_states_merge(const struct etcd_calls *calls, const struct keyspace
         bool needs_record = is_loaded && strcmp(keyspace->name, NK_DEFAULT_KEYSPACE) != 0 &&
                             (keyspace->id != 0 || gateway_user_table_has_records(table));
         keyspace->state = needs_record ? STATE(NO_RECORD) : STATE(READY);
+        if (keyspace->id == NK_KEYSPACE_DELETED) {
+            keyspace->id = 0;
+            keyspace->state = STATE(NO_DATA);
+        }
         (void)nk_map_put(&merge.listed, nk_bytes_of_string(keyspace->name), keyspace);
     }
     gateway_user_table_visit_keyspaces(table, merge_record, &merge);

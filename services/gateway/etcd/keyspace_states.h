@@ -13,6 +13,11 @@ struct keyspace_shards {
     size_t unavailable_count;
 };
 
+/* Appends the names that a listing must pass as KeyspaceRead.expected_names to `out_names`, as an
+ * array of ProtobufCBinaryData that points into `arena`. */
+void keyspace_states_collect_expected(const struct etcd_calls *calls, struct nk_arena *arena,
+                                      struct nk_buf *out_names);
+
 /* `keyspaces` is an array of pointers to Norikv__V1__Keyspace. Sets the quota and the state of each
  * keyspace, and appends those of the listed shards that have only a record, which are allocated in
  * `arena`. */

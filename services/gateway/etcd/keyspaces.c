@@ -42,6 +42,9 @@ struct call {
     bool waits_for_shards;
     struct nk_buf keyspaces;
     struct nk_buf unavailable_shards;
+
+    /* The result of keyspace_states_collect_expected. */
+    struct nk_buf expected_names;
 };
 
 static void free_call(struct call *call)
@@ -53,6 +56,7 @@ static void free_call(struct call *call)
     nk_arena_deinit(&call->arena);
     nk_buf_deinit(&call->keyspaces);
     nk_buf_deinit(&call->unavailable_shards);
+    nk_buf_deinit(&call->expected_names);
     call->request->entry = NULL;
     nk_free(call);
 }
@@ -123,6 +127,26 @@ static void finish_listing(struct call *call)
     complete_call(call, ETCD_OK, &response.base);
 }
 
+static void list_shard(struct part *part, uint32_t shard)
+{
+    struct keyspace_client *client = part->call->calls->client;
+    const struct gateway_router *router = gateway_dispatcher_router(client->dispatcher);
+    const ProtobufCBinaryData *names = (const void *)part->call->expected_names.data;
+    struct nk_buf selected = {0};
+    for (size_t i = 0; i < part->call->expected_names.size / sizeof *names; i++) {
+        if (gateway_router_shard_of_key(router, nk_bytes_of_binary(names[i])) == shard) {
+            nk_buf_append(&selected, nk_bytes_of(&names[i], sizeof *names));
+        }
+    }
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.query_case = KEYSPACE_PB(READ__QUERY_LIST_KEYSPACES);
+    read.expected_names = (void *)selected.data;
+    read.n_expected_names = selected.size / sizeof *names;
+    part->shard.internal.shard = shard;
+    keyspace_client_read(client, &part->shard, &read);
+    nk_buf_deinit(&selected);
+}
+
 /* Gives a shard to each idle part, and responds once all parts remain idle. A shard without a
  * leader is normally skipped, because waiting for it could fail the whole call. */
 static void continue_listing(struct call *call)
@@ -134,10 +158,7 @@ static void continue_listing(struct call *call)
         while (!part->shard.is_running && call->next_shard < call->end_shard) {
             uint32_t shard = call->next_shard++;
             if (call->waits_for_shards || gateway_router_has_leader(router, shard)) {
-                keyspace_read read = KEYSPACE_PB(READ__INIT);
-                read.query_case = KEYSPACE_PB(READ__QUERY_LIST_KEYSPACES);
-                part->shard.internal.shard = shard;
-                keyspace_client_read(client, &part->shard, &read);
+                list_shard(part, shard);
             } else {
                 nk_buf_append(&call->unavailable_shards, nk_bytes_of(&shard, sizeof shard));
             }
@@ -147,6 +168,12 @@ static void continue_listing(struct call *call)
     if (!is_running) {
         finish_listing(call);
     }
+}
+
+static void start_listing(struct call *call)
+{
+    keyspace_states_collect_expected(call->calls, &call->arena, &call->expected_names);
+    continue_listing(call);
 }
 
 static void handle_shard_listed(struct keyspace_call *shard, const keyspace_response *response)
@@ -448,7 +475,7 @@ static void start_call(struct call *call)
     } else if (op == GATEWAY_OP_LIST_KEYSPACES) {
         call->waits_for_shards =
             ((const Norikv__V1__ListKeyspacesRequest *)message)->waits_for_shards;
-        continue_listing(call);
+        start_listing(call);
     } else if (op == GATEWAY_OP_READ_KEYSPACE) {
         read_page(call, message);
     } else if (op == GATEWAY_OP_IMPORT_KEYSPACE) {
@@ -489,7 +516,7 @@ void etcd_keyspaces_list(struct etcd_calls *calls, struct gateway_request *step,
         call->first_shard = call->next_shard = *shard;
         call->end_shard = *shard + 1;
     }
-    continue_listing(call);
+    start_listing(call);
 }
 
 void etcd_keyspaces_accept(struct etcd_calls *calls, struct gateway_request *request)

@@ -1,6 +1,7 @@
 #include "services/shardhost/api/recovery_ops.h"
 
 #include "common/base/hash.h"
+#include "common/service/schema.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/recovery.pb-c.h"
@@ -10,6 +11,7 @@
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/lifecycle/lost_data.h"
+#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/clock_anchors.h"
@@ -276,6 +278,11 @@ static bool encode_command(struct replica *replica,
     return err == NK_OK;
 }
 
+static bool has_keyspace_instances(const struct host *host)
+{
+    return nk_schema_has(cluster_version_current(host), NK_SCHEMA_KEYSPACE_RECORDS);
+}
+
 /* `replica` may be NULL. */
 static bool promote_replica(struct replica *replica, raft_term term,
                             const Norikv__Internal__V1__RecoveryStep *step)
@@ -288,6 +295,7 @@ static bool promote_replica(struct replica *replica, raft_term term,
      * closes raises its floor when it is opened. */
     Norikv__Internal__V1__RestoreCommand floor = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
     floor.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__RAISE_FLOOR;
+    floor.may_lack_keyspaces = has_keyspace_instances(replica->host);
     const Norikv__Internal__V1__RestoreCommand *first = step->first_command;
     if (first == NULL && replica->shard_id < replica->host->total_shards) {
         first = &floor;
@@ -444,6 +452,7 @@ static void reopen_shard(const struct request *request)
 {
     Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
     command.step = NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ACCEPT;
+    command.may_lack_keyspaces = has_keyspace_instances(request->replica->host);
     struct nk_buf packed = {0};
     nk_pack(&command.base, &packed);
     struct request write = *request;

@@ -66,16 +66,17 @@ class ManyUsers(UsersTest):
         target = settings(backup__target=harness.make_directory("target"))
         node = self.start(*self.keys.secret, *target)
         issuer = ssl.PEM_cert_to_DER_cert(Keys().ca.read_text("ascii"))
-        gateway = node.pid("gateway")
+        pids = {role: node.pid(role) for role in ("admin", "gateway")}
         size = TENANTS // ROUNDS
         for first in range(0, TENANTS, size):
-            start_s, start_cpu_s = time.monotonic(), cpu_s(gateway)
+            start_s, start_cpu_s = time.monotonic(), {role: cpu_s(pids[role]) for role in pids}
             self.add_tenants(node, range(first, first + size), issuer)
             if harness.LONG:
-                report(f"{2 * (first + size)} users: each tenant took "
-                       f"{(time.monotonic() - start_s) / size * 1000:.1f} ms, and "
-                       f"{(cpu_s(gateway) - start_cpu_s) / size * 1000:.2f} ms of the gateway's "
-                       f"CPU; the gateway has {harness.anonymous_bytes(gateway) / MIB:.1f} MiB")
+                report(f"{first + size} tenants: each took "
+                       f"{(time.monotonic() - start_s) / size * 1000:.1f} ms" + "".join(
+                           f"; {role}: {(cpu_s(pid) - start_cpu_s[role]) / size * 1000:.2f} ms of "
+                           f"CPU, {harness.anonymous_bytes(pid) / MIB:.1f} MiB"
+                           for role, pid in pids.items()))
         samples = range(TENANTS - 1, 1, -size)
         for number in samples:
             self.tenant(node, number).call("Put", key=b"k", value=b"%d" % number)

@@ -20,12 +20,13 @@ from collections.abc import Callable, Iterator
 
 import grpc
 
-from support import clients, etcd, harness, keys
+from support import clients, etcd, harness, keys, releases
 from support.cluster import Cluster
 from support.sharding import shard_of
 
 SHARDS = 2
 SYSTEM_SHARD = SHARDS
+DEFAULT_SHARD = shard_of(b"default", SHARDS)
 STEPS = 1500 if harness.LONG else 120
 KEYSPACES = ("shop", "blog", "wiki")
 USERS = ("api", "worker", "viewer", "agent")
@@ -72,8 +73,12 @@ class Model:
     # The keyspaces that an import or a restore can overwrite only with `replace`.
     written: set[str] = dataclasses.field(default_factory=set)
 
+    # The keyspace "default" is never written, so it is listed only once its shard has lost data.
+    has_lost_default: bool = False
+
     def copy(self) -> "Model":
-        return Model(dict(self.records), dict(self.users), dict(self.data), set(self.written))
+        return Model(dict(self.records), dict(self.users), dict(self.data), set(self.written),
+                     self.has_lost_default)
 
     def state(self, name: str) -> str | None:
         if name not in self.records:
@@ -94,8 +99,9 @@ class Model:
         self.data.pop(name, None)
         self.written.discard(name)
 
-    def drop_shard(self, shard: int) -> None:
-        for name in names_in(shard, self.data):
+    def reopen_shard(self, shard: int, keeps_data: bool = False) -> None:
+        self.has_lost_default |= shard == DEFAULT_SHARD
+        for name in names_in(shard, () if keeps_data else self.data):
             self.drop_data(name)
 
 
@@ -111,10 +117,7 @@ class OwnershipTest(unittest.TestCase):
         self.directory = harness.make_directory(self._testMethodName[5:45])
         (self.directory / "backups").mkdir()
         self.keys = keys.Keys()
-        flags = keys.settings(backup__target=self.directory / "backups", raft__retained_log_bytes=0,
-                              raft__segment_bytes="4MiB", lsm__memtable_bytes="1MiB")
-        self.cluster = Cluster(self, *flags, size=1, shards=SHARDS, credentials=self.keys).start()
-        self.node, = self.cluster.nodes
+        self.start_cluster()
         self.numbers = itertools.count(1)
         self.model = Model()
         self.backups: dict[str, Model] = {}
@@ -133,6 +136,15 @@ class OwnershipTest(unittest.TestCase):
 
     def tearDown(self) -> None:
         self.live.close()
+
+    def start_cluster(self, release: releases.Release | None = None) -> None:
+        flags = keys.settings(backup__target=self.directory / "backups", raft__retained_log_bytes=0,
+                              raft__segment_bytes="4MiB", lsm__memtable_bytes="1MiB")
+        self.cluster = Cluster(self, *flags, size=1, shards=SHARDS, credentials=self.keys)
+        self.node, = self.cluster.nodes
+        if release:
+            self.node.command_path = release.server
+        self.cluster.start()
 
     # ---- Clients ----
 
@@ -205,7 +217,8 @@ class OwnershipTest(unittest.TestCase):
             value = model.value_for(user)
             reads[user.token] = value, None if value != ERROR and "" in user.read else ERROR
         expected = ({name: (model.state(name), model.records.get(name, Record(0, 0)).quota)
-                     for name in model.records | model.data}, reads)
+                     for name in model.records | model.data} |
+                    ({"default": ("no-data", 0)} if model.has_lost_default else {}), reads)
         self.maxDiff = None
         try:
             harness.wait_for(lambda: self.live_error or self.observe() == expected, "the model", 30)
@@ -388,8 +401,7 @@ class OwnershipTest(unittest.TestCase):
 
     def restore_shard(self, backup: str, shard: int, replace: bool = True) -> bool:
         model, saved = self.model, self.backups[backup]
-        if replace:
-            model.drop_shard(shard)
+        model.reopen_shard(shard, keeps_data=not replace)
         for name in names_in(shard, saved.records):
             model.records.setdefault(name, saved.records[name])
         for name in names_in(shard, saved.data):
@@ -419,7 +431,7 @@ class OwnershipTest(unittest.TestCase):
         if shard == SYSTEM_SHARD:
             self.model.records.clear()
             self.model.users.clear()
-        self.model.drop_shard(shard)
+        self.model.reopen_shard(shard)
         with self.changing("lose shard", shard):
             self.truncate_log(shard)
             self.stop()
@@ -464,13 +476,18 @@ class OwnershipTest(unittest.TestCase):
             self.remove_user(name)
         return self.delete(keyspace) and self.add_tenant(keyspace, user, QUOTAS[1])
 
+    def listed_states(self) -> dict[str, str]:
+        listed = self.cluster.wait_for_success("keyspace", "list")["keyspaces"]
+        return {each["name"]: each["state"] for each in listed}
 
-class Remedies(OwnershipTest):
     def expect_states(self, **states: str) -> None:
         self.expect_model()
-        listed = self.cluster.json("keyspace", "list")["keyspaces"]
-        self.assertEqual({each["name"]: each["state"] for each in listed}, states)
+        listed = self.listed_states()
+        listed.pop("default", None)
+        self.assertEqual(listed, states)
 
+
+class Remedies(OwnershipTest):
     def test_no_record(self) -> None:
         self.assertTrue(self.add_tenant("shop", "api") and self.add_tenant("blog", "worker"))
         self.lose_shard(SYSTEM_SHARD)
@@ -544,6 +561,106 @@ class Remedies(OwnershipTest):
         self.roll_back()
         self.restore_shard(backup, shard_of(b"shop", SHARDS))
         self.expect_states(shop="other-data")
+
+
+class NewCluster(OwnershipTest):
+    def default_client(self) -> etcd.Client:
+        token = self.keys.root_file.read_text("ascii").strip()
+        return etcd.Client(self, self.node.endpoint, [("token", token)], self.keys.channel)
+
+    def expect_default_to_be_lost(self) -> None:
+        client = self.default_client()
+        for method in ("Range", "Put"):
+            with self.assertRaisesRegex(grpc.RpcError, "has lost its data"):
+                clients.retry(lambda method=method: client.call(method, key=KEY))
+        self.assertEqual(self.listed_states(), {"default": "no-data"})
+
+    def test_a_lost_default_keyspace_is_rejected(self) -> None:
+        unwritten = self.back_up()
+        self.default_client().call("Put", key=KEY)
+        self.lose_shard(DEFAULT_SHARD)
+        self.expect_default_to_be_lost()
+        lost = self.back_up()
+        self.cluster.json("keyspace", "set", "default", "--adopt-data", "--yes")
+        self.default_client().call("Put", key=KEY)
+        self.assertEqual(self.listed_states(), {"default": "ready"})
+
+        self.restore_shard(unwritten, DEFAULT_SHARD)
+        self.expect_default_to_be_lost()
+        self.cluster.json("keyspace", "delete", "default", "--yes")
+        self.assertFalse(self.default_client().call("Range", key=KEY).kvs)
+
+        # A new cluster inherits the loss, but only from a backup that was made after it.
+        self.start_cluster()
+        self.cluster.json("restore", lost)
+        self.expect_default_to_be_lost()
+        self.start_cluster()
+        self.cluster.json("restore", unwritten)
+        self.default_client().call("Put", key=KEY)
+
+    def test_an_inherited_name_is_not_restored_to_its_successor(self) -> None:
+        self.assertTrue(self.add_tenant("shop", "api"))
+        backup = self.back_up()
+        self.start_cluster()
+        self.cluster.json("restore", backup, "--keyspace", "shop")
+        self.cluster.json("restore", backup, "--keyspace", "shop", "--replace", "--yes")
+        self.cluster.json("keyspace", "delete", "shop", "--yes")
+        self.cluster.json("keyspace", "create", "shop")
+        self.assertIn("may belong to another tenant",
+                      self.cluster.ctl("restore", backup, "--keyspace", "shop").stderr)
+        self.cluster.json("restore", backup, "--keyspace", "shop", "--as", "shop")
+
+
+@harness.long_only("tenant-ownership")
+class Upgrade(OwnershipTest):
+    def setUp(self) -> None:
+        """Upgrades a cluster in which `self.owned` has a user and data, `self.unwritten` has only a
+        user, and `self.unowned` has only data."""
+        super().setUp()
+        self.stop()
+        self.start_cluster(releases.last())
+        names = names_in(0, (f"shop{number}" for number in range(20)))[:3]
+        self.owned, self.unwritten, self.unowned = names
+        for name in names:
+            self.model.records[name], self.model.data[name] = Record(0, 0), Data(0)
+            self.history.append(self.model.copy())
+            self.completed = len(self.history) - 1
+            self.assertTrue(self.add_user(name, name))
+        for name in (self.owned, self.unowned):
+            token = self.model.users[name].token
+            harness.wait_for(lambda token=token: self.read(token) != ERROR, "the user")
+            self.model.fill(name, Data(0, name))
+            with self.changing(name, "writes"):
+                self.clients[token][1].call("Put", key=KEY, value=name.encode())
+        self.remove_user(self.unowned)
+        self.earlier = self.back_up()
+        self.stop()
+        self.node.command_path = releases.current().server
+        self.cluster.start().wait_for_success("keyspace", "set", self.owned)
+
+    def test_a_keyspace_without_users_gets_a_record(self) -> None:
+        self.expect_model()
+        self.assertTrue(self.add_user("api", self.unowned))
+        self.expect_model()
+        self.start_cluster()
+        self.cluster.json("restore", self.earlier, "--restore-users", "--yes")
+        harness.wait_for(lambda: self.listed_states()[self.unowned] == "ready", "the record", 30)
+
+    def test_a_lost_keyspace_is_rejected(self) -> None:
+        self.assertTrue(self.set_keyspace(self.unowned))
+        self.lose_shard(0)
+        self.expect_model()
+        self.assertTrue(self.restore(self.earlier, self.owned) and
+                        self.set_keyspace(self.unwritten, adopt=True))
+        self.expect_states(**{self.owned: "ready", self.unwritten: "ready",
+                              self.unowned: "no-data"})
+        self.assertTrue(self.apply(self.unowned, None, "api", self.unowned, None))
+        self.expect_model()
+
+    def test_a_revived_record_of_a_deleted_name_is_not_ready(self) -> None:
+        self.assertTrue(self.remove_user(self.unwritten) and self.delete(self.unwritten))
+        self.cluster.json("restore", self.earlier, "--shards", "0", "--keep-existing")
+        self.assertEqual(self.listed_states()[self.unwritten], "no-data")
 
 
 class RandomCommands(OwnershipTest):

@@ -71,6 +71,11 @@ void checkpoint_reader_select_keyspace(struct checkpoint_reader *reader, struct 
     kv_export_open_keyspace(reader->db, name, &reader->export);
 }
 
+bool checkpoint_reader_may_lack_keyspaces(const struct checkpoint_reader *reader)
+{
+    return kv_may_lack_keyspaces(reader->db);
+}
+
 enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,
                                    struct checkpoint_record *out_record)
 {

@@ -51,6 +51,9 @@ void checkpoint_reader_select(struct checkpoint_reader *reader, struct nk_bytes 
 /* Works like checkpoint_reader_select, but selects only the chunks of one keyspace. */
 void checkpoint_reader_select_keyspace(struct checkpoint_reader *reader, struct nk_bytes name);
 
+/* Returns whether a recovery or a restore before the checkpoint may have lost keyspaces. */
+bool checkpoint_reader_may_lack_keyspaces(const struct checkpoint_reader *reader);
+
 /* Returns the next selected record that is live at `time_ms` or at the checkpoint's log time,
  * whichever is later. The record is valid until the next call. Returns NK_NOT_FOUND at the end. */
 enum nk_err checkpoint_reader_next(struct checkpoint_reader *reader, uint64_t time_ms,

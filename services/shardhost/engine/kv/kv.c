@@ -14,10 +14,12 @@
 #include "state.h"
 
 /* The second version is used only once the shard has a keyspace or a revision floor, and the third
- * only while a keyspace has a deletion in progress. */
+ * only while a keyspace has a deletion in progress. The fourth has the same fields as the third,
+ * and marks a shard that may have lost keyspaces. */
 #define STATE_VERSION           7
 #define STATE_VERSION_KEYSPACES 8
 #define STATE_VERSION_DELETIONS 9
+#define STATE_VERSION_LOSS      10
 #define DELETIONS_BYTES         ((size_t)24)
 #define KEYSPACES_BYTES         ((size_t)56)
 #define STATE_BYTES             ((size_t)120)
@@ -40,7 +42,8 @@ static struct kv_keyspaces read_keyspaces(struct nk_reader *reader, uint8_t vers
     keyspaces.record_count = nk_read_u64(reader);
     keyspaces.floor_ms = nk_read_u64(reader);
     keyspaces.recovered_id = nk_read_u64(reader);
-    if (version == STATE_VERSION_DELETIONS) {
+    keyspaces.may_lack_keyspaces = version == STATE_VERSION_LOSS;
+    if (version >= STATE_VERSION_DELETIONS) {
         keyspaces.deletion_count = nk_read_u64(reader);
         keyspaces.deletion_bytes = nk_read_u64(reader);
         keyspaces.measured_bytes = nk_read_u64(reader);
@@ -59,9 +62,9 @@ struct kv_keyspaces kv_keyspaces_of_tree(const struct lsm_db *db)
     struct nk_bytes image;
     lsm_applied(db, &applied, &image);
     uint8_t version = image.size > 0 ? image.data[0] : 0;
-    size_t size = KEYSPACES_BYTES + (version == STATE_VERSION_DELETIONS ? DELETIONS_BYTES : 0);
+    size_t size = KEYSPACES_BYTES + (version >= STATE_VERSION_DELETIONS ? DELETIONS_BYTES : 0);
     if (image.size < STATE_BYTES + size || version < STATE_VERSION_KEYSPACES ||
-        version > STATE_VERSION_DELETIONS) {
+        version > STATE_VERSION_LOSS) {
         return (struct kv_keyspaces){0};
     }
     struct nk_reader reader = nk_reader_of(nk_bytes_of(image.data + image.size - size, size));
@@ -287,7 +290,7 @@ void kv_key_make(struct kv_key *key, enum kv_space space, struct nk_bytes name)
 
 static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes image)
 {
-    if (image.size > 0 && image.data[0] > STATE_VERSION_DELETIONS) {
+    if (image.size > 0 && image.data[0] > STATE_VERSION_LOSS) {
         return NK_FORMAT_TOO_NEW;
     }
     struct nk_reader reader = nk_reader_of(image);
@@ -333,7 +336,7 @@ uint64_t kv_expiry_limit_ms(struct nk_bytes image)
 {
     /* Nothing may be dropped on the basis of an image that kv_open would reject. */
     if (image.size < STATE_BYTES || image.data[0] < STATE_VERSION ||
-        image.data[0] > STATE_VERSION_DELETIONS) {
+        image.data[0] > STATE_VERSION_LOSS) {
         return 0;
     }
     if (nk_get_u64(image.data + 63) == nk_get_u64(image.data + 71)) {
@@ -393,9 +396,9 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
         nk_put_u64(image + size + 48, kv->keyspaces.recovered_id);
         size += KEYSPACES_BYTES;
     }
-    if (kv->keyspaces.deletion_count > 0) {
+    if (kv->keyspaces.deletion_count > 0 || kv->keyspaces.may_lack_keyspaces) {
         NK_ASSERT(kv_has_revisions(kv));
-        image[0] = STATE_VERSION_DELETIONS;
+        image[0] = kv->keyspaces.may_lack_keyspaces ? STATE_VERSION_LOSS : STATE_VERSION_DELETIONS;
         nk_put_u64(image + size, kv->keyspaces.deletion_count);
         nk_put_u64(image + size + 8, kv->keyspaces.deletion_bytes);
         nk_put_u64(image + size + 16, kv->keyspaces.measured_bytes);

@@ -585,6 +585,9 @@ struct kv_exported {
 void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes limit,
                     bool whole_shard, struct kv_export **out_export);
 
+/* Returns whether a recovery or a restore may have lost keyspaces of the shard. */
+bool kv_may_lack_keyspaces(const struct lsm_db *db);
+
 /* Opens an export that returns only the chunks of the keyspace `name`, which it borrows. */
 void kv_export_open_keyspace(struct lsm_db *db, struct nk_bytes name,
                              struct kv_export **out_export);

@@ -305,6 +305,8 @@ static void update_keyspaces(struct kv *kv, struct lsm_sequence version,
     } else if ((opens || command->restore->step == KV_RESTORE_STEP(RAISE_FLOOR)) &&
                (!command->stamp.uses_0_10_format || kv_has_revisions(kv))) {
         keyspace_raise_floor(kv, version, command->stamp.time.wall_ms);
+        kv->keyspaces.may_lack_keyspaces |=
+            command->restore->may_lack_keyspaces && kv_has_revisions(kv);
     }
 }
 
@@ -427,6 +429,11 @@ void kv_export_open_keyspace(struct lsm_db *db, struct nk_bytes name, struct kv_
     export->in_sessions = true;
     export->keyspaces = keyspace_export_open(export->snapshot, kv_keyspaces_of_tree(db), name);
     *out_export = export;
+}
+
+bool kv_may_lack_keyspaces(const struct lsm_db *db)
+{
+    return kv_keyspaces_of_tree(db).may_lack_keyspaces;
 }
 
 void kv_export_close(struct kv_export **export)

@@ -404,9 +404,26 @@ static void handle_response(struct keyspace *keyspace, struct keyspace_client *c
     }
 }
 
+/* A shard rejects the keyspace if a recovery or a restore has returned it to a state before the
+ * first write. The operator then chooses to start with an empty keyspace. */
+static void adopt_lost_keyspace(struct keyspace *keyspace, struct keyspace_client *client)
+{
+    if (keyspace->unstable_us == 0) {
+        sim_fail(world_of(keyspace), SIM_CHECK_KEYSPACE,
+                 "the keyspace was lost without a recovery or a restore");
+    }
+    Norikv__V1__KeyspaceSettings settings = NORIKV__V1__KEYSPACE_SETTINGS__INIT;
+    settings.name = (char *)"default";
+    settings.adopt_data = true;
+    submit(keyspace, client, GATEWAY_OP_SET_KEYSPACE, &settings.base);
+}
+
 static void step_client(struct keyspace *keyspace, struct keyspace_client *client)
 {
     if (client->call != NULL && call_result(client->call) != CALL_PENDING) {
+        bool is_lost = call_result(client->call) != CALL_SUCCEEDED &&
+                       client->op == GATEWAY_OP_ETCD_RANGE &&
+                       call_error(client->call) == NK_CONFLICT;
         if (call_result(client->call) == CALL_SUCCEEDED) {
             struct nk_arena arena;
             nk_arena_init(&arena, 4 * NK_KIB, 0);
@@ -417,6 +434,9 @@ static void step_client(struct keyspace *keyspace, struct keyspace_client *clien
             keyspace->grant_rejected_us = world_of(keyspace)->now_us;
         }
         call_close(&client->call);
+        if (is_lost) {
+            adopt_lost_keyspace(keyspace, client);
+        }
     }
     if (client->call == NULL && swarm_chance(keyspace->swarm, 25)) {
         send_keyspace_request(keyspace, client);

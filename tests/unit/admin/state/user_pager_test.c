@@ -16,7 +16,7 @@
 #include "common/registry/users.h"
 #include "proto/binary.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/admin/state/user_limits.h"
+#include "services/admin/state/user_index.h"
 #include "services/admin/state/users.h"
 #include "services/gateway/auth/user_cache.h"
 #include "tests/unit/fake_env/fake_env.h"
@@ -401,6 +401,39 @@ static user_list *list_of(struct process *process)
     return users_stored(&process->admin);
 }
 
+/* Makes a small change through the index, and saves the list. */
+static void change_through_index(struct process *process)
+{
+    user_list *list = list_of(process);
+    struct user_index *index = system_record_index(process->admin.users);
+    Norikv__V1__User user = *list->users[nk_prng_below(&fixture.prng, list->n_users)];
+    keyspace_record record =
+        *list->keyspaces[nk_prng_between(&fixture.prng, 1, list->n_keyspaces - 1)];
+    char name[NAME_SIZE];
+    uint8_t hash[NK_TOKEN_HASH_BYTES] = {0};
+    if (user.token_sha256.len == 0) {
+        /* This is the entry that a recovery has added for anonymous. */
+        user_index_put_user(index, &user);
+    } else if (one_in(3)) {
+        user_index_remove_user(index, user.name);
+        user_index_remove_record(index, record.name);
+    } else {
+        if (one_in(2)) {
+            nk_put_u32(hash, fixture.tenant_count);
+            user.token_sha256.data = hash;
+            user.name = record.name = (char *)name_of(fixture.tenant_count++, name);
+        }
+        user.token_expires_ms = record.quota_bytes = nk_prng_next(&fixture.prng);
+        user_index_put_user(index, &user);
+        user_index_put_record(index, &record);
+    }
+    record = *list->keyspaces[0];
+    process->checksum = record.quota_bytes = checksum_of(list);
+    user_index_put_record(index, &record);
+    process->ticket = system_record_save_indexed(process->admin.users);
+    process->epoch = system_record_epoch(process->admin.users);
+}
+
 static void save_list(struct process *process)
 {
     user_list *list = list_of(process);
@@ -521,6 +554,9 @@ static void run_faulty_step(void)
         copy_shard(&fixture.shard, &fixture.survivor);
     } else if (one_in(60)) {
         recover_shard();
+    } else if (list_of(process) != NULL && one_in(4)) {
+        /* This change may overlap with a write. */
+        change_through_index(process);
     } else if (list_of(process) != NULL && process->ticket == 0 && one_in(2)) {
         change_randomly(list_of(process));
         save_list(process);
@@ -650,6 +686,58 @@ Test(admin_user_pages, a_change_transfers_only_a_few_pages)
     cr_expect_eq(check_gateway(), process->checksum);
     cr_expect_leq(fixture.pages_written, 4 * change_count);
     cr_expect_eq(fixture.pages_read, fixture.pages_written);
+    close_fixture();
+}
+
+Test(admin_user_pages, changes_through_the_index_are_stored_in_few_pages)
+{
+    struct process *process = open_fixture(1, 600, true);
+    copy_shard(&fixture.shard, &fixture.survivor);
+    recover_shard();
+    (void)system_record_refresh(process->admin.users);
+    settle_process(process);
+    fixture.pages_written = 0;
+    const size_t change_count = 200;
+    for (size_t i = 0; i < change_count; i++) {
+        change_through_index(process);
+        settle_process(process);
+    }
+    poll_gateway();
+    poll_gateway();
+    cr_expect_eq(check_gateway(), process->checksum);
+    cr_expect_leq(fixture.pages_written, 3 * change_count);
+
+    /* The totals that the index maintains equal those of the list. */
+    const Norikv__V1__User *user = list_of(process)->users[0];
+    struct user_totals totals =
+        user_index_totals_with(system_record_index(process->admin.users), user);
+    struct user_totals expected = user_totals_of(list_of(process), NULL);
+    cr_expect(totals.count == expected.count && totals.bytes == expected.bytes);
+    close_fixture();
+}
+
+Test(admin_user_pages, a_change_of_one_user_does_not_encode_the_users_of_other_pages)
+{
+    struct process *process = open_fixture(1, 2000, true);
+    fixture.has_checksums = false;
+
+    /* These modifications are not reported, so they reach the shard only if the write encodes the
+     * users again. */
+    for (size_t i = 0; i < 1000; i++) {
+        list_of(process)->users[i]->token_expires_ms++;
+    }
+    fixture.pages_written = 0;
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_buf response = {0};
+    Norikv__V1__User removed = NORIKV__V1__USER__INIT;
+    removed.name = (char *)"control-plane-1500";
+    cr_expect_eq(users_remove(&process->admin, &removed, &response, &reason), NK_OK);
+    settle_process(process);
+    cr_expect(fixture.pages_written >= 1 && fixture.pages_written <= 2, "%zu",
+              fixture.pages_written);
+    nk_buf_deinit(&response);
     close_fixture();
 }
 

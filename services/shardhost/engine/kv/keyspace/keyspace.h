@@ -47,6 +47,10 @@ struct kv_keyspaces {
     uint64_t deletion_count;
     uint64_t deletion_bytes;
     uint64_t measured_bytes;
+
+    /* Set once a recovery or a restore may have lost keyspaces. A name without a record then counts
+     * as deleted, because its clients would take an empty keyspace for their own. */
+    bool may_lack_keyspaces;
 };
 
 /* Returns whether the shard has ever stored a keyspace. */

@@ -1,6 +1,7 @@
 /* Builds responses. A read-only transaction is planned like a write, and in both cases the pages
  * are then read at the positions of the results. The other queries take a single slice. */
 
+#include "common/base/keyspace_instance.h"
 #include "common/base/alloc.h"
 #include "proto/frame.h"
 #include "services/shardhost/engine/kv/command.h"
@@ -351,29 +352,51 @@ static void describe_status(struct kv_query *query)
     query->response.status = status;
 }
 
-static enum nk_err list_keyspaces(struct kv_query *query)
+/* Appends an item for a name, of which only the instance is set. */
+static Norikv__V1__Keyspace *list_name(struct kv_query *query, struct nk_bytes name)
 {
     struct keyspace_output *output = &query->output;
+    Norikv__V1__Keyspace *item = keyspace_output_new(output, &norikv__v1__keyspace__descriptor);
+    item->name = memcpy(nk_arena_alloc(&output->arena, name.size + 1), name.data, name.size);
+    item->name[name.size] = '\0';
+    item->id = query->plan.view.meta.instance;
+    keyspace_output_append(output, item);
+    return item;
+}
+
+static enum nk_err list_missing_keyspaces(struct kv_query *query)
+{
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; i < query->request->n_expected_names && err == NK_OK; i++) {
+        struct nk_bytes name = nk_bytes_of_binary(query->request->expected_names[i]);
+        err = keyspace_view_select(&query->plan.view, name);
+        if (err == NK_OK && query->plan.view.meta.instance == NK_KEYSPACE_DELETED) {
+            (void)list_name(query, name);
+        }
+    }
+    return err;
+}
+
+static enum nk_err list_keyspaces(struct kv_query *query)
+{
     const struct keyspace_meta *meta = &query->plan.view.meta;
     struct keyspace_cursor cursor;
     keyspace_open_space(&cursor, &query->plan.view, KV_SPACE_KEYSPACE_NAME);
     struct nk_bytes name;
     enum nk_err err;
     while ((err = keyspace_select_next_created(&cursor, &name)) == NK_OK) {
-        Norikv__V1__Keyspace *item = keyspace_output_new(output, &norikv__v1__keyspace__descriptor);
-        item->name = memcpy(nk_arena_alloc(&output->arena, name.size + 1), name.data, name.size);
-        item->name[name.size] = '\0';
+        Norikv__V1__Keyspace *item = list_name(query, name);
         item->revision = meta->revision;
         item->keys = keyspace_published_key_count(meta);
         item->leases = meta->lease_count;
         item->bytes = meta->bytes;
-        item->id = meta->instance;
         item->written = meta->id != 0;
-        keyspace_output_append(output, item);
     }
+    err = keyspace_cursor_finish(&cursor, err);
+    err = err == NK_OK ? list_missing_keyspaces(query) : err;
     query->response.keyspaces =
-        keyspace_output_take_list(output, sizeof(void *), &query->response.n_keyspaces);
-    return keyspace_cursor_finish(&cursor, err);
+        keyspace_output_take_list(&query->output, sizeof(void *), &query->response.n_keyspaces);
+    return err;
 }
 
 static void set_header(struct kv_query *query, keyspace_error error,

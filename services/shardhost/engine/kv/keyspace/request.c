@@ -135,6 +135,11 @@ bool keyspace_request_is_valid(const write_message *request, size_t packed_size,
 
 bool keyspace_read_is_valid(const read_message *request, size_t packed_size)
 {
+    for (size_t i = 0; i < request->n_expected_names; i++) {
+        if (!name_is_valid(request->expected_names[i])) {
+            return false;
+        }
+    }
     return (name_is_valid(request->keyspace) ||
             request->query_case == KEYSPACE_QUERY(LIST_KEYSPACES)) &&
            packed_size <= NK_KEYSPACE_PACKED_BYTES_MAX &&

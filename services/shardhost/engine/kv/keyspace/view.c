@@ -66,7 +66,10 @@ enum nk_err keyspace_get_meta(struct keyspace_view *view, enum kv_space space, s
 
 enum nk_err keyspace_view_select(struct keyspace_view *view, struct nk_bytes name)
 {
-    view->meta = (struct keyspace_meta){.revision = 1, .compacted = -1};
+    view->meta = (struct keyspace_meta){
+        .revision = 1,
+        .compacted = -1,
+        .instance = view->reader->keyspaces.may_lack_keyspaces ? NK_KEYSPACE_DELETED : 0};
     enum nk_err err = keyspace_get_meta(view, KV_SPACE_KEYSPACE_NAME, name, &view->meta);
     view->has_record = err == NK_OK;
     apply_floor(&view->meta, view->reader->keyspaces.floor);

@@ -1605,6 +1605,40 @@ KEYSPACE_TEST(a_deleted_name_serves_nobody_and_publishes_no_earlier_copy)
     EXPECT_READ(read_as(20, READ_ALL(0)), "4: []");
 }
 
+static void raise_floor_after_loss(void)
+{
+    Norikv__Internal__V1__RestoreCommand command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.step = STEP(RAISE_FLOOR);
+    command.may_lack_keyspaces = true;
+    cr_assert_eq(apply_request(KV_OP_RESTORE, test_keyspace_pack(&command)).err, NK_OK);
+}
+
+static read_message *list_expecting(const char *name)
+{
+    static ProtobufCBinaryData expected;
+    expected = nk_binary_of(nk_bytes_of_string(name));
+    read_message *request = test_read_status();
+    request->query_case = NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_LIST_KEYSPACES;
+    request->expected_names = &expected;
+    request->n_expected_names = 1;
+    return request;
+}
+
+KEYSPACE_TEST(a_shard_that_may_lack_keyspaces_serves_no_unknown_name)
+{
+    cr_expect_eq(run_read(list_expecting("other"))->n_keyspaces, 0);
+    raise_floor_after_loss();
+    cr_expect(kv_may_lack_keyspaces(store.db));
+    EXPECT_READ(READ_ALL(0), "OTHER_INSTANCE");
+    EXPECT_WRITE(WRITE({.put = "a", .value = "1"}), "OTHER_INSTANCE");
+    cr_expect_eq(run_read(list_expecting("other"))->keyspaces[0]->id, NK_KEYSPACE_DELETED);
+
+    cr_expect_eq(apply_write(change_instance(COMMAND(BIND, 1), NK_KEYSPACE_DELETED, 0))->error, 0);
+    (void)put("a", "1");
+    raise_floor_after_loss();
+    cr_expect_eq(run_read(test_read_status())->status->keys, 1);
+}
+
 KEYSPACE_TEST(restored_keys_keep_their_instance)
 {
     (void)apply_write(change_instance(COMMAND(BIND, 1), 0, 10));

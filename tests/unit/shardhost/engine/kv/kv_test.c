@@ -142,6 +142,8 @@ Test(kv, validates_state_image)
     image[0] = 9;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     image[0] = 10;
+    cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
+    image[0] = 11;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0),
                  NK_FORMAT_TOO_NEW);
     memcpy(image, golden, sizeof golden);
