@@ -14,10 +14,10 @@
 /* The time in gRPC, TLS and the links between processes is shared by all tenants and cannot be
  * measured for each, but it is most of the cost of a small request. These rates stand for it. They
  * are the CPU time beyond the measured time that a saturated node with TLS needs for each get, for
- * each response of a watch, and for large responses. */
-#define REQUEST_US        ((uint64_t)80)
-#define WATCH_RESPONSE_US ((uint64_t)15)
-#define READ_BYTES_PER_US ((uint64_t)200)
+ * each response of a watch, and for large responses. tests/bench/usage measures them. */
+#define REQUEST_US        ((uint64_t)100)
+#define WATCH_RESPONSE_US ((uint64_t)19)
+#define READ_BYTES_PER_US ((uint64_t)500)
 
 struct tally_key {
     uint64_t instance;
