@@ -29,6 +29,9 @@ enum nk_schema_change {
 
     /* A certificate user has issuers, and may have a common name. */
     NK_SCHEMA_ISSUERS,
+
+    /* The commands of a keyspace may limit the disk space of their deletions. */
+    NK_SCHEMA_DELETION_LIMITS,
 };
 
 /* Returns whether `change` applies at a cluster version, which it never does at an unknown one. */

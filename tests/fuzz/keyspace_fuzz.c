@@ -81,9 +81,10 @@ static void run_review(struct shard *shard, uint64_t elapsed_ms)
     NK_ASSERT(err == NK_OK);
     kv_reader_release(&reader);
     for (size_t i = 0; i < review.command_count; i++) {
-        bool applied = apply_request(shard, KV_OP_KEYSPACE, nk_buf_bytes(&review.commands[i]));
+        bool applied =
+            apply_request(shard, KV_OP_KEYSPACE, nk_buf_bytes(&review.commands[i].request));
         NK_ASSERT(applied);
-        nk_buf_deinit(&review.commands[i]);
+        nk_buf_deinit(&review.commands[i].request);
     }
 }
 

@@ -98,12 +98,8 @@ static bool is_above_quota(const struct request *write)
            kv_txn_exceeds_quota(replica->kv, write->bytes);
 }
 
-void keyspace_api_serve_write(const struct request *write)
+static void serve_admitted_write(const struct request *write)
 {
-    if (!admit_request(write) || leases_intercept_write(write) ||
-        !tenant_space_admit_deletions(write)) {
-        return;
-    }
     const char *message = NULL;
     enum nk_err err = is_above_quota(write) ? NK_NO_SPACE : tenant_space_check_put(write, &message);
     if (err == NK_OK) {
@@ -111,6 +107,18 @@ void keyspace_api_serve_write(const struct request *write)
     } else {
         serve_without_puts(write, err, message);
     }
+}
+
+void keyspace_api_serve_write(const struct request *write)
+{
+    struct nk_buf limited = {0};
+    if (admit_request(write) && !leases_intercept_write(write) &&
+        tenant_space_admit_deletions(write, &limited)) {
+        struct request admitted = *write;
+        admitted.bytes = limited.size > 0 ? nk_buf_bytes(&limited) : write->bytes;
+        serve_admitted_write(&admitted);
+    }
+    nk_buf_deinit(&limited);
 }
 
 /* ---- Deletions ---- */
@@ -148,6 +156,8 @@ static struct request build_step(struct replica *replica, const struct lease_key
         admission.is_admitted = measured_bytes_of(replica->host) <= admission.space_bytes;
         admission.space_bytes = admission.is_admitted ? admission.space_bytes : 0;
     }
+    step.deletion_bytes_max =
+        tenant_space_deletion_limit_bytes(replica, nk_bytes_of_binary(step.keyspace));
     step.step_keys = replica->host->config->limits.step_keys;
     nk_buf_clear(packed);
     nk_pack(&step.base, packed);

@@ -1,5 +1,7 @@
 #include "services/shardhost/api/renewals.h"
 
+#include "services/shardhost/maintenance/tenant_space.h"
+
 /* The maximum total size of the touched values before and after half of the reserve is used. Locks
  * and registrations are far smaller. */
 #define RENEWAL_BYTES_MAX        ((size_t)(16 * NK_KIB))
@@ -14,28 +16,47 @@
 #define ALLOWANCE_DIVISOR        16
 #define ALLOWANCE_PERIOD_S       3600
 
-static bool is_in_last_quarter(const struct host *host)
+/* Returns whether less than the reserve divided by `divisor` remains free. */
+static bool reserve_is_below(const struct host *host, uint64_t divisor)
 {
     const struct disk *disk = &host->disk;
     return disk->free_bytes <
-           disk->reserve_bytes / 4 + disk->usage.flush_bytes + host->totals.entry_bytes;
+           disk->reserve_bytes / divisor + disk->usage.flush_bytes + host->totals.entry_bytes;
+}
+
+/* Returns whether all touched keys expire within `span_ms`. */
+static bool keys_expire_within(struct replica *replica, const struct kv_request *decoded,
+                               uint64_t span_ms)
+{
+    return kv_touched_keys_expire_before(replica->kv, decoded, replica_time_ms(replica) + span_ms);
+}
+
+/* Returns whether a lock is in the last minute before its holder may give up, which is when a
+ * quarter of the TTL remains. A holder that retries always passes through that minute. A client
+ * that touches many keys finds as few of them there as in the last minute before they expire. */
+static bool is_last_chance(struct replica *replica, const struct kv_request *decoded)
+{
+    uint64_t quarter_ms = decoded->touch_ttl_ms / 4;
+    return keys_expire_within(replica, decoded, quarter_ms + URGENT_RENEWAL_MS) &&
+           !keys_expire_within(replica, decoded, quarter_ms);
 }
 
 /* Charges `bytes` to the allowance. Returns false if they do not fit. */
-static bool charge_allowance(struct renewals *renewals, const struct host *host, uint64_t bytes)
+static bool charge_allowance(struct renewal_allowance *allowance, const struct host *host,
+                             uint64_t bytes)
 {
     uint64_t allowance_bytes = host->disk.reserve_bytes / ALLOWANCE_DIVISOR;
-    uint64_t elapsed_s = (host_now_us(host) - renewals->updated_us) / NK_US_PER_SEC;
+    uint64_t elapsed_s = (host_now_us(host) - allowance->updated_us) / NK_US_PER_SEC;
     uint64_t restored_bytes =
         allowance_bytes * nk_min_u64(elapsed_s, ALLOWANCE_PERIOD_S) / ALLOWANCE_PERIOD_S;
-    renewals->used_bytes = nk_subtract_or_zero(renewals->used_bytes, restored_bytes);
-    renewals->updated_us += elapsed_s * NK_US_PER_SEC;
+    allowance->used_bytes = nk_subtract_or_zero(allowance->used_bytes, restored_bytes);
+    allowance->updated_us += elapsed_s * NK_US_PER_SEC;
 
     /* The log and the tables each store the renewals, so half of the free space is the limit. */
-    if (renewals->used_bytes + bytes > nk_min_u64(allowance_bytes, host->disk.free_bytes / 2)) {
+    if (allowance->used_bytes + bytes > nk_min_u64(allowance_bytes, host->disk.free_bytes / 2)) {
         return false;
     }
-    renewals->used_bytes += bytes;
+    allowance->used_bytes += bytes;
     return true;
 }
 
@@ -44,29 +65,36 @@ bool renewals_admit(struct renewals *renewals, const struct request *write,
 {
     struct replica *replica = write->replica;
     size_t value_bytes = kv_rewrite_bytes(replica->kv, decoded);
-    if (state != DISK_CRITICAL) {
-        return value_bytes <= RENEWAL_BYTES_MAX;
-    }
-    if (value_bytes > URGENT_RENEWAL_BYTES_MAX) {
+    bool is_critical = state == DISK_CRITICAL;
+    if (value_bytes > (is_critical ? URGENT_RENEWAL_BYTES_MAX : RENEWAL_BYTES_MAX)) {
         return false;
     }
-    uint64_t now_ms = replica_time_ms(replica);
-    if (kv_touched_keys_expire_before(replica->kv, decoded, now_ms + URGENT_RENEWAL_MS)) {
+    if ((!is_critical && !tenant_space_margin_is_below(write, 2)) ||
+        keys_expire_within(replica, decoded, URGENT_RENEWAL_MS)) {
         return true;
     }
 
     /* The holder of a lock retries its renewal until three quarters of the TTL have elapsed. */
-    if (!kv_touched_keys_expire_before(replica->kv, decoded, now_ms + decoded->touch_ttl_ms / 2)) {
+    if (!keys_expire_within(replica, decoded, decoded->touch_ttl_ms / 2)) {
         return false;
     }
-    if (!is_in_last_quarter(replica->host)) {
+    if (!(is_critical && reserve_is_below(replica->host, 4)) &&
+        !tenant_space_margin_is_below(write, 4)) {
+        return true;
+    }
+    if (!decoded->touches_name_versions) {
+        return false;
+    }
+
+    /* The early renewals of other clients must not take a lock's last chance. */
+    bool is_last = is_last_chance(replica, decoded);
+    if (is_last && !reserve_is_below(replica->host, ALLOWANCE_DIVISOR)) {
         return true;
     }
 
     /* The keys are stored in the records and in the expiration index. Each member may be accepting
      * as much for the shards that it leads. */
     uint64_t bytes = value_bytes + 2 * write->bytes.size;
-    return decoded->touches_name_versions &&
-           charge_allowance(renewals, replica->host,
+    return charge_allowance(is_last ? &renewals->last_chance : &renewals->early, replica->host,
                             bytes * raft_current_configuration(replica->raft)->count);
 }

@@ -30,6 +30,9 @@ struct keyspace_review {
 
     /* The monotonic time before which collections are not hastened again. */
     uint64_t hasten_us;
+
+    /* The monotonic time up to which the paced commands of all shards have used their rate. */
+    uint64_t paced_until_us;
 };
 
 static bool is_scheduled(const struct replica *replica)
@@ -93,6 +96,26 @@ static void review_keyspaces_run(struct nk_job *job)
     current->err = kv_reader_review_keyspaces(&current->reader, &current->review);
 }
 
+/* Returns how many commands of a review may be proposed, and delays the next review accordingly.
+ * The shards of a host share the rate, but a single command never costs more than one interval. */
+static size_t pace_commands(struct replica *replica, const struct kv_keyspace_review *review)
+{
+    uint64_t limit_bytes = tenant_space_collection_bytes(replica);
+    if (review->command_count == 0 || limit_bytes == UINT64_MAX) {
+        return review->command_count;
+    }
+    size_t count = 1;
+    uint64_t bytes = nk_min_u64(review->commands[0].bytes, limit_bytes);
+    while (count < review->command_count && bytes + review->commands[count].bytes <= limit_bytes) {
+        bytes += review->commands[count++].bytes;
+    }
+    struct keyspace_review *current = replica->host->keyspace_review;
+    current->paced_until_us = nk_max_u64(current->paced_until_us, host_now_us(replica->host)) +
+                              EXPIRATION_INTERVAL_US * bytes / limit_bytes;
+    replica->keyspaces.retry_us = current->paced_until_us;
+    return count;
+}
+
 /* Proposes the commands of a review, and schedules the next review. Returns false if a command
  * could not be proposed. A due time remains in the past after its command has been proposed, so
  * that another review follows. */
@@ -104,14 +127,11 @@ static bool follow_review(struct replica *replica, const struct kv_keyspace_revi
     state->base_key_count =
         (int64_t)review->key_count - replica->host->keyspace_review->added_key_count;
     state->history_due_ms = nk_min_u64(state->history_due_ms, review->history_due_ms);
-    size_t count = review->command_count;
-    if (count > 0 && tenant_space_paces_collections(replica)) {
-        count = 1;
-        state->retry_us = host_now_us(replica->host) + EXPIRATION_INTERVAL_US;
-    }
+    size_t count = pace_commands(replica, review);
     for (size_t i = 0; i < count; i++) {
         if (!expiration_may_propose(replica) ||
-            replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&review->commands[i]),
+            replica_propose_internal(replica, KV_OP_KEYSPACE,
+                                     nk_buf_bytes(&review->commands[i].request),
                                      &state->proposed_index) != NK_OK) {
             return false;
         }
@@ -129,7 +149,7 @@ static void end_review(struct keyspace_review *current)
         replica->keyspaces.retry_us = host_now_us(replica->host) + EXPIRATION_INTERVAL_US;
     }
     for (size_t i = 0; i < review->command_count; i++) {
-        nk_buf_deinit(&current->review.commands[i]);
+        nk_buf_deinit(&current->review.commands[i].request);
     }
     kv_reader_release(&current->reader);
     replica_unpin_tables(replica);

@@ -24,7 +24,7 @@ static bool accepts_renewals(struct replica *replica, uint64_t now_us)
 /* A failed proposal is repeated after the next check. So is an expiration that has had no effect,
  * because log time has not reached the stored deadlines. */
 static void propose_expiration(struct replica *replica, struct lease_keyspace *keyspace,
-                               int64_t *ids, size_t count)
+                               int64_t *ids, size_t count, uint64_t limit_bytes)
 {
     Norikv__Internal__V1__KeyspaceLeaseIds expired = NORIKV__INTERNAL__V1__KEYSPACE_LEASE_IDS__INIT;
     expired.ids = ids;
@@ -34,6 +34,7 @@ static void propose_expiration(struct replica *replica, struct lease_keyspace *k
     command.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_EXPIRE_LEASES;
     command.expire_leases = &expired;
     command.step_keys = replica->host->config->limits.step_keys;
+    command.deletion_bytes_max = limit_bytes;
     struct nk_buf packed = {0};
     nk_pack(&command.base, &packed);
     if (replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&packed),
@@ -48,6 +49,8 @@ static void propose_expiration(struct replica *replica, struct lease_keyspace *k
 static void expire_leases(struct replica *replica, struct lease_keyspace *keyspace, bool may_revoke,
                           uint64_t now_us)
 {
+    uint64_t limit_bytes = 0;
+    may_revoke = may_revoke && tenant_space_may_expire(replica, keyspace, &limit_bytes);
     int64_t ids[KV_EXPIRED_LEASES_MAX];
     size_t expired_count = 0;
     size_t count = 0;
@@ -77,7 +80,7 @@ static void expire_leases(struct replica *replica, struct lease_keyspace *keyspa
     }
     if (expired_count > 0) {
         keyspace->has_backlog = is_repeated || expired_count == NK_COUNT_OF(ids);
-        propose_expiration(replica, keyspace, ids, expired_count);
+        propose_expiration(replica, keyspace, ids, expired_count, limit_bytes);
     }
 }
 
@@ -101,8 +104,7 @@ static bool check_table(struct replica *replica, struct lease_table *table)
             bool may_revoke = is_available &&
                               keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING &&
                               expiration_may_propose(replica) &&
-                              replica_applied(replica).index >= keyspace->expiration_index &&
-                              tenant_space_may_delete(replica, keyspace);
+                              replica_applied(replica).index >= keyspace->expiration_index;
             expire_leases(replica, keyspace, may_revoke, now_us);
         }
         is_loaded &= keyspace->is_loaded;

@@ -12,6 +12,7 @@ struct measured_replica {
     struct replica *replica;
     struct kv_reader reader;
     enum nk_err err;
+    uint64_t unowned_bytes;
 };
 
 struct tenant_entry {
@@ -82,7 +83,7 @@ static bool settle_entry(struct tenant_entry *entry, struct tenant_totals *total
     return is_found || entry->size.proposed_bytes > 0;
 }
 
-static void adopt_footprints(struct tenant_sizes *sizes)
+static void adopt_footprints(struct tenant_sizes *sizes, uint64_t unowned_bytes)
 {
     const struct kv_footprint *footprints = (const void *)sizes->footprints.data;
     for (size_t i = 0; i < sizes->footprints.size / sizeof *footprints; i++) {
@@ -92,7 +93,7 @@ static void adopt_footprints(struct tenant_sizes *sizes)
         entry->size.collected_revision = footprints[i].collected_revision;
         entry->is_found = true;
     }
-    struct tenant_totals totals = {0};
+    struct tenant_totals totals = {.largest_bytes = unowned_bytes};
     (void)settle_entry(&sizes->native, &totals);
     totals.native_bytes = sizes->native.size.bytes;
     struct nk_map_entry *item;
@@ -109,7 +110,8 @@ static void measure_tenants_run(struct nk_job *job)
     struct tenant_sizes *sizes = NK_CONTAINER_OF(job, struct tenant_sizes, job);
     struct measured_replica *replicas = (void *)sizes->replicas.data;
     for (size_t i = 0; i < sizes->replicas.size / sizeof *replicas; i++) {
-        replicas[i].err = kv_reader_list_footprints(&replicas[i].reader, &sizes->footprints);
+        replicas[i].err = kv_reader_list_footprints(&replicas[i].reader, &sizes->footprints,
+                                                    &replicas[i].unowned_bytes);
     }
 }
 
@@ -120,6 +122,7 @@ static void measure_tenants_done(struct nk_job *job)
     struct host *host = sizes->host;
     struct measured_replica *replicas = (void *)sizes->replicas.data;
     bool is_complete = true;
+    uint64_t unowned_bytes = 0;
     for (size_t i = 0; i < sizes->replicas.size / sizeof *replicas; i++) {
         struct replica *replica = replicas[i].replica;
         if (replicas[i].err != NK_OK && replicas[i].err != NK_BUSY) {
@@ -127,12 +130,13 @@ static void measure_tenants_done(struct nk_job *job)
                                lsm_last_fault(replica->db));
         }
         is_complete &= replicas[i].err == NK_OK;
+        unowned_bytes += replicas[i].unowned_bytes;
         kv_reader_release(&replicas[i].reader);
         replica_unpin_tables(replica);
     }
     uint64_t now_us = host_now_us(host);
     if (is_complete) {
-        adopt_footprints(sizes);
+        adopt_footprints(sizes, unowned_bytes);
         sizes->pause_until_us = now_us + PAUSE_FACTOR * (now_us - sizes->started_us);
     } else {
         sizes->pause_until_us = now_us + NK_US_PER_SEC;
@@ -171,7 +175,7 @@ static void start_measurement(struct host *host)
 
     /* Without keyspaces, there is at most one tenant, whose size does not matter. */
     if (!has_keyspaces(host)) {
-        adopt_footprints(sizes);
+        adopt_footprints(sizes, 0);
         return;
     }
     NK_LIST_FOR_EACH (struct replica, replica, &host->replicas, link) {

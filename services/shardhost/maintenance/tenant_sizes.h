@@ -14,15 +14,20 @@ struct tenant_size {
     /* The size of the writes that this host has proposed since that measurement began. */
     uint64_t proposed_bytes;
 
-    /* The state of tenant_space.c. These are the keyspace's size at the start of its current step
-     * of deletions, or 0, and the monotonic time before which no rejection is logged. */
+    /* The state of tenant_space.c. These are the keyspace's sizes at the start and the end of its
+     * current step of deletions, or 0, and the monotonic time before which no rejection is
+     * logged. */
     uint64_t step_start_bytes;
+    uint64_t step_end_bytes;
     uint64_t quiet_until_us;
 };
 
 struct tenant_totals {
     /* The number of tenants on this disk, including keyspaces that are still empty. */
     size_t count;
+
+    /* The size of the largest tenant, or of the records that belong to no tenant if that is larger.
+     * An import or a deleted keyspace would otherwise make a small tenant the largest one. */
     uint64_t largest_bytes;
     uint64_t native_bytes;
 };

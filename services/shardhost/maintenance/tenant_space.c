@@ -1,9 +1,11 @@
 #include "services/shardhost/maintenance/tenant_space.h"
 
+#include "common/service/schema.h"
 #include "proto/frame.h"
 #include "proto/wire.h"
 #include "services/shardhost/maintenance/tenant_margin.h"
 #include "services/shardhost/maintenance/tenant_sizes.h"
+#include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/disk_pressure.h"
 #include "services/shardhost/replica/scheduler.h"
 
@@ -16,6 +18,13 @@
 /* A put or a deletion occupies at most about this multiple of the size that counts toward a quota,
  * because its key is stored in an event, a head, an attachment and the tables' indexes. */
 #define FOOTPRINT_FACTOR 4
+
+/* A lease whose deletions need at most this much space is treated as a lock. It can have one key of
+ * 640 bytes, or seven keys of 50 bytes. */
+#define LOCK_BYTES_MAX   ((uint64_t)(2 * NK_KIB))
+
+/* The space that the deletion of the longest key needs. */
+#define ONE_KEY_BYTES    (KV_DELETED_KEY_BYTES + 3 * NK_KEYSPACE_KEY_BYTES_MAX)
 
 #define LOG_INTERVAL_US  (60 * NK_US_PER_SEC)
 
@@ -195,6 +204,19 @@ void tenant_space_charge(const struct request *write)
     }
 }
 
+/* The entries that have not been applied include the values that their touches will rewrite. */
+bool tenant_space_margin_is_below(const struct request *write, uint64_t divisor)
+{
+    const struct replica *replica = write->replica;
+    if (!is_restricted_shard(replica)) {
+        return false;
+    }
+    struct tenant_disk disk = find_limiting_disk(replica, scheduler_keyspace_of(write), 0);
+    return disk.available_bytes < 0 && disk.margin.spare_bytes >= 0 &&
+           (uint64_t)disk.margin.spare_bytes <
+               disk.margin.bytes / divisor + replica->host->totals.entry_bytes;
+}
+
 /* ---- Deletions ---- */
 
 static struct nk_bytes name_of(const struct lease_keyspace *keyspace)
@@ -212,11 +234,8 @@ static uint64_t step_bytes_of(const struct tenant_disk *disk)
 
 /* A step is measured by the size that counts toward a quota. The footprint is unsuitable, because
  * the engine may never consider the dead records of one step worth a compaction. */
-bool tenant_space_may_delete(struct replica *replica, const struct lease_keyspace *keyspace)
+static bool may_delete(struct replica *replica, const struct lease_keyspace *keyspace)
 {
-    if (!is_restricted_shard(replica)) {
-        return true;
-    }
     struct tenant_disk disk = find_limiting_disk(replica, name_of(keyspace), 0);
     struct tenant_size *size = tenant_sizes_get(replica->host, name_of(keyspace));
     if (disk.available_bytes >= 0) {
@@ -229,20 +248,53 @@ bool tenant_space_may_delete(struct replica *replica, const struct lease_keyspac
         size->step_start_bytes = bytes;
     }
     if (bytes <= size->step_start_bytes + step_bytes_of(&disk) / FOOTPRINT_FACTOR) {
+        size->step_end_bytes = 0;
         return true;
     }
+    size->step_end_bytes = size->step_end_bytes != 0 ? size->step_end_bytes : bytes;
     log_rejection(replica->host, name_of(keyspace), &disk, "puts and deletions");
     return false;
 }
 
-static bool has_deletion(const struct request *write)
+static bool can_limit_deletions(const struct replica *replica)
 {
-    struct nk_arena *arena = &write->replica->host->decode;
-    nk_arena_reset(arena);
-    const Norikv__Internal__V1__KeyspaceWrite *request = (const void *)nk_unpack(
-        &norikv__internal__v1__keyspace_write__descriptor, write->bytes, arena);
-    if (request == NULL || request->command_case != COMMAND(TXN)) {
-        return request != NULL && request->command_case == COMMAND(REVOKE_LEASE);
+    return is_restricted_shard(replica) &&
+           nk_schema_has(cluster_version_current(replica->host), NK_SCHEMA_DELETION_LIMITS);
+}
+
+/* A deletion may exceed a step, because the client does not know the size of a step. */
+uint64_t tenant_space_deletion_limit_bytes(struct replica *replica, struct nk_bytes name)
+{
+    if (!can_limit_deletions(replica)) {
+        return 0;
+    }
+    struct tenant_disk disk = find_limiting_disk(replica, name, 0);
+    uint64_t available_bytes = disk.available_bytes > 0 ? (uint64_t)disk.available_bytes : 0;
+    return disk.margin.bytes > 0 && disk.margin.spare_bytes >= 0
+               ? nk_max_u64(nk_max_u64(available_bytes, 2 * step_bytes_of(&disk)), ONE_KEY_BYTES)
+               : 0;
+}
+
+/* Locks have space of their own, which neither deletions nor larger leases can use up. */
+bool tenant_space_may_expire(struct replica *replica, const struct lease_keyspace *keyspace,
+                             uint64_t *out_limit_bytes)
+{
+    struct nk_bytes name = name_of(keyspace);
+    if (!is_restricted_shard(replica) || may_delete(replica, keyspace)) {
+        *out_limit_bytes = tenant_space_deletion_limit_bytes(replica, name);
+        return true;
+    }
+    struct tenant_disk disk = find_limiting_disk(replica, name, 0);
+    uint64_t end_bytes = tenant_sizes_get(replica->host, name)->step_end_bytes;
+    *out_limit_bytes = LOCK_BYTES_MAX;
+    return can_limit_deletions(replica) &&
+           keyspace->state.bytes <= end_bytes + step_bytes_of(&disk);
+}
+
+static bool has_deletion(const Norikv__Internal__V1__KeyspaceWrite *request)
+{
+    if (request->command_case != COMMAND(TXN)) {
+        return request->command_case == COMMAND(REVOKE_LEASE);
     }
     for (size_t i = 0; i < request->txn->n_ops; i++) {
         if (request->txn->ops[i]->op_case == NORIKV__INTERNAL__V1__KEYSPACE_OP__OP_DELETE_RANGE) {
@@ -252,13 +304,26 @@ static bool has_deletion(const struct request *write)
     return false;
 }
 
-bool tenant_space_admit_deletions(const struct request *write)
+bool tenant_space_admit_deletions(const struct request *write, struct nk_buf *out_limited)
 {
     struct replica *replica = write->replica;
+    if (!is_restricted_shard(replica)) {
+        return true;
+    }
+    nk_arena_reset(&replica->host->decode);
+    Norikv__Internal__V1__KeyspaceWrite *request = (void *)nk_unpack(
+        &norikv__internal__v1__keyspace_write__descriptor, write->bytes, &replica->host->decode);
+    if (request == NULL || !has_deletion(request)) {
+        return true;
+    }
+    struct nk_bytes name = scheduler_keyspace_of(write);
     const struct lease_keyspace *keyspace;
-    if (!is_restricted_shard(replica) ||
-        lease_table_find(replica, scheduler_keyspace_of(write), &keyspace) != NK_OK ||
-        tenant_space_may_delete(replica, keyspace) || !has_deletion(write)) {
+    if (lease_table_find(replica, name, &keyspace) != NK_OK || may_delete(replica, keyspace)) {
+        uint64_t limit_bytes = tenant_space_deletion_limit_bytes(replica, name);
+        if (request->deletion_bytes_max != limit_bytes) {
+            request->deletion_bytes_max = limit_bytes;
+            nk_pack(&request->base, out_limited);
+        }
         return true;
     }
 
@@ -285,18 +350,18 @@ uint64_t tenant_space_deletion_bytes(struct replica *replica, const struct lease
 }
 
 /* The largest tenant stops at the margin, so a quarter of it remains for its steps at full speed.
- * A disk that has reached its reserve needs the space as soon as possible. */
-bool tenant_space_paces_collections(const struct replica *replica)
+ * A disk that has reached its reserve needs the space as soon as possible. The tenant only
+ * influences which disk of a quorum is examined. */
+uint64_t tenant_space_collection_bytes(const struct replica *replica)
 {
-    const struct raft_configuration *members = raft_current_configuration(replica->raft);
-    for (size_t i = 0; is_restricted_shard(replica) && i < members->count; i++) {
-        struct peers_margin margin;
-        if (find_margin(replica->host, members->members[i].store, &margin) &&
-            margin.spare_bytes > 0 && margin.spare_bytes < (int64_t)(margin.bytes / 4 * 3)) {
-            return true;
-        }
+    if (!is_restricted_shard(replica)) {
+        return UINT64_MAX;
     }
-    return false;
+    struct tenant_disk disk = find_limiting_disk(replica, (struct nk_bytes){0}, 0);
+    int64_t spare_bytes = disk.margin.spare_bytes;
+    return spare_bytes > 0 && spare_bytes < (int64_t)(disk.margin.bytes / 4 * 3)
+               ? nk_max_u64(step_bytes_of(&disk), 1)
+               : UINT64_MAX;
 }
 
 /* A tenant lacks space once its footprint exceeds about half of the spare space. */

@@ -18,21 +18,36 @@ enum nk_err tenant_space_check_put(const struct request *write, const char **out
 /* Records that a write has been proposed. It counts with its size until the next measurement. */
 void tenant_space_charge(const struct request *write);
 
-/* Returns whether a keyspace may delete keys or revoke leases now. A deletion adds to the history,
- * so a keyspace that lacks space deletes in *steps*. The next step begins when the history of the
- * previous one has been collected. */
-bool tenant_space_may_delete(struct replica *replica, const struct lease_keyspace *keyspace);
+/* Returns whether the tenant of a write lacks space, and less than the margin divided by `divisor`
+ * is left. A disk that has reached its reserve has no margin to protect, so the result is false. */
+bool tenant_space_margin_is_below(const struct request *write, uint64_t divisor);
 
-/* Returns false after rejecting a KeyspaceWrite that may delete keys while its keyspace may not. */
-bool tenant_space_admit_deletions(const struct request *write);
+/* Returns false after rejecting a KeyspaceWrite that may delete keys while its keyspace may not. A
+ * deletion adds to the history, so a keyspace that lacks space deletes in *steps*. The next step
+ * begins when the history of the previous one has been collected.
+ *
+ * If the deletions need a limit, a request with that limit is appended to `out_limited`, and must
+ * be served instead. */
+bool tenant_space_admit_deletions(const struct request *write, struct nk_buf *out_limited);
+
+/* Returns whether the expired leases of a keyspace may be revoked now, and sets `*out_limit_bytes`
+ * to the KeyspaceWrite.deletion_bytes_max of that command. Between two steps, the limit admits only
+ * the leases of locks. */
+bool tenant_space_may_expire(struct replica *replica, const struct lease_keyspace *keyspace,
+                             uint64_t *out_limit_bytes);
+
+/* Returns the KeyspaceWrite.deletion_bytes_max for the keyspace `name`. It always permits the
+ * deletion of one key. */
+uint64_t tenant_space_deletion_limit_bytes(struct replica *replica, struct nk_bytes name);
 
 /* Returns the space that a large deletion in the keyspace may use. */
 uint64_t tenant_space_deletion_bytes(struct replica *replica,
                                      const struct lease_keyspace *keyspace);
 
-/* Returns whether collections and purges must slow down, because the tombstones that they write
- * would otherwise use up a margin before compactions have freed any space. */
-bool tenant_space_paces_collections(const struct replica *replica);
+/* Returns the size of the tombstones that collections and purges may write at a time, so that they
+ * do not use up a margin before compactions have freed any space. The result is at least 1, and is
+ * UINT64_MAX if they need not slow down. */
+uint64_t tenant_space_collection_bytes(const struct replica *replica);
 
 /* Returns a size, as counted for quotas, below which no keyspace of the shard is likely to lack
  * space. The result is at least 1, and is UINT64_MAX if no member has reached its margin. */

@@ -68,8 +68,29 @@ static enum nk_err add_keyspace_footprint(const struct keyspace_view *view, stru
     return err;
 }
 
-enum nk_err kv_reader_list_footprints(const struct kv_reader *reader, struct nk_buf *out)
+/* Returns the space of the tree that the footprints from the offset `first` on do not cover. */
+static enum nk_err find_unowned_bytes(const struct kv_reader *reader,
+                                      const struct nk_buf *footprints, size_t first,
+                                      uint64_t *out_bytes)
 {
+    const uint8_t bounds[] = {0, UINT8_MAX};
+    uint64_t bytes;
+    enum nk_err err = lsm_snapshot_range_bytes(reader->snapshot, range_of_space(bounds), &bytes);
+    if (err != NK_OK) {
+        return err;
+    }
+    const struct kv_footprint *owned = (const void *)footprints->data;
+    for (size_t i = first / sizeof *owned; i < footprints->size / sizeof *owned; i++) {
+        bytes = nk_subtract_or_zero(bytes, owned[i].bytes);
+    }
+    *out_bytes = bytes;
+    return NK_OK;
+}
+
+enum nk_err kv_reader_list_footprints(const struct kv_reader *reader, struct nk_buf *out,
+                                      uint64_t *out_unowned_bytes)
+{
+    size_t first = out->size;
     struct keyspace_view view = {.reader = reader, .reach = LSM_DISK};
     struct keyspace_cursor names;
     keyspace_open_space(&names, &view, KV_SPACE_KEYSPACE_NAME);
@@ -80,5 +101,6 @@ enum nk_err kv_reader_list_footprints(const struct kv_reader *reader, struct nk_
     }
     err = keyspace_cursor_finish(&names, err);
     keyspace_view_deinit(&view);
-    return err == NK_OK ? add_native_footprint(reader, out) : err;
+    err = err == NK_OK ? add_native_footprint(reader, out) : err;
+    return err == NK_OK ? find_unowned_bytes(reader, out, first, out_unowned_bytes) : err;
 }

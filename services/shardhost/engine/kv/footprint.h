@@ -22,6 +22,8 @@ struct kv_footprint {
 };
 
 /* Appends a struct kv_footprint to `out` for each keyspace that has data or has been created, and
- * for the native keys if there are any. Copies and discarded keyspaces are omitted. Blocks on disk
- * I/O, and may be called on any thread. */
-enum nk_err kv_reader_list_footprints(const struct kv_reader *reader, struct nk_buf *out);
+ * for the native keys if there are any. `*out_unowned_bytes` is the space of all other records,
+ * such as copies, and discarded keyspaces both before and after their purge. Blocks on disk I/O,
+ * and may be called on any thread. */
+enum nk_err kv_reader_list_footprints(const struct kv_reader *reader, struct nk_buf *out,
+                                      uint64_t *out_unowned_bytes);

@@ -233,6 +233,8 @@ Test(shardhost_disk_space, a_long_lock_is_renewed_after_half_of_its_ttl)
 /* Creates a key that is to be renewed with `ttl_ms`, and of whose TTL half has elapsed. */
 static Norikv__V1__Version create_lock(const char *name, uint64_t ttl_ms)
 {
+    /* The search for a response visits all sent frames. */
+    fake_env_clear_sent(&node.fake);
     uint64_t id = test_host_send_put_with_ttl(&node, name, ttl_ms / 2);
     cr_assert_eq(await_result(id), NK_OK);
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
@@ -247,6 +249,7 @@ static enum nk_err renew_lock(const char *name, Norikv__V1__Version *version, ui
     touch.key = test_host_key(&node, name);
     touch.ttl_ms = ttl_ms;
     touch.if_match = version;
+    fake_env_clear_sent(&node.fake);
     return await_result(test_host_send_message(&node, OP(TOUCH), &touch.base));
 }
 
@@ -287,6 +290,28 @@ Test(shardhost_disk_space, renewals_do_not_fill_the_last_quarter_of_the_reserve)
     run_for(60000);
     cr_expect_geq(replica()->host->disk.free_bytes, RESERVE_BYTES / 16);
     cr_expect_eq(renew_lock(name_of(count), &versions[count], TTL_MS), NK_OK);
+}
+
+Test(shardhost_disk_space, a_client_that_renews_many_keys_does_not_end_a_long_lock)
+{
+    enum { TTL_MS = 86400000, LOCK_TTL_MS = 600000, RETRY_MS = 40000 };
+    static Norikv__V1__Version versions[2400];
+    for (size_t i = 0; i < NK_COUNT_OF(versions); i++) {
+        versions[i] = create_lock(name_of(i), TTL_MS);
+    }
+    Norikv__V1__Version version = create_lock("long-lock", LOCK_TTL_MS);
+    uint64_t last_attempt_ms = replica_time_ms(replica()) + LOCK_TTL_MS / 4;
+    leave_free(RESERVE_BYTES * 3 / 16);
+    lsm_hold_compactions(replica()->db, true);
+    for (size_t count = 0;; run_for(RETRY_MS)) {
+        cr_assert_lt(replica_time_ms(replica()), last_attempt_ms, "the lock was lost");
+        while (renew_lock(name_of(count), &versions[count], TTL_MS) == NK_OK) {
+            cr_assert_lt(++count, NK_COUNT_OF(versions));
+        }
+        if (renew_lock("long-lock", &version, LOCK_TTL_MS) == NK_OK) {
+            break;
+        }
+    }
 }
 
 /* The free space holds one table, but not two. */

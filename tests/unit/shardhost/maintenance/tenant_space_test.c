@@ -7,6 +7,7 @@
 #include "services/shardhost/api/host_problems.h"
 #include "services/shardhost/maintenance/tenant_margin.h"
 #include "services/shardhost/maintenance/tenant_sizes.h"
+#include "services/shardhost/maintenance/tenant_space.h"
 
 #include "tests/unit/shardhost/test_cluster.h"
 #include "tests/unit/shardhost/test_keyspace.h"
@@ -318,6 +319,142 @@ Test(shardhost_tenant_space, expirations_do_not_use_up_the_margin)
     expect_small_tenants_to_write();
 }
 
+static bool has_lease(const char *tenant, int64_t id)
+{
+    ProtobufCBinaryData name = test_host_key(node, tenant);
+    const struct lease_keyspace *keyspace;
+    cr_assert_eq(lease_table_find(host()->by_shard[node->shard], nk_bytes_of(name.data, name.len),
+                                  &keyspace),
+                 NK_OK);
+    const struct lease *lease = lease_table_find_lease(keyspace, id);
+    return lease != NULL && lease_exists(lease);
+}
+
+Test(shardhost_tenant_space, a_lock_expires_behind_leases_that_must_wait)
+{
+    enum { LOCK_LEASE = 1000000 };
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    cr_assert_eq(write_keyspace("large", test_write_grant(LOCK_LEASE, 200)), NK_OK);
+    struct test_op lock = {.put = "lock", .value = "", .lease = LOCK_LEASE};
+    cr_assert_eq(write_keyspace("large", test_write_txn(&lock, 1)), NK_OK);
+    (void)fill_with_long_keys("large", 100);
+    run_for(202000);
+    cr_expect_not(has_lease("large", LOCK_LEASE));
+    cr_expect(has_lease("large", 30));
+    expect_small_tenants_to_write();
+}
+
+Test(shardhost_tenant_space, one_deletion_of_long_keys_cannot_use_up_the_margin)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    cr_assert_eq(write_keyspace("large", test_write_grant(1, 3600)), NK_OK);
+    for (size_t i = 0; i < 100; i++) {
+        struct test_op op = {.put = random_text(90000 + i, KEY_BYTES), .value = "", .lease = 1};
+        cr_assert_eq(write_keyspace("large", test_write_txn(&op, 1)), NK_OK);
+    }
+    (void)fill_with_long_keys("large", 0);
+    write_message *deletions[] = {
+        test_write_txn(TEST_OPS({.remove = "00000", .end = "00200"})),
+        test_write_txn(
+            TEST_OPS({.remove = "00200", .end = "00300"}, {.remove = "00300", .end = "00400"})),
+        test_write_number(KEYSPACE_COMMAND(REVOKE_LEASE), 1),
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(deletions); i++) {
+        cr_expect_eq(write_keyspace("large", deletions[i]), NK_NO_SPACE, "deletion %zu", i);
+        run_for(2000);
+        expect_small_tenants_to_write();
+    }
+    cr_expect(has_lease("large", 1));
+    cr_expect_eq(
+        write_keyspace("large", test_write_txn(TEST_OPS({.remove = "00000", .end = "00008"}))),
+        NK_OK);
+}
+
+static enum nk_err touch(size_t number, uint64_t ttl_ms)
+{
+    Norikv__V1__TouchRequest request = NORIKV__V1__TOUCH_REQUEST__INIT;
+    request.key = test_host_key(node, test_keyspace_printf("%05zu", number));
+    request.ttl_ms = ttl_ms;
+    uint64_t id =
+        test_host_send_message(node, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TOUCH, &request.base);
+    await_reply(id);
+    return test_host_err(node, id);
+}
+
+/* A longer TTL makes each key look like a lock that is due. Compactions are held, as if the client
+ * were much faster than they are. */
+Test(shardhost_tenant_space, touches_do_not_use_up_the_margin)
+{
+    enum { FIRST = 10000, END = FIRST + 2 * MARGIN_BYTES / VALUE_BYTES, HOUR_MS = 3600000 };
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    for (size_t i = FIRST; i <= END; i++) {
+        cr_assert_eq(put(NATIVE, i, VALUE_BYTES), NK_OK);
+        cr_assert_eq(touch(i, HOUR_MS), NK_OK);
+    }
+    (void)fill(NATIVE);
+    lsm_hold_compactions(host()->by_shard[node->shard]->db, true);
+    cr_assert_eq(touch(END, 60000), NK_OK);
+    for (size_t i = FIRST; i < END && touch(i, 24 * HOUR_MS) == NK_OK; i++) {
+        run_for(100);
+    }
+    run_for(2000);
+    cr_expect_eq(put("small", 0, 100), NK_OK);
+    cr_expect_eq(touch(END, 60000), NK_OK);
+}
+
+/* Lets other files take the disk, except for `spare_bytes` above the reserve. */
+static void leave_spare(int64_t spare_bytes)
+{
+    uint64_t foreign_bytes = (uint64_t)(tenant_margin_of(host()).spare_bytes - spare_bytes);
+    cr_assert_lt(foreign_bytes, MARGIN_BYTES);
+    sim_fs_limit_space(node->fake.fs, DISK_BYTES - foreign_bytes);
+    sim_fs_set_foreign_bytes(node->fake.fs, foreign_bytes);
+    run_for(2000);
+}
+
+static void drop(const char *tenant)
+{
+    write_message request = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+    request.command_case = KEYSPACE_COMMAND(DROP);
+    request.drop = true;
+    cr_assert_eq(write_keyspace(tenant, &request), NK_OK);
+}
+
+Test(shardhost_tenant_space, a_deleted_keyspace_does_not_make_a_small_one_the_largest)
+{
+    expect_small_tenants_to_write();
+    (void)fill("large");
+    leave_spare(MARGIN_BYTES * 3 / 8);
+    lsm_hold_compactions(host()->by_shard[node->shard]->db, true);
+    drop("large");
+
+    /* The records occupy the disk both before and after their purge. */
+    for (size_t i = 0; i < 5; i++) {
+        run_for(2000);
+        expect_small_tenants_to_write();
+        cr_expect_eq(tenant_sizes_totals(host()).count, 2);
+    }
+    cr_expect_eq(put("large", 0, 100), NK_OK);
+}
+
+Test(shardhost_tenant_space, collections_of_neighbors_do_not_starve_a_purge)
+{
+    enum { NEIGHBOR_COUNT = 100 };
+    for (size_t i = 0; i < NEIGHBOR_COUNT; i++) {
+        cr_assert_eq(put(test_keyspace_printf("a%zu-", i), 0, 100), NK_OK);
+    }
+    (void)fill("large");
+    leave_spare(MARGIN_BYTES / 2);
+    for (size_t i = 0; i < NEIGHBOR_COUNT; i++) {
+        write_message *compaction = test_write_number(KEYSPACE_COMMAND(COMPACT), 2);
+        cr_assert_eq(write_keyspace(test_keyspace_printf("a%zu-", i), compaction), NK_OK);
+    }
+    run_for(KV_COLLECTION_DELAY_MS);
+    drop("large");
+    run_for(20000);
+    cr_expect_lt(host()->disk.usage.data_bytes, DATA_BYTES / 2);
+}
+
 Test(shardhost_tenant_space, nothing_is_measured_on_a_disk_with_space)
 {
     cr_assert_eq(put("small", 0, 100), NK_OK);
@@ -349,7 +486,9 @@ Test(shardhost_tenant_quorum, the_disks_of_the_followers_count)
     load("large", 4 * MARGIN_BYTES);
     use_half_of_the_margin(1);
     cr_expect_eq(put("large", 0, 100), NK_OK);
+    cr_expect_eq(tenant_space_collection_bytes(host()->by_shard[node->shard]), UINT64_MAX);
     use_half_of_the_margin(2);
+    cr_expect_lt(tenant_space_collection_bytes(host()->by_shard[node->shard]), MARGIN_BYTES / 8);
     cr_expect_eq(put("large", 0, 100), NK_NO_SPACE);
     expect_small_tenants_to_write();
 

@@ -18,6 +18,10 @@ enum nk_err keyspace_plan_txn(struct keyspace_plan *plan, const txn_message *txn
 enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease, struct nk_bytes key,
                                    struct nk_bytes range_end);
 
+/* Returns `err`, which is the result of keyspace_plan_deletion, or rejects the request if that
+ * deletion has exceeded plan->deletion_bytes_max. */
+enum nk_err keyspace_report_rejected_deletion(struct keyspace_plan *plan, enum nk_err err);
+
 /* Continues the deletion in progress, if there is one. */
 enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan,
                                         const Norikv__Internal__V1__KeyspaceDeletionStep *step);

@@ -71,7 +71,7 @@ static void enter_phase(struct keyspace_plan *plan, enum keyspace_deletion_phase
         [KEYSPACE_MEASURED] = 1u << KEYSPACE_MEASURING,
         [KEYSPACE_DELETING] = 1u << KEYSPACE_MEASURED,
         [KEYSPACE_COMPLETED] = 1u << KEYSPACE_MEASURING | 1u << KEYSPACE_DELETING,
-        [KEYSPACE_REJECTED] = 1u << KEYSPACE_MEASURED,
+        [KEYSPACE_REJECTED] = 1u << KEYSPACE_MEASURING | 1u << KEYSPACE_MEASURED,
     };
     struct keyspace_deletion *deletion = &plan->view.meta.deletion;
     NK_ASSERT((sources[phase] >> deletion->phase & 1) != 0);
@@ -87,11 +87,10 @@ static size_t weight_of(struct nk_bytes key)
     return 1 + key.size / KEY_UNIT_BYTES;
 }
 
-/* Returns the disk space for the event, the head and the removed attachment of a deleted key. */
 static uint64_t space_of(const struct keyspace_deletion *deletion, struct nk_bytes key,
                          const struct keyspace_head *head)
 {
-    return KV_DELETED_KEY_BYTES + (deletion->lease != 0 || head->lease != 0 ? 3 : 2) * key.size;
+    return keyspace_deleted_key_bytes(key, deletion->lease != 0 || head->lease != 0);
 }
 
 static void measure_key(struct keyspace_deletion *deletion, struct deletion_bounds *bounds,
@@ -123,7 +122,7 @@ static enum nk_err delete_key(struct keyspace_plan *plan, struct nk_bytes key,
 }
 
 /* Measures or deletes the keys from bounds->next on. Returns NK_NOT_FOUND after the last key, or
- * NK_OK if the work of a step has been done before that. */
+ * NK_OK if the work of a step has been done or the limit has been exceeded before that. */
 static enum nk_err visit_keys(struct keyspace_plan *plan, struct deletion_bounds *bounds)
 {
     struct keyspace_deletion *deletion = &plan->view.meta.deletion;
@@ -154,6 +153,9 @@ static enum nk_err visit_keys(struct keyspace_plan *plan, struct deletion_bounds
             err = delete_key(plan, key, head);
         } else if (head.version != 0) {
             measure_key(deletion, bounds, key, &head);
+            if (keyspace_exceeds_deletion_limit(plan, deletion->bytes)) {
+                break;
+            }
         }
     }
     keyspace_cursor_close(&cursor);
@@ -189,18 +191,23 @@ static enum nk_err reject_deletion(struct keyspace_plan *plan)
         }
         keyspace_plan_lease(plan, lease.id, lease.ttl_s, false);
     }
+    plan->read_keys += deletion->key_count;
     enter_phase(plan, KEYSPACE_REJECTED);
     return NK_OK;
 }
 
 /* Performs one step. A deletion that has been measured remains in that phase until the leader
  * admits it, unless any transaction could perform it. Such deletions are the way to free a full
- * disk. */
+ * disk, so only the limit in the command applies to them. */
 static enum nk_err advance_deletion(struct keyspace_plan *plan, struct deletion_bounds *bounds,
                                     bool is_admitted)
 {
     struct keyspace_deletion *deletion = &plan->view.meta.deletion;
     enum nk_err err = deletion->phase == KEYSPACE_MEASURING ? visit_keys(plan, bounds) : NK_OK;
+    if ((err == NK_OK || err == NK_NOT_FOUND) && deletion->phase != KEYSPACE_DELETING &&
+        keyspace_exceeds_deletion_limit(plan, deletion->bytes)) {
+        return reject_deletion(plan);
+    }
     if (err == NK_NOT_FOUND && deletion->key_count > 0) {
         enter_phase(plan, KEYSPACE_MEASURED);
         set_bound(&bounds->next, nk_buf_bytes(&bounds->start));
@@ -242,6 +249,13 @@ enum nk_err keyspace_plan_deletion(struct keyspace_plan *plan, int64_t lease, st
     }
     free_bounds(&bounds);
     return err;
+}
+
+enum nk_err keyspace_report_rejected_deletion(struct keyspace_plan *plan, enum nk_err err)
+{
+    return err == NK_OK && plan->outcome.deletion.phase == KEYSPACE_REJECTED
+               ? keyspace_reject(plan, KEYSPACE_ERROR(NO_SPACE))
+               : err;
 }
 
 enum nk_err keyspace_plan_deletion_step(struct keyspace_plan *plan,

@@ -104,6 +104,7 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
     meta->id = meta->id != 0 ? meta->id : plan->outcome.shard.last_id + 1;
     plan->is_full = request->disk_full || keyspace_exceeds_quota(meta, request->quota_bytes);
     plan->step_keys = request->step_keys;
+    plan->deletion_bytes_max = request->deletion_bytes_max;
     enum nk_err err = plan_update(plan, request);
     plan->changes_meta |= plan->batch.size > 0;
     return err;

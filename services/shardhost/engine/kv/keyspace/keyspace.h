@@ -104,7 +104,8 @@ int64_t kv_revision_floor(const struct kv *kv);
  *
  * One command can make several transitions. The values up to DELETING are stored, and must not
  * change. A deletion that is COMPLETED or REJECTED moves to the outcome of the command, and its
- * keyspace returns to NOT_DELETING. */
+ * keyspace returns to NOT_DELETING. A deletion that exceeds KeyspaceWrite.deletion_bytes_max is
+ * REJECTED without waiting for the end of its measurement. */
 enum keyspace_deletion_phase : uint8_t {
     KEYSPACE_NOT_DELETING = 0,
 
@@ -276,6 +277,17 @@ Norikv__Internal__V1__KeyspaceResponse *kv_query_response(struct kv_query *query
 /* The maximum number of commands that one review proposes. */
 #define KV_REVIEW_COMMANDS_MAX ((size_t)8)
 
+struct kv_review_command {
+    /* The request of a KV_OP_KEYSPACE command. */
+    struct nk_buf request;
+
+    /* A rough upper bound on the size of the tombstones that the command writes. */
+    uint64_t bytes;
+
+    /* A pseudorandom number by which the commands are ordered. */
+    uint64_t rank;
+};
+
 /* A search for history that is due to be compacted or collected, and for the records of discarded
  * keyspaces. All times are log times. */
 struct kv_keyspace_review {
@@ -288,9 +300,11 @@ struct kv_keyspace_review {
      * KV_EARLY_COLLECTION_DELAY_MS. */
     uint64_t early_bytes_min;
 
-    /* The requests of the KV_OP_KEYSPACE commands to propose, which the caller frees. Each command
-     * checks its own conditions, so it is safe to propose it late or more than once. */
-    struct nk_buf commands[KV_REVIEW_COMMANDS_MAX];
+    /* The commands to propose, whose requests the caller frees. They are drawn at random from all
+     * commands that are due, so the caller can propose only the first ones without starving any
+     * keyspace. Each command checks its own conditions, so it is safe to propose it late or more
+     * than once. */
+    struct kv_review_command commands[KV_REVIEW_COMMANDS_MAX];
     size_t command_count;
 
     /* The earliest time at which history needs a command, or UINT64_MAX. */

@@ -93,7 +93,7 @@ enum nk_err keyspace_plan_revocation(struct keyspace_plan *plan, int64_t id)
     if (err == NK_NOT_FOUND) {
         return keyspace_reject(plan, KEYSPACE_ERROR(LEASE_NOT_FOUND));
     }
-    return err == NK_OK ? revoke_lease(plan, id) : err;
+    return err == NK_OK ? keyspace_report_rejected_deletion(plan, revoke_lease(plan, id)) : err;
 }
 
 enum nk_err keyspace_plan_expiration(struct keyspace_plan *plan, const int64_t *ids, size_t count)

@@ -2,17 +2,32 @@
 
 #include "commands.h"
 
+#include "common/base/hash.h"
 #include "proto/frame.h"
 #include "services/shardhost/engine/kv/expire.h"
 
-/* Adds a command unless the review is full. The next review finds an omitted command again, because
- * its due time has passed. */
-static void add_command(struct kv_keyspace_review *review, struct nk_bytes name,
-                        write_message *command)
+/* Adds up to `count` copies of a command, and keeps the commands with the lowest ranks. The ranks
+ * change with every applied entry. The next review finds an omitted command again, because its due
+ * time has passed. */
+static void add_commands(struct kv_keyspace_review *review, const struct keyspace_view *view,
+                         write_message *command, size_t count, uint64_t bytes)
 {
-    if (review->command_count < KV_REVIEW_COMMANDS_MAX) {
-        command->keyspace = nk_binary_of(name);
-        nk_pack(&command->base, &review->commands[review->command_count++]);
+    struct kv_review_command *commands = review->commands;
+    uint64_t rank = lsm_snapshot_index(view->reader->snapshot);
+    for (size_t i = 0; i < count; i++) {
+        rank = nk_xxh64(nk_bytes_of_binary(command->keyspace), rank);
+        if (review->command_count == KV_REVIEW_COMMANDS_MAX) {
+            if (rank >= commands[KV_REVIEW_COMMANDS_MAX - 1].rank) {
+                continue;
+            }
+            nk_buf_deinit(&commands[--review->command_count].request);
+        }
+        size_t at = review->command_count++;
+        for (; at > 0 && commands[at - 1].rank > rank; at--) {
+            commands[at] = commands[at - 1];
+        }
+        commands[at] = (struct kv_review_command){.bytes = bytes, .rank = rank};
+        nk_pack(&command->base, &commands[at].request);
     }
 }
 
@@ -59,7 +74,8 @@ static enum nk_err review_compaction(struct kv_keyspace_review *review, struct k
     command.command_case = KEYSPACE_COMMAND(COMPACT);
     command.instance = view->meta.instance;
     command.compact = low;
-    add_command(review, name, &command);
+    command.keyspace = nk_binary_of(name);
+    add_commands(review, view, &command, 1, 0);
     return NK_OK;
 }
 
@@ -89,12 +105,13 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
         command.command_case = KEYSPACE_COMMAND(COLLECT);
         command.collect = true;
         command.disk_full = is_early;
+        command.keyspace = nk_binary_of(name);
 
         /* A collection that has started gets several commands, because one for each review could
          * fall behind the writers of a long history. */
-        for (size_t i = meta->cursor.revision != 0 ? KV_REVIEW_COMMANDS_MAX / 2 : 1; i > 0; i--) {
-            add_command(review, name, &command);
-        }
+        add_commands(review, view, &command,
+                     meta->cursor.revision != 0 ? KV_REVIEW_COMMANDS_MAX / 2 : 1,
+                     nk_min_u64(meta->bytes, KEYSPACE_REMOVED_BYTES_MAX));
     }
     return NK_OK;
 }
@@ -127,7 +144,8 @@ static enum nk_err review_copies(struct kv_keyspace_review *review, struct keysp
             write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
             command.command_case = KEYSPACE_COMMAND(DISCARD_COPY);
             command.copy_id = copy.copy_id;
-            add_command(review, name, &command);
+            command.keyspace = nk_binary_of(name);
+            add_commands(review, view, &command, 1, 0);
         }
     }
     return keyspace_cursor_finish(&cursor, err);
@@ -146,12 +164,12 @@ static enum nk_err review_garbage(struct kv_keyspace_review *review, struct keys
         write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
         command.command_case = KEYSPACE_COMMAND(PURGE);
         command.purge = kv_get_ordered_u64(marker.data);
-        add_command(review, nk_bytes_of(marker.data + 8, marker.size - 8), &command);
+        command.keyspace = nk_binary_of(nk_bytes_of(marker.data + 8, marker.size - 8));
+        add_commands(review, view, &command, 1, KEYSPACE_REMOVED_BYTES_MAX);
     }
     return keyspace_cursor_finish(&cursor, err);
 }
 
-/* The order is that of urgency, because a review proposes only its first commands. */
 enum nk_err kv_reader_review_keyspaces(const struct kv_reader *reader,
                                        struct kv_keyspace_review *review)
 {

@@ -90,6 +90,10 @@ struct keyspace_plan {
     /* KeyspaceWrite.step_keys. */
     size_t step_keys;
 
+    /* KeyspaceWrite.deletion_bytes_max, and the space that the deletions of a transaction need. */
+    uint64_t deletion_bytes_max;
+    uint64_t deletion_bytes;
+
     /* The keys that the plan has written. Only commands that might repeat a key use the set. */
     struct nk_map written;
 
@@ -115,6 +119,17 @@ static inline enum nk_err keyspace_reject(struct keyspace_plan *plan, keyspace_e
 {
     plan->outcome.error = error;
     return NK_CONFLICT;
+}
+
+/* Returns the disk space for the event, the head and any removed attachment of a deleted key. */
+static inline uint64_t keyspace_deleted_key_bytes(struct nk_bytes key, bool has_lease)
+{
+    return KV_DELETED_KEY_BYTES + (has_lease ? 3 : 2) * key.size;
+}
+
+static inline bool keyspace_exceeds_deletion_limit(const struct keyspace_plan *plan, uint64_t bytes)
+{
+    return plan->deletion_bytes_max != 0 && plan->deletion_bytes + bytes > plan->deletion_bytes_max;
 }
 
 /* Adds a record whose value is plan->record, and empties that buffer. `is_new` must be set exactly

@@ -218,6 +218,11 @@ static enum nk_err plan_delete_range(struct keyspace_plan *plan,
             break;
         }
         if (earlier == NULL) {
+            uint64_t bytes = keyspace_deleted_key_bytes(key, head.lease != 0);
+            if (keyspace_exceeds_deletion_limit(plan, bytes)) {
+                return keyspace_reject(plan, KEYSPACE_ERROR(NO_SPACE));
+            }
+            plan->deletion_bytes += bytes;
             keyspace_plan_delete(plan, key, &head);
         }
     }
@@ -272,7 +277,7 @@ static enum nk_err plan_lone_deletion(struct keyspace_plan *plan, const op_messa
                                              nk_bytes_of_binary(op->delete_range->range_end));
     result->deleted = plan->outcome.deletion.position.event;
     result->revision = plan->view.meta.revision;
-    return err;
+    return keyspace_report_rejected_deletion(plan, err);
 }
 
 /* Plans one operation. The first error of a range is only recorded in *range_error, because etcd

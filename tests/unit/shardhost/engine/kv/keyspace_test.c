@@ -199,8 +199,8 @@ static size_t maintain(uint64_t elapsed_ms, uint64_t history_ms)
             return count;
         }
         for (size_t i = 0; i < review.command_count; i++, count++) {
-            (void)apply_request(KV_OP_KEYSPACE, nk_buf_bytes(&review.commands[i]));
-            nk_buf_deinit(&review.commands[i]);
+            (void)apply_request(KV_OP_KEYSPACE, nk_buf_bytes(&review.commands[i].request));
+            nk_buf_deinit(&review.commands[i].request);
         }
     }
 }
@@ -1407,6 +1407,40 @@ KEYSPACE_TEST(a_deletion_that_does_not_fit_on_disk_changes_nothing)
     cr_expect_eq(kv_measured_bytes(store.kv), 0);
     cr_expect_gt(kv_deletion_bytes(store.kv), bytes / 2);
     cr_expect_str_eq(finish_deletion(response, 500, 0, NULL), "13: -10001");
+}
+
+static write_message *with_limit(write_message *request, uint64_t bytes)
+{
+    request->deletion_bytes_max = bytes;
+    return request;
+}
+
+KEYSPACE_TEST(a_deletion_above_the_limit_of_its_command_changes_nothing)
+{
+    put_101_keys();
+    uint64_t bytes = 100 * (KV_DELETED_KEY_BYTES + 3 * strlen("n00000"));
+    write_message *requests[] = {
+        in_steps(WRITE({.remove = "n", .end = "o"}), 500),
+        WRITE({.remove = "n", .end = "n00050"}, {.remove = "n00050", .end = "o"}),
+        in_steps(COMMAND(REVOKE_LEASE, 1), 500),
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        EXPECT_WRITE(with_limit(requests[i], bytes - 1), "NO_SPACE");
+    }
+
+    /* The limit of a step applies to a deletion that is still being measured. */
+    response_message *response = apply_write(in_steps(WRITE({.remove = "n", .end = "o"}), 1));
+    write_message *step = in_steps(COMMAND(CONTINUE_DELETION, 0), 1);
+    Norikv__Internal__V1__KeyspaceDeletionStep admission =
+        NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__INIT;
+    step->continue_deletion = &admission;
+    struct kv_result result =
+        apply_request(KV_OP_KEYSPACE, test_keyspace_pack(with_limit(step, bytes / 5)));
+    cr_assert(kv_complete_deletion_response(result.keyspace, response));
+    cr_expect_str_eq(test_keyspace_format(response), "NO_SPACE");
+    cr_expect_eq(kv_deletion_count(store.kv), 0);
+    expect_invariants();
+    EXPECT_WRITE(with_limit(requests[0], bytes), "4: -100");
 }
 
 #define LONG_KEY_COUNT 3000
