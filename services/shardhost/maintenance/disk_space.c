@@ -29,6 +29,7 @@ void disk_space_update(struct host *host)
     struct lsm_space space = lsm_engine_space(host->engine);
     uint64_t log_bytes = log_truncation_reclaimable_bytes(host, space.memtable_bytes);
     uint64_t held_log_bytes = nk_min_u64(log_truncation_held_bytes(host), log_bytes);
+    struct peers_margin margin = tenant_margin_of(host);
     struct disk_usage usage = {
         .data_bytes = space.table_bytes + space.memtable_bytes,
         .flush_bytes = space.memtable_bytes,
@@ -37,7 +38,10 @@ void disk_space_update(struct host *host)
         .pinned_bytes = space.pinned_bytes + log_truncation_pinned_bytes(host) + held_log_bytes,
         .held_log_bytes = held_log_bytes,
         .uninspected_bytes = keyspace_review_awaits_collection(host) ? space.table_bytes : 0,
-        .tenant_margin_bytes = tenant_margin_of(host).bytes,
+        .tenant_margin_bytes = margin.bytes,
+        .missing_margin_bytes = margin.spare_bytes < (int64_t)margin.bytes
+                                    ? (uint64_t)((int64_t)margin.bytes - margin.spare_bytes)
+                                    : 0,
     };
     snapshot_installer_add_usage(host, &usage);
     copy_space_add_usage(host, &usage);

@@ -16,21 +16,9 @@
 /* The tenants are measured again when the margin divided by this value has been written. */
 #define MEASURE_DIVISOR   16
 
-/* A shortage is not attributed to live data before it has lasted this long, because snapshots and
- * the log occupy space briefly. The engine looks for dead records at the same interval. */
-#define SHORTAGE_US       (5 * NK_US_PER_SEC)
-
 struct tenant_margin {
     struct peers_margin account;
     bool is_active;
-
-    /* While the spare space is less than the margin, the monotonic time by which it must have
-     * exceeded `best_spare_bytes`. Otherwise 0. */
-    uint64_t reclaim_deadline_us;
-    int64_t best_spare_bytes;
-
-    /* The monotonic time at which the dead records are estimated next. */
-    uint64_t estimate_us;
 };
 
 static uint64_t margin_bytes_of(const struct disk *disk)
@@ -54,39 +42,6 @@ static int64_t spare_bytes_of(const struct host *host)
         nk_subtract_or_zero(disk->usage.flush_bytes, raftlog_bytes(host->log)) +
         nk_min_u64(disk->usage.reserved_bytes, INT64_MAX / 4);
     return disk->headroom_bytes - (int64_t)pending_bytes;
-}
-
-/* Returns whether dead records cannot restore the margin. The rules are those for a full disk
- * (store/disk.c), and the result likewise holds until the margin is free again. */
-static bool track_reclaiming(struct host *host, int64_t spare_bytes, uint64_t margin_bytes)
-{
-    struct tenant_margin *margin = host->tenant_margin;
-    const struct disk *disk = &host->disk;
-    if (spare_bytes >= (int64_t)margin_bytes) {
-        margin->reclaim_deadline_us = 0;
-        return false;
-    }
-    if (margin->account.is_used) {
-        return true;
-    }
-
-    if (margin->reclaim_deadline_us == 0 ||
-        spare_bytes > margin->best_spare_bytes + (int64_t)(margin_bytes / MEASURE_DIVISOR)) {
-        margin->reclaim_deadline_us = host->tick_us + DISK_RECLAIM_TIMEOUT_US;
-        margin->best_spare_bytes = spare_bytes;
-        margin->estimate_us = host->tick_us + SHORTAGE_US;
-    }
-    if (host->tick_us < margin->estimate_us) {
-        return false;
-    }
-
-    /* The estimate may visit every table. Copies are ignored, because they may replace tables. */
-    margin->estimate_us = host->tick_us + NK_US_PER_SEC;
-    uint64_t shortage_bytes = nk_subtract_or_zero(
-        (uint64_t)((int64_t)margin_bytes - spare_bytes),
-        disk->usage.uninspected_bytes + disk->usage.reserved_bytes + disk->usage.fetched_bytes);
-    return host->tick_us >= margin->reclaim_deadline_us ||
-           !lsm_engine_can_reclaim(host->engine, shortage_bytes);
 }
 
 static bool any_peer_has_margin(const struct host *host)
@@ -122,7 +77,7 @@ uint64_t tenant_margin_tick(struct host *host)
             .spare_bytes = spare_bytes,
             .largest_tenant_bytes = totals.largest_bytes,
             .native_bytes = totals.native_bytes,
-            .is_used = track_reclaiming(host, spare_bytes, margin_bytes),
+            .is_used = spare_bytes < (int64_t)margin_bytes && host->disk.margin_shortage.is_lasting,
         };
     } else {
         *margin = (struct tenant_margin){0};

@@ -25,6 +25,15 @@
 /* The disk is DISK_CRITICAL when less than the reserve divided by this value is free. */
 #define CRITICAL_DIVISOR    2
 
+/* If a disk has had no space for puts and its data has not shrunk for this long, for example
+ * because a quarantined replica pins the log, the shortage is lasting. */
+#define RECLAIM_TIMEOUT_US  (30 * NK_US_PER_SEC)
+
+/* A shortage of the margin is not attributed to live data before it has lasted this long, because
+ * snapshots and the log occupy space briefly. The engine looks for dead records at the same
+ * interval. */
+#define MARGIN_DELAY_US     (5 * NK_US_PER_SEC)
+
 /* The data has shrunk only if it has fallen by the reserve divided by this value. */
 #define PROGRESS_DIVISOR    1024
 
@@ -119,44 +128,62 @@ bool disk_needs_pinned_space(const struct disk *disk)
 /* Updates `low_data_bytes`, and returns whether the data has fallen below it. Renewals keep adding
  * records that compactions remove again, which must not count as progress. A larger increase stems
  * from puts that a quorum has accepted, and the progress is then measured from the new size. */
-static bool track_data_size(struct disk *disk)
+static bool track_data_size(const struct disk *disk, struct disk_shortage *shortage)
 {
     uint64_t bytes = disk->usage.data_bytes;
-    bool has_shrunk = bytes + disk->reserve_bytes / PROGRESS_DIVISOR < disk->low_data_bytes;
-    if (has_shrunk || disk->reclaim_deadline_us == 0 ||
-        bytes > disk->low_data_bytes + disk->reserve_bytes / MEASURE_DIVISOR) {
-        disk->low_data_bytes = bytes;
+    bool has_shrunk = bytes + disk->reserve_bytes / PROGRESS_DIVISOR < shortage->low_data_bytes;
+    if (has_shrunk || shortage->deadline_us == 0 ||
+        bytes > shortage->low_data_bytes + disk->reserve_bytes / MEASURE_DIVISOR) {
+        shortage->low_data_bytes = bytes;
     }
     return has_shrunk;
 }
 
-/* Updates `reclaim_deadline_us`, and returns whether the deadline has passed. */
-static bool track_reclaiming(struct disk *disk)
+/* Updates a shortage that exists at `now_us`. `missing_bytes` is the part of it that only dead
+ * records can cover. While that part is not 0, a lasting shortage remains so, because the writes
+ * that the disk still receives would otherwise make the estimate, and with it the node's health,
+ * alternate. */
+static void track_shortage(const struct disk *disk, struct disk_shortage *shortage, uint64_t now_us,
+                           uint64_t missing_bytes)
 {
-    uint64_t now_us = nk_mono_us(&disk->context->env->clock);
     bool is_repairing =
         disk->usage.repair_bytes > 0 && disk->usage.fetched_bytes > disk->fetched_bytes;
-    bool has_progressed = (track_data_size(disk) || is_repairing) && !disk->below_reserve;
-    disk->fetched_bytes = disk->usage.fetched_bytes;
-    if (!lacks_space(disk, disk->usage.pinned_bytes + disk->usage.repair_bytes)) {
-        disk->reclaim_deadline_us = 0;
-    } else if (disk->reclaim_deadline_us == 0 || has_progressed) {
-        disk->reclaim_deadline_us = now_us + DISK_RECLAIM_TIMEOUT_US;
+    bool has_progressed =
+        (track_data_size(disk, shortage) || is_repairing) && !shortage->is_lasting;
+    if (shortage->deadline_us == 0) {
+        shortage->since_us = now_us;
     }
-    return disk->reclaim_deadline_us != 0 && now_us >= disk->reclaim_deadline_us;
+    if (shortage->deadline_us == 0 || has_progressed) {
+        shortage->deadline_us = now_us + RECLAIM_TIMEOUT_US;
+    }
+    uint64_t bytes = nk_subtract_or_zero(missing_bytes, disk->usage.uninspected_bytes);
+    shortage->is_lasting = now_us >= shortage->deadline_us ||
+                           (missing_bytes > 0 &&
+                            (shortage->is_lasting || !lsm_engine_can_reclaim(disk->engine, bytes)));
 }
 
-/* Returns whether the data would exceed the reserve even without its dead records. A full disk
- * remains full until it has space, because the writes that it still receives would otherwise make
- * the estimate, and with it the node's health, alternate. */
-static bool live_data_exceeds_reserve(const struct disk *disk)
+static void track_shortages(struct disk *disk)
 {
-    if (disk->headroom_bytes >= 0) {
-        return false;
+    const struct disk_usage *usage = &disk->usage;
+    uint64_t now_us = nk_mono_us(&disk->context->env->clock);
+    if (lacks_space(disk, usage->pinned_bytes + usage->repair_bytes)) {
+        track_shortage(disk, &disk->reserve_shortage, now_us,
+                       disk->headroom_bytes < 0 ? (uint64_t)-disk->headroom_bytes : 0);
+    } else {
+        disk->reserve_shortage = (struct disk_shortage){0};
     }
-    uint64_t bytes =
-        nk_subtract_or_zero((uint64_t)-disk->headroom_bytes, disk->usage.uninspected_bytes);
-    return disk->below_reserve || !lsm_engine_can_reclaim(disk->engine, bytes);
+
+    /* Copies are ignored, because they may replace tables. */
+    struct disk_shortage *margin = &disk->margin_shortage;
+    if (usage->missing_margin_bytes > 0) {
+        bool is_recent = margin->deadline_us == 0 || now_us < margin->since_us + MARGIN_DELAY_US;
+        track_shortage(disk, margin, now_us,
+                       is_recent
+                           ? 0
+                           : nk_subtract_or_zero(usage->missing_margin_bytes,
+                                                 usage->reserved_bytes + usage->fetched_bytes));
+    }
+    disk->fetched_bytes = usage->fetched_bytes;
 }
 
 static void apply_space_measurement(struct disk *disk)
@@ -175,7 +202,7 @@ static void apply_space_measurement(struct disk *disk)
     /* Files that were deleted during the measurement may be missing from the free space, although
      * they are no longer in the usage. That uncertainty must not change the state. */
     uint64_t obsolete_bytes =
-        disk->below_reserve ? usage->obsolete_bytes : disk->obsolete_peak_bytes;
+        disk->reserve_shortage.is_lasting ? usage->obsolete_bytes : disk->obsolete_peak_bytes;
     disk->headroom_bytes = (int64_t)(nk_min_u64(disk->free_bytes, INT64_MAX / 2) + obsolete_bytes) -
                            (int64_t)disk->reserve_bytes;
     disk->pinned_bytes = usage->pinned_bytes;
@@ -187,7 +214,7 @@ static void apply_space_measurement(struct disk *disk)
             : nk_subtract_or_zero((uint64_t)disk->headroom_bytes,
                                   usage->reserved_bytes + usage->tenant_margin_bytes);
     lsm_engine_set_space(disk->engine, disk->free_bytes, spare_bytes);
-    disk->below_reserve = track_reclaiming(disk) || live_data_exceeds_reserve(disk);
+    track_shortages(disk);
     update_full_state(disk);
     disk->nearly_full =
         disk_state(disk) != DISK_AVAILABLE ||
@@ -321,6 +348,9 @@ void disk_set_usage(struct disk *disk, const struct disk_usage *usage)
     uint64_t released_bytes = nk_subtract_or_zero(disk->usage.pinned_bytes, usage->pinned_bytes);
     disk->pinned_bytes = nk_subtract_or_zero(disk->pinned_bytes, released_bytes);
     disk->usage = *usage;
+    if (usage->missing_margin_bytes == 0) {
+        disk->margin_shortage = (struct disk_shortage){0};
+    }
     disk->obsolete_peak_bytes =
         nk_max_u64(disk->space_job_running ? disk->obsolete_peak_bytes : 0, usage->obsolete_bytes);
 }
@@ -336,7 +366,7 @@ const char *disk_full_message(struct disk *disk)
     nk_text_init(&text, disk->full_message, sizeof disk->full_message);
     nk_text_printf(&text, "DISK_FULL: %" PRIu64 " bytes are free, the reserve is %" PRIu64,
                    disk->free_bytes, disk->reserve_bytes);
-    if (disk->below_reserve && disk->free_bytes >= disk->reserve_bytes) {
+    if (disk->reserve_shortage.is_lasting && disk->free_bytes >= disk->reserve_bytes) {
         nk_text_printf(&text, ", flushes need %" PRIu64, disk->usage.flush_bytes);
     }
     return disk->full_message;
@@ -344,7 +374,7 @@ const char *disk_full_message(struct disk *disk)
 
 static const char *full_disk_cause(const struct disk *disk)
 {
-    if (disk->below_reserve) {
+    if (disk->reserve_shortage.is_lasting) {
         return disk->free_bytes < disk->reserve_bytes ? "disk.reserve_bytes" : "pending flushes";
     }
     return disk->log_full ? "group commit" : "flush or compaction";
@@ -352,7 +382,7 @@ static const char *full_disk_cause(const struct disk *disk)
 
 static void update_full_state(struct disk *disk)
 {
-    bool full = disk->below_reserve || disk->log_full || disk->trees_full > 0;
+    bool full = disk->reserve_shortage.is_lasting || disk->log_full || disk->trees_full > 0;
     if (full == disk->full) {
         return;
     }

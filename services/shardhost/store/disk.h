@@ -31,10 +31,6 @@ enum disk_state {
     DISK_UNRESPONSIVE = 4,
 };
 
-/* If a disk has had no space for puts and its data has not shrunk for this long, for example
- * because a quarantined replica pins the log, the disk is reported as full. */
-#define DISK_RECLAIM_TIMEOUT_US (30 * NK_US_PER_SEC)
-
 /* The space that the shardhost uses or has promised. */
 struct disk_usage {
     /* The size of the replicas' tables and memtables, and of the memtables alone. */
@@ -66,8 +62,26 @@ struct disk_usage {
     /* The space that the largest tenant must leave free, so that dead records must not take it. */
     uint64_t tenant_margin_bytes;
 
+    /* The amount by which the spare space falls short of that margin. */
+    uint64_t missing_margin_bytes;
+
     /* Set if a snapshot or a repair is waiting for space. */
     bool copy_is_blocked;
+};
+
+/* A lack of space for the reserve or for the margin of the tenants. Puts wait while the space may
+ * be reclaimed, and fail once the shortage is lasting. All fields are 0 if there is no shortage. */
+struct disk_shortage {
+    /* The monotonic time at which the shortage began, and the time by which flushes, compactions or
+     * background work must have freed some space. */
+    uint64_t since_us;
+    uint64_t deadline_us;
+
+    /* The size below which the data must fall to postpone the deadline. */
+    uint64_t low_data_bytes;
+
+    /* Set if the dead records do not cover the shortage, or if the deadline has passed. */
+    bool is_lasting;
 };
 
 /* Other modules may read the fields, but only disk.c writes them. */
@@ -123,18 +137,11 @@ struct disk {
      * at the last measurement. It includes the files of other programs. */
     uint64_t other_bytes;
 
-    /* While the disk has no space for puts, the time by which flushes, compactions or background
-     * work must have freed some. Otherwise 0. */
-    uint64_t reclaim_deadline_us;
+    struct disk_shortage reserve_shortage;
+    struct disk_shortage margin_shortage;
 
-    /* The size below which the data must fall to postpone that time. */
-    uint64_t low_data_bytes;
-
-    /* Set if puts are rejected because of `below_reserve`, `log_full` or `trees_full`. */
+    /* Set if puts are rejected because of `reserve_shortage`, `log_full` or `trees_full`. */
     bool full;
-
-    /* Set if the live data leaves less than the reserve, or if `reclaim_deadline_us` has passed. */
-    bool below_reserve;
 
     /* Set if the last group commit failed for lack of space. */
     bool log_full;
@@ -190,7 +197,7 @@ static inline bool disk_is_slow(const struct disk *disk)
  * disk_state then restricts writes as for a full disk, but the disk is not reported as full. */
 static inline bool disk_is_reclaiming(const struct disk *disk)
 {
-    return disk->reclaim_deadline_us != 0 && !disk->full;
+    return disk->reserve_shortage.deadline_us != 0 && !disk->full;
 }
 
 enum disk_state disk_state(const struct disk *disk);

@@ -160,8 +160,10 @@ static size_t fill_disk(struct test_host *node)
 
 Test(shardhost_disk, disk_full_message_explains_the_shortage)
 {
-    struct disk disk = {
-        .free_bytes = 20, .reserve_bytes = 30, .usage.flush_bytes = 50, .below_reserve = true};
+    struct disk disk = {.free_bytes = 20,
+                        .reserve_bytes = 30,
+                        .usage.flush_bytes = 50,
+                        .reserve_shortage.is_lasting = true};
     cr_expect_str_eq(disk_full_message(&disk), "DISK_FULL: 20 bytes are free, the reserve is 30");
     disk.free_bytes = 40;
     cr_expect_str_eq(disk_full_message(&disk),
