@@ -598,6 +598,16 @@ class NewCluster(OwnershipTest):
         self.cluster.json("restore", unwritten)
         self.default_client().call("Put", key=KEY)
 
+    def test_a_deleted_name_can_be_created_after_a_full_restore(self) -> None:
+        self.cluster.json("keyspace", "create", "shop")
+        self.cluster.json("keyspace", "delete", "shop", "--yes")
+        backup = self.back_up()
+        self.start_cluster()
+        self.cluster.json("restore", backup)
+        self.assertEqual(self.listed_states(), {})
+        self.cluster.json("keyspace", "create", "shop")
+        harness.wait_for(lambda: self.listed_states() == {"shop": "ready"}, "the keyspace")
+
     def test_an_inherited_name_is_not_restored_to_its_successor(self) -> None:
         self.assertTrue(self.add_tenant("shop", "api"))
         backup = self.back_up()

@@ -1,6 +1,7 @@
 #include "export.h"
 
 #include "common/base/alloc.h"
+#include "common/base/keyspace_instance.h"
 #include "proto/frame.h"
 
 #include "commands.h"
@@ -149,14 +150,26 @@ static enum nk_err fill_chunk(struct keyspace_export *export)
     return NK_OK;
 }
 
+/* An export of all keyspaces includes each deleted name as an empty chunk. Without that chunk, the
+ * name would have the instance 0 after a restore, and would serve an empty keyspace to its users
+ * from before version 0.13.0. */
+static bool exports_current_name(const struct keyspace_export *export)
+{
+    const struct keyspace_meta *meta = &export->view.meta;
+    bool is_created = meta->id != 0 || nk_keyspace_is_bound(meta->instance);
+    return export->selected_name.size > 0
+               ? is_created && nk_bytes_equal(export->name, export->selected_name)
+               : is_created || meta->instance == NK_KEYSPACE_DELETED;
+}
+
 static enum nk_err start_keyspace(struct keyspace_export *export)
 {
     NK_ASSERT(export->records.iter == NULL);
     enum nk_err err;
     do {
-        err = keyspace_select_next_created(&export->names, &export->name);
-    } while (err == NK_OK && export->selected_name.size > 0 &&
-             !nk_bytes_equal(export->name, export->selected_name));
+        err = keyspace_next_key(&export->names, &export->name);
+        err = err == NK_OK ? keyspace_view_select(&export->view, export->name) : err;
+    } while (err == NK_OK && !exports_current_name(export));
     if (err == NK_OK) {
         export->stage = EXPORT_LEASES;
         export->floor_event_count = 0;

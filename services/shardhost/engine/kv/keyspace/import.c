@@ -7,6 +7,7 @@
 #include "commands.h"
 
 #include "common/base/injected_bug.h"
+#include "common/base/keyspace_instance.h"
 
 /* Returns NK_NOT_FOUND if neither the tree nor the plan has the record, which the caller may then
  * write. */
@@ -86,6 +87,15 @@ enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_messag
     /* A keyspace that predates the restore is skipped, because its revisions may denote other
      * events than those of the backup. */
     if (meta->id <= shard->closed_id) {
+        return NK_OK;
+    }
+
+    /* A deleted name gets no ID, and must not displace a keyspace that has been created since. */
+    if (instance == NK_KEYSPACE_DELETED) {
+        if (!plan->view.has_record) {
+            meta->id = 0;
+            keyspace_plan_bind(plan, instance);
+        }
         return NK_OK;
     }
     keyspace_restart_history(meta, meta->revision);

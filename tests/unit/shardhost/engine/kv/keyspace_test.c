@@ -1673,6 +1673,27 @@ KEYSPACE_TEST(a_shard_that_may_lack_keyspaces_serves_no_unknown_name)
     cr_expect_eq(run_read(test_read_status())->status->keys, 1);
 }
 
+KEYSPACE_TEST(a_deleted_name_remains_deleted_after_a_restore)
+{
+    (void)put("a", "1");
+    (void)apply_write(change_instance(drop(), 0, NK_KEYSPACE_DELETED));
+    struct backup backup = create_backup();
+    restore_backup(&backup, true);
+    EXPECT_READ(READ_ALL(0), "OTHER_INSTANCE");
+    cr_expect_eq(run_read(list_expecting("other"))->n_keyspaces, 0);
+
+    /* A restore of only this keyspace finds nothing. */
+    struct kv_export *export;
+    kv_export_open_keyspace(store.db, nk_bytes_of_string("default"), &export);
+    cr_expect_eq(kv_export_next(export, 0, &(struct kv_exported){0}), NK_NOT_FOUND);
+    kv_export_close(&export);
+
+    /* A keyspace that has been created in the meantime is not deleted, even if it is unwritten. */
+    cr_expect_eq(apply_write(change_instance(COMMAND(BIND, 0), NK_KEYSPACE_DELETED, 20))->error, 0);
+    restore_backup(&backup, false);
+    cr_expect_eq(run_read(read_as(20, READ_ALL(0)))->error, 0);
+}
+
 KEYSPACE_TEST(restored_keys_keep_their_instance)
 {
     (void)apply_write(change_instance(COMMAND(BIND, 1), 0, 10));
