@@ -146,6 +146,7 @@ static struct request build_step(struct replica *replica, const struct lease_key
 {
     write_message step = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
     step.keyspace = nk_binary_of(nk_bytes_of(keyspace->state.name, keyspace->state.name_size));
+    step.instance = keyspace->state.instance;
     step.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_CONTINUE_DELETION;
     Norikv__Internal__V1__KeyspaceDeletionStep admission =
         NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__INIT;

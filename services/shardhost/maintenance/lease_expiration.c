@@ -32,6 +32,7 @@ static void propose_expiration(struct replica *replica, struct lease_keyspace *k
     Norikv__Internal__V1__KeyspaceWrite command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
     command.keyspace = nk_binary_of(lease_keyspace_name(&keyspace->state));
     command.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_EXPIRE_LEASES;
+    command.instance = keyspace->state.instance;
     command.expire_leases = &expired;
     command.step_keys = replica->host->config->limits.step_keys;
     command.deletion_bytes_max = limit_bytes;

@@ -138,6 +138,62 @@ Test(shardhost_keyspace_usage, time_is_counted_for_the_instance_of_the_request)
     cr_expect_eq(fetch_entry()->instance, 7);
 }
 
+static void write_as_instance(uint64_t instance, write_message *request)
+{
+    request->instance = instance;
+    write_keyspace(request);
+}
+
+/* Creates a keyspace with the instance 7, and gives it three keys. */
+static void create_keyspace(void)
+{
+    write_message *bind = test_write_number(KEYSPACE_COMMAND(BIND), 0);
+    bind->new_instance = 7;
+    write_keyspace(bind);
+    keyspace_usage_forget(node.role, nk_bytes_of_binary(bind->keyspace));
+    write_as_instance(
+        7, test_write_txn(TEST_OPS({.put = "a", .value = "v"}, {.put = "b", .value = "v"},
+                                   {.put = "c", .value = "v"})));
+}
+
+/* Lets the leader propose its own commands, none of which may open a second account. */
+static void expect_only_the_instance_to_pay(uint64_t span_s)
+{
+    for (uint64_t i = 0; i < 4 * span_s; i++) {
+        advance(250 * NK_US_PER_MS);
+        test_host_settle(&node);
+    }
+    cr_expect_eq(fetch_entry()->instance, 7);
+}
+
+Test(shardhost_keyspace_usage, an_expiration_is_counted_for_its_instance)
+{
+    create_keyspace();
+    write_as_instance(7, test_write_grant(1, 2));
+    expect_only_the_instance_to_pay(5);
+}
+
+Test(shardhost_keyspace_usage, a_collection_is_counted_for_its_instance)
+{
+    create_keyspace();
+    write_as_instance(7, test_write_txn(TEST_OPS({.remove = "a"})));
+    write_as_instance(7, test_write_number(KEYSPACE_COMMAND(COMPACT), 3));
+    expect_only_the_instance_to_pay(2 * KV_COLLECTION_DELAY_MS / NK_MS_PER_SEC);
+}
+
+Test(shardhost_keyspace_usage, the_steps_of_a_deletion_are_counted_for_its_instance)
+{
+    create_keyspace();
+    write_message *deletion = test_write_txn(TEST_OPS({.remove = "a", .end = "d"}));
+    deletion->keyspace = test_host_key(&node, "shop");
+    deletion->instance = 7;
+    deletion->step_keys = 1;
+    uint64_t id = test_host_send_message(&node, OP(KEYSPACE_WRITE), &deletion->base);
+    test_host_settle(&node);
+    expect_only_the_instance_to_pay(2);
+    cr_expect_eq(test_host_err(&node, id), NK_OK);
+}
+
 Test(shardhost_keyspace_usage, time_is_counted_until_the_keyspace_is_deleted)
 {
     write_keyspace(test_write_txn(TEST_OPS({.put = "k", .value = "v"})));

@@ -103,6 +103,7 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
     if (due_ms <= review->now_ms) {
         write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
         command.command_case = KEYSPACE_COMMAND(COLLECT);
+        command.instance = meta->instance;
         command.collect = true;
         command.disk_full = is_early;
         command.keyspace = nk_binary_of(name);
