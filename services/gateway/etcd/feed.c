@@ -58,8 +58,9 @@ static void send_held_responses(struct etcd_stream *stream)
     etcd_stream_drop_held(stream);
 }
 
-void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response,
-                      struct nk_bytes events)
+/* Sends a response that has a header, followed by the packed `events`. */
+static void send_with_events(struct etcd_stream *stream, const etcd_watch_response *response,
+                             struct nk_bytes events)
 {
     if (stream->is_reclaimed) {
         return;
@@ -156,7 +157,7 @@ static size_t send_batch(struct etcd_watch *watch, etcd_header header, struct nk
         if (!response.fragment && !is_complete) {
             break;
         }
-        etcd_stream_send(watch->stream, &response, nk_bytes_of(rest.data, size));
+        send_with_events(watch->stream, &response, nk_bytes_of(rest.data, size));
         rest = nk_bytes_of(rest.data + size, rest.size - size);
         watch->is_active = true;
     }
@@ -177,15 +178,67 @@ static void send_fragments(struct etcd_watch *watch, etcd_header header)
     }
 }
 
-static void send_events(struct etcd_watch *watch, etcd_header header)
+static void free_events(struct etcd_stream *stream, struct nk_buf *events)
 {
-    size_t bytes_max = watch->stream->base->batch_bytes_max;
-    for (struct nk_bytes rest = nk_buf_bytes(&watch->events); rest.size > 0;) {
-        header.revision = watch->collected_revision;
-        size_t size = bytes_max > 0 ? batch_bytes_of(rest, bytes_max, &header.revision) : rest.size;
-        (void)send_batch(watch, header, nk_bytes_of(rest.data, size), true);
-        rest = nk_bytes_of(rest.data + size, rest.size - size);
+    NK_ASSERT(events->size <= stream->collected_bytes);
+    stream->collected_bytes -= events->size;
+    if (events->capacity > 0) {
+        nk_charge_remove(stream->charge, events->capacity);
     }
+    nk_buf_deinit(events);
+}
+
+static void append_events(struct etcd_stream *stream, struct nk_buf *events, struct nk_bytes packed)
+{
+    size_t capacity = events->capacity;
+    nk_buf_append(events, packed);
+    stream->collected_bytes += packed.size;
+    if (events->capacity > capacity) {
+        nk_charge_add(stream->charge, events->capacity - capacity);
+        stream->is_reclaimed |= !nk_charge_grow(stream->charge, 0);
+    }
+}
+
+void etcd_stream_flush(struct etcd_stream *stream)
+{
+    size_t bytes_max = stream->base->batch_bytes_max;
+    etcd_header header = stream->ready_header;
+    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &stream->ready, ready_link) {
+        nk_list_remove(&watch->ready_link);
+        for (struct nk_bytes rest = nk_buf_bytes(&watch->ready_events); rest.size > 0;) {
+            header.revision = watch->ready_revision;
+            size_t size =
+                bytes_max > 0 ? batch_bytes_of(rest, bytes_max, &header.revision) : rest.size;
+            (void)send_batch(watch, header, nk_bytes_of(rest.data, size), true);
+            rest = nk_bytes_of(rest.data + size, rest.size - size);
+        }
+        free_events(stream, &watch->ready_events);
+    }
+}
+
+void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response)
+{
+    etcd_stream_flush(stream);
+    send_with_events(stream, response, (struct nk_bytes){0});
+}
+
+/* Adds the collected events, whose last revision must be complete, to the ready ones. */
+static void make_ready(struct etcd_watch *watch, etcd_header header)
+{
+    struct etcd_stream *stream = watch->stream;
+    if (watch->events.size == 0) {
+        return;
+    }
+    if (nk_list_linked(&watch->ready_link)) {
+        append_events(stream, &watch->ready_events, nk_buf_bytes(&watch->events));
+        free_events(stream, &watch->events);
+    } else {
+        nk_list_append(&stream->ready, &watch->ready_link);
+        watch->ready_events = watch->events;
+        watch->events = (struct nk_buf){0};
+    }
+    watch->ready_revision = watch->collected_revision;
+    stream->ready_header = header;
 }
 
 static void clear_events(struct etcd_watch *watch)
@@ -194,12 +247,7 @@ static void clear_events(struct etcd_watch *watch)
     if (watch->feed != NULL && watch->feed->oversized == watch) {
         watch->feed->oversized = NULL;
     }
-    NK_ASSERT(watch->events.size <= watch->stream->collected_bytes);
-    watch->stream->collected_bytes -= watch->events.size;
-    if (watch->events.capacity > 0) {
-        nk_charge_remove(watch->stream->charge, watch->events.capacity);
-    }
-    nk_buf_deinit(&watch->events);
+    free_events(watch->stream, &watch->events);
     watch->collected_revision = 0;
     watch->complete_bytes = 0;
 }
@@ -228,6 +276,7 @@ static void fall_behind(struct etcd_watch *watch)
     watch->next_revision = watch->collected_revision;
     watch->collected_revision = watch->complete_revision;
     watch->is_falling_behind = true;
+    watch->feed->is_full = watch->feed == &watch->stream->catch_up;
 }
 
 /* Returns whether a watch that is inside a revision may exceed the window. One watch at a time may
@@ -263,14 +312,8 @@ static void collect_event(struct etcd_watch *watch, int64_t revision, struct nk_
         fall_behind(watch);
         return;
     }
-    size_t capacity = watch->events.capacity;
-    nk_buf_append(&watch->events, packed);
-    stream->collected_bytes += packed.size;
+    append_events(stream, &watch->events, packed);
     watch->feed->copied_bytes += packed.size;
-    if (watch->events.capacity > capacity) {
-        nk_charge_add(stream->charge, watch->events.capacity - capacity);
-        stream->is_reclaimed = !nk_charge_grow(stream->charge, 0);
-    }
 }
 
 /* Returns whether the watch wants an event in its range. */
@@ -312,17 +355,18 @@ static void match_event(struct etcd_feed *feed, const etcd_event *event)
 }
 
 void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__KeyspaceEvents *events,
-                       etcd_header header, void (*fell_behind)(struct etcd_watch *watch))
+                       etcd_header header, void (*matched)(struct etcd_watch *watch))
 {
     /* An incomplete revision that follows complete ones is read again, so that the cursor stays
      * inside a revision only while that revision alone exceeds a page. */
     bool is_same_revision = events->next->revision == feed->cursor.revision;
     feed->copied_bytes = feed->cursor.event > 0 ? feed->copied_bytes : 0;
+    feed->is_full = false;
     feed->cursor.revision = events->next->revision;
     feed->cursor.event = is_same_revision ? events->next->event : 0;
     for (size_t i = 0; i < events->n_events; i++) {
         int64_t revision = events->events[i]->kv->mod_revision;
-        if (feed->copied_bytes >= COPIED_BYTES_MAX / 2 && i > 0 &&
+        if ((feed->is_full || feed->copied_bytes >= COPIED_BYTES_MAX / 2) && i > 0 &&
             revision > events->events[i - 1]->kv->mod_revision) {
             feed->cursor.revision = revision;
             break;
@@ -337,13 +381,15 @@ void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__Keysp
         }
         return;
     }
+    NK_LIST_FOR_EACH (struct etcd_watch, watch, &feed->matched, matched_link) {
+        make_ready(watch, header);
+    }
     NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->matched, matched_link) {
-        send_events(watch, header);
         clear_events(watch);
         if (watch->is_falling_behind) {
             etcd_watch_move(watch, NULL);
-            fell_behind(watch);
         }
+        matched(watch);
     }
     NK_ASSERT(feed->oversized == NULL);
 }
@@ -384,6 +430,7 @@ void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed)
         NK_ASSERT(feed->reads_prev_kv || watch->prev_kv_after == INT64_MAX);
     }
     if (watch->feed != NULL) {
+        etcd_stream_flush(watch->stream);
         if (!watch->is_falling_behind && watch->next_revision < watch->feed->cursor.revision) {
             watch->next_revision = watch->feed->cursor.revision;
         }

@@ -3,7 +3,9 @@
 /* A *feed* reads the history of a keyspace at one cursor, and sends the events to its watches. This
  * header is private to feed.c and watches.c, which decides when a feed reads and which watches it
  * has. A watch has been sent all events before the later of its own `next_revision` and the cursor
- * of its feed. */
+ * of its feed, apart from its *ready* events. These wait while the stream is sending earlier
+ * responses, so that a busy stream receives few large responses instead of many small ones. They
+ * are sent before any other response, and before their watch leaves its feed. */
 
 #include "common/base/map.h"
 #include "services/gateway/etcd/keyspace_client.h"
@@ -29,6 +31,9 @@ struct etcd_feed {
 
     /* The size of the events that those watches have collected. */
     size_t copied_bytes;
+
+    /* Set if this is a stream's own feed, and the stream can take no further revision. */
+    bool is_full;
 
     /* In a stream's own feed, the one watch of `matched` that may exceed the window in order to
      * complete its revision, or NULL. */
@@ -82,12 +87,12 @@ struct etcd_stream {
     /* The size of the largest revision that a watch without fragments can receive. */
     size_t revision_bytes_max;
 
-    /* Set once the budget has reclaimed the stream. Nothing more is sent, because events may be
-     * missing from then on. */
+    /* Set once the budget has reclaimed the stream, or it is being removed. Nothing more is sent,
+     * because events may be missing from then on. */
     bool is_reclaimed;
 
-    /* The links in the keyspace's streams, and in the list of those that have watches outside the
-     * live feed or an unanswered progress request. */
+    /* The links in the keyspace's streams, and in the list of those that have ready events, watches
+     * outside the live feed or an unanswered progress request. */
     struct nk_list link;
     struct nk_list pending_link;
 
@@ -101,6 +106,10 @@ struct etcd_stream {
 
     /* The size of the events that the watches have collected but not sent. */
     size_t collected_bytes;
+
+    /* The watches that have ready events, and the header of their responses. */
+    struct nk_list ready;
+    etcd_header ready_header;
 
     /* Set from the first fragment of the watch `fragmented_id` until its last one. Clients expect
      * no other response in between, so those wait in `held`, each after its size as a u64. */
@@ -148,6 +157,11 @@ struct etcd_watch {
     size_t complete_bytes;
     int64_t complete_revision;
 
+    /* The link in etcd_stream.ready, the ready events, and the revision of the last one. */
+    struct nk_list ready_link;
+    struct nk_buf ready_events;
+    int64_t ready_revision;
+
     /* Set if the stream could not take `next_revision`, so that the watch must leave its feed. */
     bool is_falling_behind;
 
@@ -183,14 +197,17 @@ void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed);
 void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
                     struct nk_key_range range, uint32_t wait_ms);
 
-/* Sends the first complete revisions of a response and advances the cursor past them. Calls
- * `fell_behind` for each watch that has left the feed because its stream is full. */
+/* Makes the first complete revisions of a response ready, and advances the cursor past them. Calls
+ * `matched` for each watch that has matched an event. Such a watch has left the feed if its stream
+ * is full. */
 void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__KeyspaceEvents *events,
-                       etcd_header header, void (*fell_behind)(struct etcd_watch *watch));
+                       etcd_header header, void (*matched)(struct etcd_watch *watch));
 
-/* Sends a response that has a header, followed by the packed `events`. */
-void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response,
-                      struct nk_bytes events);
+/* Sends the ready events of all watches of a stream. */
+void etcd_stream_flush(struct etcd_stream *stream);
+
+/* Sends the ready events, and then a response that has a header but no events. */
+void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response);
 
 /* Sends a message of another type on a stream that has no watches. */
 void etcd_stream_send_message(struct etcd_stream *stream, const ProtobufCMessage *message);

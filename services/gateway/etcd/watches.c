@@ -25,7 +25,8 @@ struct etcd_watches {
     struct nk_map keyspaces;
     struct nk_list changed;
 
-    /* The streams that have watches outside the live feed, or an unanswered progress request. */
+    /* The streams that have ready events, watches outside the live feed, or an unanswered progress
+     * request. */
     struct nk_list pending;
 
     /* Set if a pending stream may be able to continue. Any thread may set it. */
@@ -73,7 +74,7 @@ static void send_response(struct etcd_stream *stream, etcd_watch_response respon
     etcd_header header = header_at(stream->keyspace, revision);
     response.header = &header;
     response.watch_id = id;
-    etcd_stream_send(stream, &response, (struct nk_bytes){0});
+    etcd_stream_send(stream, &response);
 }
 
 static void send_progress(struct etcd_stream *stream, int64_t id, int64_t revision)
@@ -182,6 +183,14 @@ static void try_to_go_live(struct etcd_watch *watch, int64_t revision)
 
 /* ---- Feeds ---- */
 
+/* Returns whether the stream has fewer than `bytes` of unconsumed responses. If it has not, the
+ * event loop is woken when it has. */
+static bool await_backlog_below(struct etcd_stream *stream, int64_t bytes)
+{
+    atomic_store(&stream->base->awaited_backlog_bytes, bytes);
+    return atomic_load(&stream->base->backlog_bytes) < bytes;
+}
+
 static void handle_fell_behind(struct etcd_watch *watch)
 {
     mark_pending(watch->stream);
@@ -194,6 +203,18 @@ static void handle_fell_behind(struct etcd_watch *watch)
     end_watch(watch, watch->next_revision + 1,
               "the events of one revision exceed an eighth of the gateway's budget; "
               "read the keys again, and allow fragments or raise memory.limit_bytes");
+}
+
+static void handle_match(struct etcd_watch *watch)
+{
+    struct etcd_stream *stream = watch->stream;
+    if (watch->feed == NULL) {
+        handle_fell_behind(watch);
+    } else if (atomic_load(&stream->base->backlog_bytes) == 0) {
+        etcd_stream_flush(stream);
+    } else if (!nk_list_empty(&stream->ready)) {
+        mark_pending(stream);
+    }
 }
 
 static bool has_valid_events(const keyspace_response *response)
@@ -237,7 +258,7 @@ static bool process_read(struct etcd_keyspace *keyspace, struct etcd_feed *feed,
         gateway_request_set_error(&feed->call.internal.request, error.err, error.text);
         is_valid = false;
     } else if (has_valid_events(response)) {
-        etcd_feed_deliver(feed, response->events, header_at(keyspace, 0), handle_fell_behind);
+        etcd_feed_deliver(feed, response->events, header_at(keyspace, 0), handle_match);
     } else {
         keyspace_call_reject_response(&feed->call);
         is_valid = false;
@@ -328,8 +349,13 @@ static void fill_catch_up_feed(struct etcd_stream *stream)
 static void continue_catch_up(struct etcd_stream *stream)
 {
     struct etcd_feed *feed = &stream->catch_up;
-    bool has_room = atomic_load(&stream->base->backlog_bytes) < ETCD_WINDOW_BYTES;
-    if (feed->call.is_running || (stream->is_fragmented && !has_room)) {
+    if (feed->call.is_running) {
+        return;
+    }
+
+    /* A read visits all waiting watches, so it must find room for more than a few responses. */
+    bool has_room = await_backlog_below(stream, ETCD_WINDOW_BYTES / 2);
+    if (stream->is_fragmented && !has_room) {
         return;
     }
     if (nk_list_empty(&feed->watches) && has_room) {
@@ -378,6 +404,9 @@ static void answer_progress(struct etcd_stream *stream)
 
 static void continue_stream(struct etcd_stream *stream)
 {
+    if (!nk_list_empty(&stream->ready) && await_backlog_below(stream, 1)) {
+        etcd_stream_flush(stream);
+    }
     if (!nk_list_empty(&stream->waiting) || !nk_list_empty(&stream->catch_up.watches)) {
         continue_catch_up(stream);
         return;
@@ -387,7 +416,8 @@ static void continue_stream(struct etcd_stream *stream)
         return;
     }
     answer_progress(stream);
-    if (stream->progress_revision == 0) {
+    if (stream->progress_revision == 0 && nk_list_empty(&stream->ready)) {
+        atomic_store(&stream->base->awaited_backlog_bytes, 0);
         nk_list_remove(&stream->pending_link);
     }
 }
@@ -470,7 +500,8 @@ void etcd_watches_tick(struct etcd_watches *watches, uint64_t now_us)
 bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream, size_t size)
 {
     int64_t previous = atomic_fetch_sub(&stream->backlog_bytes, (int64_t)size);
-    bool has_opened = previous >= ETCD_WINDOW_BYTES && previous - (int64_t)size < ETCD_WINDOW_BYTES;
+    int64_t awaited = atomic_load(&stream->awaited_backlog_bytes);
+    bool has_opened = previous >= awaited && previous - (int64_t)size < awaited;
     return has_opened && !atomic_exchange(&watches->has_changed, true);
 }
 
@@ -507,6 +538,7 @@ static struct etcd_watch *new_watch(struct etcd_stream *stream,
     }
     nk_list_init(&watch->link);
     nk_list_init(&watch->matched_link);
+    nk_list_init(&watch->ready_link);
     return watch;
 }
 
@@ -625,6 +657,7 @@ enum nk_err etcd_watches_add(struct etcd_watches *watches, struct gateway_watch 
     stream->revision_bytes_max = watches->options.revision_bytes_max;
     nk_list_init(&stream->pending_link);
     nk_list_init(&stream->waiting);
+    nk_list_init(&stream->ready);
     nk_map_init(&stream->by_id);
     etcd_feed_init(&stream->catch_up, &stream->keyspace->key, watches->options.random_seed,
                    handle_catch_up_read);
@@ -662,6 +695,7 @@ void etcd_watches_remove(struct gateway_watch *base)
     if (stream == NULL) {
         return;
     }
+    stream->is_reclaimed = true;
     size_t position = 0;
     for (struct nk_map_entry *entry; (entry = nk_map_next(&stream->by_id, &position)) != NULL;) {
         free_watch(entry->value);

@@ -7,6 +7,7 @@
 #include <grpc/slice.h>
 #include <pthread.h>
 
+#include "common/bridge/fair_queue.h"
 #include "common/bridge/listener.h"
 #include "common/service/cluster_id.h"
 #include "services/gateway/grpc/grpc.h"
@@ -99,6 +100,11 @@ struct frontend_streams {
 
     /* The streams that may have to start a gRPC operation. */
     struct nk_list changed;
+
+    /* The streams that are waiting for their user's turn to send, and the number of sends that the
+     * current iteration may still start. */
+    struct fair_queue senders;
+    size_t send_credit;
 
     /* The number of streams that have a status, but have not closed yet. */
     size_t ending_count;
@@ -386,8 +392,9 @@ bool frontend_unary_send_responses(struct frontend_worker *worker, size_t count_
 /* Queues the posted messages of all streams, and finishes their completed tasks. */
 void frontend_streams_handle_events(struct frontend_worker *worker);
 
-/* Starts the gRPC operations of the streams that have changed, and frees those that have ended. */
-void frontend_streams_update(struct frontend_worker *worker);
+/* Starts the gRPC operations of the streams that have changed, and frees those that have ended. At
+ * most `sends_max` sends are started until the next call, for which the users take turns. */
+void frontend_streams_update(struct frontend_worker *worker, size_t sends_max);
 
 /* Cancels the pipelined calls that the budget has reclaimed. Call it in each iteration. */
 void frontend_pipelines_cancel_reclaimed(struct frontend_worker *worker);

@@ -272,9 +272,24 @@ static void interrupt_call(struct frontend_call *call, const char *text)
 
 /* ---- gRPC operations ---- */
 
-/* Starts sending the next message, the status or the initial metadata, if any of them is due. */
+static bool is_status_due(const struct frontend_stream *stream)
+{
+    return stream->state == FRONTEND_STREAM_FAILED ||
+           (stream->state == FRONTEND_STREAM_DRAINING && nk_list_empty(&stream->tasks));
+}
+
+/* Returns whether a message, the status or the initial metadata can be sent. */
+static bool is_send_due(const struct frontend_stream *stream)
+{
+    return stream->state < FRONTEND_STREAM_FINISHED && !stream->is_sending &&
+           (!nk_list_empty(&stream->ready) || is_status_due(stream) ||
+            (stream->sends_metadata_first && !stream->has_sent_metadata));
+}
+
+/* Starts a send that is due. */
 static void send_next(struct frontend_stream *stream)
 {
+    stream->call.worker->streams.send_credit--;
     struct frontend_batch batch = {0};
     if (!stream->has_sent_metadata) {
         frontend_batch_send_metadata(&batch, stream->metadata);
@@ -287,12 +302,9 @@ static void send_next(struct frontend_stream *stream)
         }
         stream->current = message;
         frontend_batch_send_message(&batch, message->buffer);
-    } else if (stream->state == FRONTEND_STREAM_FAILED ||
-               (stream->state == FRONTEND_STREAM_DRAINING && nk_list_empty(&stream->tasks))) {
+    } else if (is_status_due(stream)) {
         stream->state = FRONTEND_STREAM_FINISHED;
         frontend_batch_send_status(&batch, stream->status_err, &stream->status_text, NULL);
-    } else if (stream->has_sent_metadata || !stream->sends_metadata_first) {
-        return;
     }
     stream->has_sent_metadata = true;
     stream->is_sending = true;
@@ -304,6 +316,7 @@ static void send_next(struct frontend_stream *stream)
 static void free_stream(struct frontend_stream *stream)
 {
     NK_ASSERT(nk_list_empty(&stream->ready) && atomic_load(&stream->output_bytes) == 0);
+    nk_list_remove(&stream->sender_link);
     if (stream->ops->close != NULL) {
         stream->ops->close(stream);
     }
@@ -316,8 +329,16 @@ static void update_stream(struct frontend_stream *stream)
 {
     const struct frontend_stream_ops *ops = stream->ops;
     nk_list_remove(&stream->changed_link);
-    if (stream->state < FRONTEND_STREAM_FINISHED && !stream->is_sending) {
-        send_next(stream);
+    if (is_send_due(stream) && !nk_list_linked(&stream->sender_link)) {
+        /* Credit is left only if no stream is waiting. */
+        struct frontend_streams *streams = &stream->call.worker->streams;
+        uint64_t user = stream->call.caller.user;
+        if (streams->send_credit > 0) {
+            send_next(stream);
+        } else {
+            nk_list_append(fair_queue_items(&streams->senders, nk_map_key_u64(&user)),
+                           &stream->sender_link);
+        }
     }
     if (stream->has_output_changed) {
         stream->has_output_changed = false;
@@ -405,6 +426,7 @@ void frontend_stream_start(struct frontend_call *call)
     nk_list_init(&stream->ready);
     nk_list_init(&stream->tasks);
     nk_list_init(&stream->changed_link);
+    nk_list_init(&stream->sender_link);
     call->drain = drain_call;
     call->interrupt = interrupt_call;
     gateway_caller_forget_proof(&call->caller);
@@ -428,10 +450,16 @@ void frontend_streams_handle_events(struct frontend_worker *worker)
     }
 }
 
-void frontend_streams_update(struct frontend_worker *worker)
+void frontend_streams_update(struct frontend_worker *worker, size_t sends_max)
 {
-    while (!nk_list_empty(&worker->streams.changed)) {
-        update_stream(
-            NK_LIST_FIRST(struct frontend_stream, &worker->streams.changed, changed_link));
+    struct frontend_streams *streams = &worker->streams;
+    streams->send_credit = 0;
+    while (!nk_list_empty(&streams->changed)) {
+        update_stream(NK_LIST_FIRST(struct frontend_stream, &streams->changed, changed_link));
+    }
+    streams->send_credit = sends_max;
+    struct nk_list *link;
+    while (streams->send_credit > 0 && (link = fair_queue_pop(&streams->senders)) != NULL) {
+        update_stream(NK_CONTAINER_OF(link, struct frontend_stream, sender_link));
     }
 }

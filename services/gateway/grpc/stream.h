@@ -156,6 +156,9 @@ struct frontend_stream {
 
     /* The link in frontend_streams.changed. */
     struct nk_list changed_link;
+
+    /* The link in frontend_streams.senders. */
+    struct nk_list sender_link;
     struct frontend_tag received_tag;
     struct frontend_tag sent_tag;
     struct frontend_tag closed_tag;

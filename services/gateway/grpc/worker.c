@@ -105,6 +105,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
     nk_mpsc_init(&worker->unary.responses);
     nk_mpsc_init(&worker->streams.events);
     nk_list_init(&worker->streams.changed);
+    fair_queue_init(&worker->streams.senders);
     nk_reclaim_queue_init(&worker->pipelines.reclaimed, options.budget,
                           nk_poller_waker(&worker->poller));
     nk_list_init(&worker->pipelines.streams);
@@ -116,6 +117,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
 void frontend_worker_deinit(struct frontend_worker *worker)
 {
     nk_bridge_free(worker->bridge);
+    fair_queue_deinit(&worker->streams.senders);
     http2_connections_deinit(&worker->connections);
     grpc_server_destroy(worker->server);
     grpc_completion_queue_destroy(worker->queue);
@@ -281,7 +283,9 @@ static size_t transfer_data(struct frontend_worker *worker)
 {
     frontend_pipelines_cancel_reclaimed(worker);
     frontend_streams_handle_events(worker);
-    frontend_streams_update(worker);
+
+    /* Each completed send would otherwise start the next, and leave no events for new calls. */
+    frontend_streams_update(worker, iteration_limit(worker, ITERATION_STREAMS_MAX));
     while (frontend_unary_send_responses(worker, RESPONSES_PER_BRIDGE)) {
         (void)nk_poller_dispatch(&worker->poller);
     }
@@ -353,6 +357,7 @@ void frontend_worker_iterate(struct frontend_worker *worker)
 bool frontend_worker_has_work(struct frontend_worker *worker)
 {
     return worker->has_backlog || !nk_list_empty(&worker->streams.changed) ||
+           fair_queue_owner_count(&worker->streams.senders) > 0 ||
            nk_poller_is_woken(&worker->poller);
 }
 

@@ -321,6 +321,9 @@ struct gateway_watch {
     /* The total size of the responses of a key watch or etcd stream that have not been
      * consumed. */
     _Atomic int64_t backlog_bytes;
+
+    /* An etcd stream wakes the event loop when its backlog falls below this size. */
+    _Atomic int64_t awaited_backlog_bytes;
 };
 
 /* Returns whether a client should continue with its last token after a key watch has ended with

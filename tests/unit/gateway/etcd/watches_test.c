@@ -53,6 +53,10 @@ struct client {
     int64_t progress_revision;
     bool is_stalled;
 
+    /* A busy client reports its responses as consumed only when it stops being busy. */
+    bool is_busy;
+    size_t unconsumed_bytes;
+
     /* Whether the last response was a fragment, and its watch. */
     bool is_fragmented;
     int64_t last_id;
@@ -140,7 +144,11 @@ static void receive_response(struct gateway_watch *stream, struct nk_bytes packe
         client->highest_revision = response->header->revision;
     }
     client->response_count++;
-    (void)etcd_watches_consumed(rig.watches, stream, packed.size);
+    if (client->is_busy) {
+        client->unconsumed_bytes += packed.size;
+    } else {
+        (void)etcd_watches_consumed(rig.watches, stream, packed.size);
+    }
 }
 
 static void record_error(struct gateway_watch *stream, enum nk_err err)
@@ -158,6 +166,19 @@ static void set_stalled(struct client *client, bool is_stalled)
     }
     client->is_stalled = is_stalled;
     etcd_rig_settle(&rig);
+}
+
+static void consume(struct client *client, size_t bytes)
+{
+    client->unconsumed_bytes -= bytes;
+    (void)etcd_watches_consumed(rig.watches, &client->stream, bytes);
+    etcd_rig_settle(&rig);
+}
+
+static void set_busy(struct client *client, bool is_busy)
+{
+    client->is_busy = is_busy;
+    consume(client, client->unconsumed_bytes);
 }
 
 static void send_request(struct client *client, etcd_watch_request *request)
@@ -359,7 +380,9 @@ static void take_random_step(struct nk_prng *prng)
         write_keys(revisions[nk_prng_below(prng, NK_COUNT_OF(revisions))]);
     } else if (choice == 2) {
         set_stalled(client, nk_prng_chance(prng, 300000));
-    } else if (choice < 6 && client->call.request.entry == NULL) {
+    } else if (choice == 3) {
+        set_busy(client, nk_prng_chance(prng, 700000));
+    } else if (choice < 7 && client->call.request.entry == NULL) {
         send_random_request(client, prng);
     } else if (rig.request_count > 0) {
         serve_request(nk_prng_below(prng, rig.request_count), nk_prng_between(prng, 1, 8));
@@ -383,7 +406,12 @@ Test(etcd_watches, delivers_every_event_under_any_order_of_reads_and_stalls)
         }
         for (struct client *client = clients; client < clients + RANDOM_CLIENT_COUNT; client++) {
             set_stalled(client, false);
+            set_busy(client, false);
             serve_all(3);
+            for (size_t i = 0; i < client->watch_count; i++) {
+                struct model_watch *watch = &client->watches[i];
+                cr_assert(!watch->is_open || next_revision_of(watch) == INT64_MAX);
+            }
             (void)watch_all(client, 0);
             request_progress(client);
             serve_all(3);
@@ -417,6 +445,45 @@ Test(etcd_watches, a_stalled_stream_holds_no_events_and_delays_no_other)
     serve_all(8);
     cr_expect_eq(slow->event_count, 3);
     cr_expect_eq(clients[0].progress_revision, 3);
+}
+
+Test(etcd_watches, a_busy_stream_receives_its_events_in_one_response)
+{
+    struct client *client = &clients[0];
+    const struct model_watch *watch = watch_all(client, 0);
+    set_busy(client, true);
+    client->response_count = 0;
+    for (size_t i = 0; i < 10; i++) {
+        write_keys("a");
+        serve_all(8);
+    }
+    cr_expect_eq(watch->event_count, 1);
+    set_busy(client, false);
+    cr_expect_eq(watch->event_count, 10);
+    cr_expect_eq(client->response_count, 2);
+}
+
+Test(etcd_watches, a_paused_stream_does_not_read_for_each_consumed_response)
+{
+    struct client *client = &clients[0];
+    for (size_t i = 0; i < WATCHES_MAX; i++) {
+        create_watch(client, (struct model_watch){.first_key = 'a', 'z'}, false);
+        serve_all(8);
+    }
+    set_busy(client, true);
+    value_bytes = 16 * NK_KIB;
+    for (size_t i = 0; i < 8; i++) {
+        write_keys("a");
+    }
+    serve_all(8);
+    size_t waiting_count = rig.request_count;
+    for (size_t i = 0; i < 16; i++) {
+        consume(client, value_bytes);
+        cr_assert_eq(rig.request_count, waiting_count);
+    }
+    set_busy(client, false);
+    serve_all(8);
+    cr_expect_eq(client->watches[WATCHES_MAX - 1].event_count, 8);
 }
 
 Test(etcd_watches, ends_only_the_watches_whose_events_are_gone)
