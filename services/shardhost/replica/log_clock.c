@@ -280,6 +280,11 @@ void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t se
         clock->followed_us = now_us;
         set_synced(clock, time.log_ms, now_us);
         discard_reports(clock);
+
+        /* The estimate extrapolates this leader's clock, which may have stopped in the meantime. */
+        if (clock->estimate.time.term == time.term) {
+            clock->estimate = (struct running_log_time){0};
+        }
     }
 }
 

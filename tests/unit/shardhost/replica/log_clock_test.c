@@ -166,6 +166,16 @@ Test(log_clock, a_follower_copies_the_leader_even_if_its_own_clock_is_ahead)
     cr_expect_eq(elect(&clock, 3, 11, 7), 5000);
 }
 
+Test(log_clock, an_estimate_does_not_override_the_clock_of_a_leader_that_was_paused)
+{
+    struct log_clock clock;
+    start_replica(&clock);
+    log_clock_set_estimate(&clock, (struct log_time){2 * HOUR_MS, 4}, 0);
+    log_clock_follow(&clock, (struct log_time){HOUR_MS, 4}, 0, 0);
+    cr_expect_eq(log_clock_report(&clock, 0).log_ms, HOUR_MS);
+    cr_expect_eq(elect(&clock, 1, 11, 5), HOUR_MS);
+}
+
 Test(log_clock, a_time_from_before_the_term_of_the_last_stamp_is_not_used)
 {
     struct log_clock clock;
@@ -216,7 +226,8 @@ Test(log_clock, an_estimate_is_dropped_a_minute_after_the_first_contact_with_a_l
     struct log_clock clock;
     start_replica(&clock);
     log_clock_set_estimate(&clock, (struct log_time){HOUR_MS, 4}, 0);
-    log_clock_follow(&clock, (struct log_time){5000, 4}, 0, 0);
+    append_noop(&clock, 11, 5);
+    log_clock_follow(&clock, (struct log_time){5000, 5}, 0, 0);
     cr_expect_eq(log_clock_report(&clock, 0).log_ms, HOUR_MS);
     cr_expect_eq(log_clock_report(&clock, 60 * NK_US_PER_SEC).log_ms, 65000);
 }
