@@ -11,7 +11,8 @@
 #define NK_USER_ISSUERS_MAX    ((size_t)16)
 
 #define NK_ISSUERS_VERSION_TEXT                                                                    \
-    "issuers and common names require cluster version 0.13.0; finalize the upgrade first"
+    "issuers and common names are not available yet; upgrade all nodes to 0.13.0, and release "    \
+    "any hold of the cluster version"
 
 static inline const char *nk_user_common_name(const Norikv__V1__User *user)
 {

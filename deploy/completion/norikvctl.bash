@@ -89,7 +89,6 @@ _norikvctl_candidates() {
         'keyspace') candidates='list create set get scan delete' ;;
         'inspect') candidates='sst manifest shard log' ;;
         'backup schedule') candidates='list set pause resume delete' ;;
-        'apply') candidates='keyspaces: users:' ;;
         esac
     else
         [ "$command" != inspect ]

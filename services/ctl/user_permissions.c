@@ -37,7 +37,7 @@ const char *ctl_permissions_check(const struct ctl_permissions *permissions, con
     }
     return is_set && !grants && !revokes
                ? "set changes only what its options name; to revoke a permission, use --no-read, "
-                 "--no-write, --no-operator or --no-admin"
+                 "--no-write, --no-operator or --no-admin; to change a credential, use rotate"
                : NULL;
 }
 

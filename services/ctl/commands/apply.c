@@ -21,12 +21,9 @@ static const char help[] =
     "Create or update the keyspaces and users that the YAML file FILE describes, and print each\n"
     "change. The whole file is checked before anything is changed, and the command can be\n"
     "repeated. It never deletes anything, and leaves the keyspaces and users that the file does\n"
-    "not name unchanged. The file has this form:\n"
-    "\n"
-    "  keyspaces:\n"
-    "    shop: {quota: 8GiB}\n"
-    "  users:\n"
-    "    shop: {keyspace: shop, token_file: shop.token}\n"
+    "not name unchanged. The file maps names to fields, as in \"keyspaces: {shop: {quota: "
+    "8GiB}}\"\n"
+    "and \"users: {shop: {keyspace: shop, token_file: shop.token}}\".\n"
     "\n"
     "A keyspace keeps its quota unless the file has one, and a quota of 0 removes it. A user has\n"
     "the fields keyspace, read, write, operator and admin, like the options of norikvctl user,\n"
@@ -124,6 +121,10 @@ static void print_change(const struct apply_change *change)
                       user->keyspace != NULL ? user->keyspace->name : "");
         append_permissions(&line, user);
         nk_buf_append_string(&line, ")");
+        if (user->certificate) {
+            nk_buf_append_string(&line, " with the certificate ");
+            append_certificate(&line, user);
+        }
         break;
     case APPLY_SET_PERMISSIONS:
         nk_buf_printf(&line, "change user %s from (", user->name);

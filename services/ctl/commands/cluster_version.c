@@ -36,9 +36,10 @@ static void change_hold(struct ctl_admin *command, const char *method,
     } else if (response->held) {
         (void)printf("the cluster version is held at %s\n", response->version);
     } else {
-        (void)printf("the hold is released; the cluster version is %s, and advances when all nodes "
-                     "run a newer release\n",
-                     response->version);
+        (void)printf(
+            "the hold is released; the cluster version is %s, and advances when all nodes "
+            "run a newer release and \"norikvctl status\" reports nothing that delays it\n",
+            response->version);
     }
 }
 

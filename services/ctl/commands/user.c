@@ -369,8 +369,11 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
 
     /* A node with a client CA would have rejected this call, because it had no certificate. */
     if (verb->has_credentials && nk_user_is_unbound(user) && command->common.files.cert == NULL) {
-        (void)fprintf(stderr, "warning: %s cannot log in until the nodes set tls.client_ca_file\n",
-                      user->name);
+        (void)fprintf(
+            stderr,
+            "warning: %s cannot log in until it has an issuer; rotate its certificate with "
+            "--issuer, or set tls.client_ca_file, which requires a certificate of every client\n",
+            user->name);
     }
     ctl_admin_await_gateways(call_us);
 }

@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import re
 import subprocess
 import textwrap
 
@@ -67,11 +68,14 @@ class Apply(clients.Assertions):
                   issuer: {json.dumps(authority.pem.read_text("ascii"))}
             """
         before = self.state()
-        self.assertEqual(self.apply(text, "--dry-run").stdout.splitlines(), [
+        plan = re.sub(r"(?<=issued by )[0-9a-f]+", "FINGERPRINT",
+                      self.apply(text, "--dry-run").stdout)
+        self.assertEqual(plan.splitlines(), [
             "create keyspace shop (quota: 8.0 MiB)", "create keyspace kube (quota: none)",
             "add user shop to keyspace shop (reads all, writes all)",
             'add user viewer to keyspace shop (reads "config/", writes nothing)',
-            "add user kube to keyspace kube (reads all, writes all)",
+            "add user kube to keyspace kube (reads all, writes all) with the certificate "
+            f"{KUBEADM_CLIENT} issued by FINGERPRINT",
             "changes to make: 5; nothing was changed"])
         self.assertEqual(self.state(), before)
         self.assertEqual(len(self.changes(text)), 5)

@@ -223,7 +223,7 @@ class Tenants(clients.Assertions):
     def test_adding_a_certificate_user_without_a_client_ca_prints_a_warning(self):
         result = self.cluster.ctl("user", "add", "certified", "--certificate")
         self.assertEqual(result.returncode, 0)
-        self.assertIn("cannot log in until the nodes set tls.client_ca_file", result.stderr)
+        self.assertIn("cannot log in until it has an issuer", result.stderr)
 
     def test_a_tenant_has_no_other_role(self):
         self.cluster.json("keyspace", "create", "x")
