@@ -282,7 +282,7 @@ class Upgrade(IssuersTest):
         self.install(releases.current())
         self.run_ctl("user", "add", "c", "--certificate")
         for verb, name in ("add", "x"), ("rotate", "a"):
-            self.assertIn("require cluster version 0.13.0", self.run_ctl(
+            self.assertIn("release any hold", self.run_ctl(
                 "user", verb, name, "--certificate", "--issuer", own.pem, code=1))
         self.assertEqual(self.run_ctl("user", "list").count("unbound"), 3)
 
@@ -331,7 +331,7 @@ class Upgrade(IssuersTest):
         self.start_last_release((own, other))
         self.install(releases.current())
         self.expect_to_wait_for_issuers()
-        self.assertIn("require cluster version 0.13.0", self.run_ctl(
+        self.assertIn("release any hold", self.run_ctl(
             "user", "add", "x", "--certificate", "--issuer", other.pem, code=1))
         self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", other.pem)
         self.run_ctl("user", "rotate", "a", "--certificate")
