@@ -38,7 +38,8 @@ struct account {
 
 struct keyspace_usage {
     /* Maps the names of keyspaces to lists of accounts. A list has several elements if a gateway
-     * has sent counts for a keyspace after its deletion, or if this host has missed the deletion. */
+     * has sent counts for a keyspace after its deletion, or if this host has missed the
+     * deletion. */
     struct nk_map accounts;
 
     /* The epochs have their own generator, so that they do not affect the host's decisions. */
