@@ -5,6 +5,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import itertools
+import os
 import queue
 import shutil
 import subprocess
@@ -55,9 +56,14 @@ class Processes(harness.NodeTest):
     flags = ("--total-shards", "1")
 
     def run_program(self, text):
+        # The program gets gRPC's default. With the tests' frequent polling, gRPC may log an error
+        # because a poll coincides with its shutdown.
+        environment = {name: value for name, value in os.environ.items()
+                       if name != "GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS"}
         result = subprocess.run(
             [sys.executable, "-Bc", PRELUDE + textwrap.dedent(text), self.node.rpc_address],
-            cwd=PACKAGE, capture_output=True, text=True, timeout=harness.TIMEOUT_S, check=False)
+            cwd=PACKAGE, env=environment, capture_output=True, text=True,
+            timeout=harness.TIMEOUT_S, check=False)
         self.assertEqual((result.returncode, result.stderr), (0, ""), result.stderr)
 
     def test_both_processes_continue_after_a_fork_during_calls_and_watches(self):
