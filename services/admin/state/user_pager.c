@@ -205,6 +205,7 @@ static void end_page(struct divider *divider, size_t position, bool has_users)
     struct user_pager *pager = divider->pager;
     struct write *write = &pager->write;
     struct nk_bytes entries = nk_buf_bytes(&divider->entries);
+    NK_ASSERT(divider->member_count > 0);
     struct span *span = nk_alloc(sizeof *span);
     *span = (struct span){.link = NORIKV__INTERNAL__V1__USER_PAGE__INIT,
                           .members = divider->members,
