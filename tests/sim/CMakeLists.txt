@@ -96,7 +96,8 @@ nk_sim_test(slow_network --slow-network --seeds 6 --keep-going)
 nk_sim_test(slow_network.regression_seeds
   --slow-network --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/slow_network_seeds.txt)
 nk_sim_test(slow_network.same_trace --slow-network --first 50001 --seeds 2 --twice)
-nk_sim_test(operator --operator --seeds 25 --keep-going)
+# The main batches of --operator and --data-api check their coverage only with 40 or more seeds.
+nk_sim_test(operator --operator --seeds 50 --keep-going)
 nk_sim_test(operator.regression_seeds
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
@@ -106,7 +107,7 @@ nk_sim_test(swarm.regression_seeds
 set_property(TEST sim.swarm.regression_seeds APPEND PROPERTY LABELS slow)
 nk_sim_test(swarm.many_nodes --swarm --nodes 10 --seeds 2 --keep-going)
 nk_sim_test(swarm.same_trace --swarm --first 50001 --seeds 2 --twice)
-nk_sim_test(data_api --data-api --seeds 20 --keep-going)
+nk_sim_test(data_api --data-api --seeds 40 --keep-going)
 nk_sim_test(data_api.regression_seeds
   --data-api --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/data_api/seeds.txt)
 nk_sim_test(data_api.same_trace --data-api --first 50001 --seeds 3 --twice)

@@ -8,8 +8,8 @@
  * gateways read that file, and they announce a summary of it through gossip.
  *
  * The users of an earlier version are bound while the upgrade is being finalized, because they
- * cannot log in unbound afterward. Nobody knows whether intermediates have signed their
- * certificates, so they keep accepting the intermediates of their authority. To keep a tenant's
+ * cannot log in unbound afterward. That version did not record which authority signs a user's
+ * certificates, so these users keep accepting their authority's intermediates. To keep a tenant's
  * intermediate away from them, even after its last user has been removed, such a user must have
  * every intermediate that any user stores as an issuer of its own. */
 
