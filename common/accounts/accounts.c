@@ -50,8 +50,8 @@ struct nk_account {
     struct account_group *group;
     struct nk_endpoint peer;
 
-    /* Whether `group` is on probation. It may be read without the lock. */
-    _Atomic bool is_on_probation;
+    /* The user of `group`. It may be read without the lock. */
+    _Atomic nk_user_id user;
 
     /* The keyspace to which the connection is bound, or 0. It needs no lock either. */
     _Atomic uint64_t keyspace;
@@ -652,7 +652,6 @@ struct nk_account *nk_account_open(struct nk_charge *charge, const struct nk_end
         *account = (struct nk_account){.budget = budget,
                                        .group = acquire_group(budget, NK_USER_ID_UNKNOWN, peer),
                                        .peer = *peer,
-                                       .is_on_probation = true,
                                        .connection = charge};
         nk_list_init(&account->charges);
         nk_list_init(&account->waiting);
@@ -678,7 +677,7 @@ static void move_account(struct nk_account *account, struct account_group *group
     group->output_bytes += account->output_bytes;
     update_wait_links(account, false);
     account->group = group;
-    atomic_store(&account->is_on_probation, is_on_probation(group));
+    atomic_store(&account->user, group->key.user);
     update_wait_links(account, !nk_list_empty(&account->waiting));
     NK_LIST_FOR_EACH (struct nk_charge, charge, &account->charges, link) {
         link_to_group(charge);
@@ -712,7 +711,7 @@ bool nk_account_assign(struct nk_account *account, nk_user_id user)
 
 void nk_account_record_input(struct nk_account *account)
 {
-    if (!atomic_load(&account->is_on_probation)) {
+    if (nk_account_user(account) != NK_USER_ID_UNKNOWN) {
         return;
     }
     lock_budget(account->budget);
@@ -727,10 +726,7 @@ void nk_account_record_input(struct nk_account *account)
 
 nk_user_id nk_account_user(const struct nk_account *account)
 {
-    lock_budget(account->budget);
-    nk_user_id user = account->group->key.user;
-    unlock_budget(account->budget);
-    return user;
+    return atomic_load(&account->user);
 }
 
 bool nk_account_bind_keyspace(struct nk_account *account, uint64_t keyspace)

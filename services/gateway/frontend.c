@@ -73,7 +73,7 @@ void gateway_set_trust(struct gateway *gateway, struct nk_trust *trust)
 bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller)
 {
     gateway_authorizer_attribute(gateway->authorizer, caller);
-    return caller->account == NULL || nk_account_assign(caller->account, caller->user);
+    return caller->account == NULL || nk_account_assign(caller->account, caller->tenant);
 }
 
 uint64_t gateway_short_cluster_id(const struct gateway *gateway)

@@ -32,11 +32,11 @@ uint64_t gateway_short_cluster_id(const struct gateway *gateway);
 /* Returns whether the cluster can have users, which requires a cluster secret. Thread-safe. */
 bool gateway_has_users(const struct gateway *gateway);
 
-/* Verifies the caller's credentials and sets caller->user. Later checks of the same caller do not
- * repeat the verification. The user is unknown while the user list is loading, and if the
- * credentials are invalid, which is not audited. Then assigns caller->account, unless it is NULL,
- * to the user. Returns false if the connection does not fit into that user's account, in which case
- * a new request must be rejected. Thread-safe. */
+/* Verifies the caller's credentials and sets its `user` and `tenant`. Later checks of the same
+ * caller do not repeat the verification. The user is unknown while the user list is loading, and if
+ * the credentials are invalid, which is not audited. Then assigns caller->account, unless it is
+ * NULL, to the tenant. Returns false if the connection does not fit into that tenant's account, in
+ * which case a new request must be rejected. Thread-safe. */
 bool gateway_identify(struct gateway *gateway, struct gateway_caller *caller);
 
 /* Returns whether auth.metrics_token_file is set and contains `token`. Thread-safe. */

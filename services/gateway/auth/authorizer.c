@@ -337,28 +337,29 @@ static bool accept_until(struct gateway_authorizer *authorizer, uint64_t expires
     return true;
 }
 
-/* Returns the user of a caller that needs the user list, and whose credential has been hashed. */
-static nk_user_id find_user_id(struct gateway_authorizer *authorizer,
-                               const struct gateway_caller *caller)
+/* Sets the user of a caller that needs the user list, and whose credential has been hashed. */
+static void set_listed_user(struct gateway_authorizer *authorizer, struct gateway_caller *caller)
 {
     struct gateway_user_ref ref = gateway_user_table_find(authorizer->table, caller);
     const struct gateway_user *user = ref.user;
     bool is_valid =
         user != NULL && accept_until(authorizer, user->expires_ms) &&
         gateway_user_has_permission(user, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0});
-    nk_user_id id = is_valid ? user->id : NK_USER_ID_UNKNOWN;
+    if (is_valid) {
+        caller->user = user->id;
+        caller->tenant = user->tenant;
+    }
     gateway_user_ref_release(&ref);
-    return id;
 }
 
 void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
                                   struct gateway_caller *caller)
 {
     if (authorizer->context->secret == NULL) {
-        caller->user = NK_USER_ID_ANONYMOUS;
+        caller->user = caller->tenant = NK_USER_ID_ANONYMOUS;
         return;
     }
-    caller->user = NK_USER_ID_UNKNOWN;
+    caller->user = caller->tenant = NK_USER_ID_UNKNOWN;
     if (!accept_until(authorizer, caller->certificate_expires_ms)) {
         return;
     }
@@ -366,9 +367,10 @@ void gateway_authorizer_attribute(struct gateway_authorizer *authorizer,
     if (err == NK_OK) {
         bool is_root = caller->credential.kind == GATEWAY_CREDENTIAL_ROOT;
         caller->user = gateway_user_id_of(is_root ? NK_USER_ROOT : NK_USER_SECRET, true);
+        caller->tenant = caller->user;
     } else if (err == NK_NOT_FOUND) {
         caller->credential = gateway_credential_of(caller);
-        caller->user = find_user_id(authorizer, caller);
+        set_listed_user(authorizer, caller);
     }
 }
 

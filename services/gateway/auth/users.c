@@ -85,6 +85,11 @@ bool gateway_user_init(struct gateway_user *user, const Norikv__V1__User *messag
         set_token(user, message);
     }
     set_permissions(user, message, arena);
+
+    /* The two highest bits differ from those of any user's ID. */
+    user->tenant = user->keyspace[0] != '\0' && !user->admin
+                       ? gateway_user_id_of(user->keyspace, false) ^ (uint64_t)3 << 62
+                       : user->id;
     return true;
 }
 
@@ -94,7 +99,8 @@ void gateway_user_init_anonymous(struct gateway_user *user, const Norikv__V1__Us
     *user = (struct gateway_user){.name = NK_USER_ANONYMOUS,
                                   .anonymous = true,
                                   .is_confined = has_had_tenants,
-                                  .id = NK_USER_ID_ANONYMOUS};
+                                  .id = NK_USER_ID_ANONYMOUS,
+                                  .tenant = NK_USER_ID_ANONYMOUS};
     set_permissions(user, message, arena);
 
     /* A client becomes the anonymous user when its login fails. If it could be a tenant, it must

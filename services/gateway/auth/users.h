@@ -34,8 +34,9 @@ struct gateway_user {
     char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
     uint64_t keyspace_id;
 
-    /* All credentials of a user have the same value. */
+    /* All credentials of a user have the same values. See gateway_caller.tenant. */
     nk_user_id id;
+    nk_user_id tenant;
 
     /* The Unix time at which the token expires, or 0 if it does not expire. */
     uint64_t expires_ms;

@@ -36,6 +36,8 @@ void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_cal
 {
     *out_caller = (struct gateway_caller){
         .address = exchange->peer, .account = exchange->account, .user = exchange->user};
+    out_caller->tenant =
+        exchange->account != NULL ? nk_account_user(exchange->account) : exchange->user;
     size_t count;
     struct nk_bytes value = exchange->ops->header(exchange, "Authorization", &count);
     if (count == 1 && memchr(value.data, ' ', value.size) == NULL &&

@@ -85,6 +85,10 @@ struct gateway_caller {
 
     /* gateway_identify sets these fields. `user` grants no permission. */
     nk_user_id user;
+
+    /* The unit of fairness in the budget and in every queue. All users of a keyspace have the same
+     * value, and for any other caller it equals `user`. */
+    nk_user_id tenant;
     struct gateway_credential credential;
 };
 

@@ -481,7 +481,7 @@ static struct subscription *new_subscription(struct key_watches *watches,
     /* The shared memory must belong to the same user as the connection that is throttled for it. */
     const struct nk_account *account = watch->caller.account;
     subscription->user =
-        acquire_user(watches, account != NULL ? nk_account_user(account) : watch->caller.user);
+        acquire_user(watches, account != NULL ? nk_account_user(account) : watch->caller.tenant);
     subscription->watch = watch;
     subscription->request = *request;
     if (end.size > 0) {
