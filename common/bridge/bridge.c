@@ -15,8 +15,8 @@
 #include <unistd.h>
 
 #include "common/base/alloc.h"
+#include "common/base/fair_queue.h"
 #include "common/base/mpsc.h"
-#include "common/bridge/fair_queue.h"
 #include "common/service/audit.h"
 
 /* The bridge is no longer shared after this many consecutive reads for one user. */
@@ -770,9 +770,9 @@ struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options)
     nk_list_init(&bridge->open);
     nk_list_init(&bridge->closed);
     nk_list_init(&bridge->unread);
-    fair_queue_init(&bridge->readable);
-    fair_queue_init(&bridge->started_handshakes);
-    fair_queue_init(&bridge->new_handshakes);
+    fair_queue_init(&bridge->readable, SHARED_QUEUE_SOCKET_READS);
+    fair_queue_init(&bridge->started_handshakes, SHARED_QUEUE_HANDSHAKES);
+    fair_queue_init(&bridge->new_handshakes, SHARED_QUEUE_HANDSHAKES);
     return bridge;
 }
 

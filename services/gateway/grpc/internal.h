@@ -7,7 +7,7 @@
 #include <grpc/slice.h>
 #include <pthread.h>
 
-#include "common/bridge/fair_queue.h"
+#include "common/base/fair_queue.h"
 #include "common/bridge/listener.h"
 #include "common/service/cluster_id.h"
 #include "services/gateway/grpc/grpc.h"

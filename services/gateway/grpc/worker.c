@@ -105,7 +105,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
     nk_mpsc_init(&worker->unary.responses);
     nk_mpsc_init(&worker->streams.events);
     nk_list_init(&worker->streams.changed);
-    fair_queue_init(&worker->streams.senders);
+    fair_queue_init(&worker->streams.senders, SHARED_QUEUE_STREAM_SENDS);
     nk_reclaim_queue_init(&worker->pipelines.reclaimed, options.budget,
                           nk_poller_waker(&worker->poller));
     nk_list_init(&worker->pipelines.streams);

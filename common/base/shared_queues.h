@@ -1,0 +1,34 @@
+#pragma once
+
+/* Lists every queue, pool and limit that tenants share. A *tenant* is a keyspace, or the native API
+ * as a whole. One rule applies to all of them:
+ *
+ *   - Every item has a tenant, and waits in that tenant's queue. The tenants are served in turns,
+ *     by measured time or by bytes (fair_queue.h).
+ *   - When a limit is reached, the tenant that holds the most is rejected first.
+ *   - Work that a request causes later belongs to the same tenant.
+ *
+ * A new shared queue, pool or limit needs a row. The columns are its name, the owner and the unit
+ * by which it is divided, the file that divides it, and the test that fails without that. */
+
+/* clang-format off */
+#define SHARED_QUEUES(X)                                                                           \
+    /* ---- The gateway's connections ---- */                                                      \
+    X(HANDSHAKES, "host", "steps", "common/bridge/bridge.c",                                       \
+      "tests/unit/gateway/grpc/bridge_test.c")                                                     \
+    X(SOCKET_READS, "user", "reads", "common/bridge/bridge.c",                                     \
+      "tests/unit/gateway/grpc/bridge_test.c")                                                     \
+                                                                                                   \
+    /* ---- The gRPC workers and the gateway's loop ---- */                                        \
+    X(STREAM_SENDS, "user", "messages", "services/gateway/grpc/stream.c",                          \
+      "tests/system/security/hostile_tenant_test.py")                                              \
+                                                                                                   \
+    /* ---- The HTTP thread and the links ---- */                                                  \
+                                                                                                   \
+    /* ---- The shardhost ---- */                                                                  \
+    X(SHARDHOST_LOOP, "tenant", "time", "services/shardhost/replica/scheduler.c",                  \
+      "tests/system/security/hostile_tenant_test.py")
+/* clang-format on */
+
+#define SHARED_QUEUE_MEMBER(name, owner, unit, source, test) SHARED_QUEUE_##name,
+enum shared_queue { SHARED_QUEUES(SHARED_QUEUE_MEMBER) };
