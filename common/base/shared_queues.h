@@ -16,12 +16,18 @@
     /* ---- The gateway's connections ---- */                                                      \
     X(HANDSHAKES, "host", "steps", "common/bridge/bridge.c",                                       \
       "tests/unit/gateway/grpc/bridge_test.c")                                                     \
-    X(SOCKET_READS, "user", "reads", "common/bridge/bridge.c",                                     \
+    X(SOCKET_READS, "tenant", "time", "common/bridge/bridge.c",                                    \
       "tests/unit/gateway/grpc/bridge_test.c")                                                     \
+    X(SOCKET_WRITES, "tenant", "bytes", "common/bridge/bridge.c",                                  \
+      "tests/unit/gateway/grpc/bridge_test.c")                                                     \
+    X(GATEWAY_BUDGET, "tenant", "bytes and connections", "common/accounts/accounts.c",             \
+      "tests/unit/accounts/accounts_test.c")                                                       \
                                                                                                    \
     /* ---- The gRPC workers and the gateway's loop ---- */                                        \
-    X(STREAM_SENDS, "user", "messages", "services/gateway/grpc/stream.c",                          \
-      "tests/system/security/hostile_tenant_test.py")                                              \
+    X(GRPC_WORKER, "tenant", "time", "services/gateway/grpc/worker.c",                             \
+      "tests/system/security/busy_streams_test.py")                                                \
+    X(GATEWAY_LOOP, "tenant", "time", "services/gateway/request/scheduler.c",                      \
+      "tests/unit/gateway/request/scheduler_test.c")                                               \
                                                                                                    \
     /* ---- The HTTP thread and the links ---- */                                                  \
                                                                                                    \

@@ -19,13 +19,18 @@
 #include "common/base/mpsc.h"
 #include "common/service/audit.h"
 
-/* The bridge is no longer shared after this many consecutive reads for one user. */
-#define SHARED_READS        64
+/* The bridge is no longer shared after this many consecutive turns of one tenant. */
+#define SHARED_TURNS        64
 
 #define OUTPUT_READ_BYTES   ((size_t)(64 * NK_KIB))
 
 /* The number of reads from a socket pair before the bridge serves its other sockets. */
 #define OUTPUT_READS_MAX    8
+
+/* The output that the bridge forwards between two ticks, which takes about a millisecond. The system
+ * calls for a read count as OUTPUT_CALL_BYTES. */
+#define OUTPUT_TICK_BYTES   ((size_t)NK_MIB)
+#define OUTPUT_CALL_BYTES   ((size_t)(4 * NK_KIB))
 
 /* The kernel doubles this size, and the result is the most that either direction of a pair holds.
  * It also limits the unsent data in a TCP socket, which could otherwise grow to several MiB. */
@@ -70,11 +75,16 @@ struct connection {
      * protocol. */
     struct nk_buf input;
 
-    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread` and in a queue. */
+    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread`, in a queue for input
+     * and in `writable`. */
     struct nk_mpsc_node added_node;
     struct nk_list link;
     struct nk_list unread_link;
     struct nk_list queue_link;
+    struct nk_list output_link;
+
+    /* Set if the poller has reported input while the connection was already queued for it. */
+    bool is_muted;
 
     /* Whether the client has sent any data, and whether its input has ended. */
     bool has_received;
@@ -115,9 +125,14 @@ struct nk_bridge {
     struct fair_queue new_handshakes;
     bool is_new_handshake_due;
 
-    /* The user whose input was read last, and how many more of its reads end the sharing. */
-    nk_user_id last_user;
-    size_t shared_read_count;
+    /* The connections whose output is waiting, and the output that has been forwarded since the
+     * last tick began. No connection waits unless that has reached OUTPUT_TICK_BYTES. */
+    struct fair_queue writable;
+    size_t tick_output_bytes;
+
+    /* The tenant that has had the last turn, and how many more of its turns end the sharing. */
+    nk_user_id last_tenant;
+    size_t shared_turn_count;
     struct nk_bridge_progress progress;
     bool is_stopping;
 
@@ -293,6 +308,13 @@ static bool has_input(const struct connection *connection)
                               !nk_bytes_starts_with(method, input));
 }
 
+static void enqueue_for_tenant(struct fair_queue *queue, const struct connection *connection,
+                               struct nk_list *link)
+{
+    nk_user_id tenant = nk_account_user(connection->base.account);
+    nk_list_append(fair_queue_items(queue, nk_map_key_u64(&tenant)), link);
+}
+
 static void enqueue_connection(struct connection *connection)
 {
     struct nk_bridge *bridge = connection->bridge;
@@ -306,21 +328,20 @@ static void enqueue_connection(struct connection *connection)
             nk_bytes_of(connection->base.peer.ip, sizeof connection->base.peer.ip);
         nk_list_prepend(fair_queue_items(queue, host), &connection->queue_link);
     } else {
-        nk_user_id user = nk_account_user(connection->base.account);
-        nk_list_append(fair_queue_items(&bridge->readable, nk_map_key_u64(&user)),
-                       &connection->queue_link);
+        enqueue_for_tenant(&bridge->readable, connection, &connection->queue_link);
     }
 }
 
-/* A queued connection normally keeps its input event, which saves two system calls for each read. A
- * handshake may wait long, and a new one is dropped if its client gives up meanwhile. */
+/* A queued connection normally keeps its input event, which saves two system calls for each read. It
+ * loses the event if it waits longer, because each dispatch reports only a few sockets. A handshake
+ * may wait long, and a new one is dropped if its client gives up meanwhile. */
 static void request_events(struct connection *connection)
 {
     struct nk_poller *poller = connection->bridge->options.poller;
     struct peer_socket *client = &connection->client;
     struct peer_socket *server = &connection->server;
     if (is_open(client)) {
-        uint32_t events = wants_input(connection) ? EPOLLIN : 0u;
+        uint32_t events = wants_input(connection) && !connection->is_muted ? EPOLLIN : 0u;
         if (nk_list_linked(&connection->queue_link) && is_handshaking(connection)) {
             events = connection->has_received ? 0u : EPOLLRDHUP;
         }
@@ -328,9 +349,9 @@ static void request_events(struct connection *connection)
                          events | (is_blocked(client) || connection->is_flushing ? EPOLLOUT : 0u));
     }
     if (is_open(server)) {
+        bool is_readable = wants_output(connection) && !nk_list_linked(&connection->output_link);
         nk_poller_modify(poller, &server->base,
-                         (wants_output(connection) ? EPOLLIN : 0u) |
-                             (is_blocked(server) ? EPOLLOUT : 0u));
+                         (is_readable ? EPOLLIN : 0u) | (is_blocked(server) ? EPOLLOUT : 0u));
     }
 }
 
@@ -470,7 +491,9 @@ static void read_server(struct connection *connection, bool has_hung_up)
     for (int i = 0; has_hung_up || (i < OUTPUT_READS_MAX && wants_output(connection)); i++) {
         struct nk_bytes bytes;
         enum nk_err err = read_socket(bridge, &connection->server, OUTPUT_READ_BYTES, &bytes);
+        bridge->tick_output_bytes += OUTPUT_CALL_BYTES + (err == NK_OK ? bytes.size : 0);
         if (err == NK_UNAVAILABLE) {
+            nk_list_remove(&connection->output_link);
             close_socket(connection->bridge, &connection->server);
             set_unread(connection, false);
         }
@@ -493,10 +516,33 @@ static void handle_server_events(struct nk_poller_socket *socket, uint32_t event
     if ((events & EPOLLOUT) != 0 && send_unsent(&connection->server) > 0) {
         set_unread(connection, true);
     }
-    if ((events & (EPOLLIN | EPOLLHUP | EPOLLERR)) != 0) {
-        read_server(connection, (events & (EPOLLHUP | EPOLLERR)) != 0);
+    struct nk_bridge *bridge = connection->bridge;
+    if ((events & (EPOLLHUP | EPOLLERR)) != 0) {
+        read_server(connection, true);
+    } else if ((events & EPOLLIN) != 0 && bridge->tick_output_bytes < OUTPUT_TICK_BYTES) {
+        read_server(connection, false);
+    } else if ((events & EPOLLIN) != 0 && !nk_list_linked(&connection->output_link)) {
+        enqueue_for_tenant(&bridge->writable, connection, &connection->output_link);
     }
     update_connection(connection);
+}
+
+/* Forwards the waiting output of one tick, and returns whether there was any. */
+static bool forward_waiting_output(struct nk_bridge *bridge)
+{
+    bridge->tick_output_bytes = 0;
+    struct nk_list *node;
+    while (bridge->tick_output_bytes < OUTPUT_TICK_BYTES &&
+           (node = fair_queue_pop(&bridge->writable)) != NULL) {
+        struct connection *connection = NK_CONTAINER_OF(node, struct connection, output_link);
+        nk_user_id tenant = nk_account_user(connection->base.account);
+        size_t previous_bytes = bridge->tick_output_bytes;
+        read_server(connection, false);
+        update_connection(connection);
+        fair_queue_charge(&bridge->writable, nk_map_key_u64(&tenant),
+                          bridge->tick_output_bytes - previous_bytes);
+    }
+    return bridge->tick_output_bytes > 0;
 }
 
 /* ---- From the client to the server ---- */
@@ -681,7 +727,7 @@ static bool serve_connection(struct nk_list *node)
         return false;
     }
     struct connection *connection = NK_CONTAINER_OF(node, struct connection, queue_link);
-    nk_list_remove(&connection->queue_link);
+    connection->is_muted = false;
     const struct nk_bridge_options *options = &connection->bridge->options;
     bool was_attached = connection->is_attached;
     bool had_input = has_input(connection);
@@ -709,20 +755,29 @@ bool nk_bridge_read_next(struct nk_bridge *bridge)
     if (node == NULL) {
         return false;
     }
-    nk_user_id user =
+    nk_user_id tenant =
         nk_account_user(NK_CONTAINER_OF(node, struct connection, queue_link)->base.account);
-    if (user != bridge->last_user) {
-        bridge->shared_read_count = SHARED_READS;
-    } else if (bridge->shared_read_count > 0) {
-        bridge->shared_read_count--;
+    nk_bridge_record_turn(bridge, tenant);
+    uint64_t started_us = nk_mono_us(&bridge->options.clock);
+    (void)serve_connection(node);
+    fair_queue_charge(&bridge->readable, nk_map_key_u64(&tenant),
+                      nk_mono_us(&bridge->options.clock) - started_us);
+    return true;
+}
+
+void nk_bridge_record_turn(struct nk_bridge *bridge, nk_user_id tenant)
+{
+    if (tenant != bridge->last_tenant) {
+        bridge->shared_turn_count = SHARED_TURNS;
+    } else if (bridge->shared_turn_count > 0) {
+        bridge->shared_turn_count--;
     }
-    bridge->last_user = user;
-    return serve_connection(node);
+    bridge->last_tenant = tenant;
 }
 
 bool nk_bridge_is_shared(const struct nk_bridge *bridge)
 {
-    return bridge->shared_read_count > 0;
+    return bridge->shared_turn_count > 0;
 }
 
 static void handle_client_events(struct nk_poller_socket *socket, uint32_t events)
@@ -738,6 +793,7 @@ static void handle_client_events(struct nk_poller_socket *socket, uint32_t event
         audit_abandoned_handshake(connection);
         close_client(connection);
     } else if ((events & EPOLLIN) != 0) {
+        connection->is_muted = nk_list_linked(&connection->queue_link);
         enqueue_connection(connection);
     }
     update_connection(connection);
@@ -771,6 +827,7 @@ struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options)
     nk_list_init(&bridge->closed);
     nk_list_init(&bridge->unread);
     fair_queue_init(&bridge->readable, SHARED_QUEUE_SOCKET_READS);
+    fair_queue_init(&bridge->writable, SHARED_QUEUE_SOCKET_WRITES);
     fair_queue_init(&bridge->started_handshakes, SHARED_QUEUE_HANDSHAKES);
     fair_queue_init(&bridge->new_handshakes, SHARED_QUEUE_HANDSHAKES);
     return bridge;
@@ -798,6 +855,7 @@ static void start_connection(struct nk_bridge *bridge, struct connection *connec
     nk_list_init(&connection->link);
     nk_list_init(&connection->unread_link);
     nk_list_init(&connection->queue_link);
+    nk_list_init(&connection->output_link);
     nk_list_append(&bridge->open, &connection->link);
     connection->progress_us = nk_mono_us(&options->clock);
     int fd = connection->client.base.fd;
@@ -836,6 +894,7 @@ static void free_connections(struct nk_bridge *bridge, struct nk_list *connectio
         close_socket(connection->bridge, &connection->server);
         set_unread(connection, false);
         nk_list_remove(&connection->link);
+        nk_list_remove(&connection->output_link);
         if (connection->is_attached && bridge->options.protocol->closed != NULL) {
             bridge->options.protocol->closed(&connection->base);
         }
@@ -853,6 +912,7 @@ void nk_bridge_free(struct nk_bridge *bridge)
     free_connections(bridge, &bridge->open);
     free_connections(bridge, &bridge->closed);
     fair_queue_deinit(&bridge->readable);
+    fair_queue_deinit(&bridge->writable);
     fair_queue_deinit(&bridge->started_handshakes);
     fair_queue_deinit(&bridge->new_handshakes);
     nk_buf_deinit(&bridge->plaintext);
@@ -897,8 +957,10 @@ static bool continue_handshakes(struct nk_bridge *bridge)
 void nk_bridge_tick(struct nk_bridge *bridge)
 {
     start_added_connections(bridge);
-    if (continue_handshakes(bridge) || fair_queue_owner_count(&bridge->readable) > 0) {
-        /* More input may be waiting, and the last step of a handshake may have produced input. */
+    bool has_output = forward_waiting_output(bridge);
+    if (continue_handshakes(bridge) || has_output ||
+        fair_queue_owner_count(&bridge->readable) > 0) {
+        /* More data may be waiting, and the last step of a handshake may have produced input. */
         nk_poller_wake(bridge->options.poller);
     }
     for (struct nk_charge *charge; (charge = nk_reclaim_queue_take(&bridge->reclaimed)) != NULL;) {

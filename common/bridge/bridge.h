@@ -155,15 +155,18 @@ void nk_bridge_add(struct nk_bridge *bridge, int fd, const struct nk_endpoint *p
 size_t nk_bridge_connection_count(const struct nk_bridge *bridge);
 
 /* Passes some input of the next connection to the server. nk_poller_dispatch only queues the
- * connections that have input, and this function serves their users in rotation. Returns false if
+ * connections that have input, and this function divides its time among their tenants. Returns false if
  * the queue was empty. */
 bool nk_bridge_read_next(struct nk_bridge *bridge);
 
-/* Returns whether the recent input has come from several users. */
+/* Returns whether the recent turns have belonged to several tenants. Each read is a turn, and the
+ * server may record others. */
 bool nk_bridge_is_shared(const struct nk_bridge *bridge);
+void nk_bridge_record_turn(struct nk_bridge *bridge, nk_user_id tenant);
 
-/* Starts new connections, continues a few TLS handshakes, and closes and frees connections. Call it
- * once per iteration, outside of nk_poller_dispatch. It wakes the poller if work remains. */
+/* Starts new connections, forwards some waiting output, continues a few TLS handshakes, and closes
+ * and frees connections. Call it once per iteration, outside of nk_poller_dispatch. It wakes the
+ * poller if work remains. */
 void nk_bridge_tick(struct nk_bridge *bridge);
 
 /* Reports to the budget how long each connection has been waiting for its client. */

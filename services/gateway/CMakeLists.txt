@@ -17,7 +17,7 @@ nk_library(gateway LAYER 8
     routing/router.c
     auth/audit_action.c auth/authorizer.c auth/user_cache.c auth/user_table.c auth/users.c
     request/range.c request/rate_limit.c request/scan_query.c
-    request/outcome.c request/token.c
+    request/outcome.c request/scheduler.c request/token.c
     request/operations.c request/pipeline_calls.c request/status.c request/watch_response.c
     request/deadlines.c request/op_list.c request/txn.c request/validation.c
     auth/issuers.c

@@ -22,6 +22,9 @@
 #define HEARTBEAT_INTERVAL_US     ((uint64_t)(NK_US_PER_SEC / 2))
 #define DRAIN_TIMEOUT_US          ((uint64_t)(5 * NK_US_PER_SEC))
 
+/* A tick starts steps for this long before the event loop serves its sockets again. */
+#define STEPS_US                  ((uint64_t)(2 * NK_US_PER_MS))
+
 /* The default timeout of Admin calls is long because snapshots are slow. */
 #define ADMIN_TIMEOUT_US          ((uint64_t)(600 * NK_US_PER_SEC))
 #define PORT_HEARTBEAT_TIMEOUT_US ((uint64_t)(5 * NK_US_PER_SEC))
@@ -147,6 +150,7 @@ static void open_etcd_api(struct gateway *gateway)
     const struct nk_service_context *context = &gateway->context;
     gateway->keyspace_client = (struct keyspace_client){
         .dispatcher = gateway->dispatcher,
+        .scheduler = &gateway->scheduler,
         .clock = context->env->clock,
         .cluster_id = nk_bus_cluster_id(context->bus),
         .member_id = etcd_member_id(context->config->node_id),
@@ -171,13 +175,13 @@ static void open_etcd_api(struct gateway *gateway)
         .completed = loop_complete_request,
         .ctx = gateway,
     };
-    nk_list_init(&gateway->etcd_calls.packing);
     etcd_calls_register_metrics(&gateway->etcd_calls, context->metrics);
     nk_prng_init(&gateway->etcd_calls.prng, context->env->random_seed);
     const struct etcd_watches_options options = {
         .client = &gateway->keyspace_client,
         .meter = gateway->usage_meter,
         .authorizer = gateway->authorizer,
+        .budget = context->budget,
         .metrics = context->metrics,
 
         /* A buffer may be twice as large as its events, which are then copied twice. */
@@ -213,6 +217,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_mpsc_init(&gateway->cancels);
     nk_mpsc_init(&gateway->watch_opens);
     nk_mpsc_init(&gateway->watch_closes);
+    gateway_scheduler_init(&gateway->scheduler, SHARED_QUEUE_GATEWAY_LOOP, context->env->clock);
     open_member(gateway);
     nk_calls_open(&gateway->context, gateway->gossip_client, &gateway->calls);
     gateway_authorizer_open(&gateway->context, gateway->calls, &gateway->authorizer);
@@ -479,11 +484,10 @@ static uint64_t gateway_tick(void *role)
     gateway_scans_tick(gateway->scans, now);
     key_watches_tick(gateway->key_watches, now);
     keyspace_client_tick(&gateway->keyspace_client);
-    next_us = nk_min_u64(next_us, nk_calls_tick(gateway->calls));
-    next_us = nk_min_u64(next_us, etcd_calls_tick(&gateway->etcd_calls));
-    etcd_elections_tick(&gateway->etcd_elections);
     etcd_watches_tick(gateway->etcd_watches, now);
-    next_us = nk_min_u64(next_us, etcd_elections_next_us(&gateway->etcd_elections));
+    (void)gateway_scheduler_run(&gateway->scheduler, SIZE_MAX, now + STEPS_US);
+    now = gateway_now_us(gateway);
+    next_us = nk_min_u64(next_us, nk_calls_tick(gateway->calls));
     next_us = nk_min_u64(next_us, lock_waits_tick(gateway->lock_waits));
     next_us = nk_min_u64(next_us, loop_send_heartbeats(gateway, now));
     uint32_t version = nk_cluster_version(nk_gossip_client_cluster(gateway->gossip_client));
@@ -521,7 +525,9 @@ static uint64_t gateway_tick(void *role)
                  (int64_t)cluster_watches_count(gateway->cluster_watches));
     nk_gauge_set(&gateway->metrics.waiting_for_users,
                  (int64_t)(gateway->waiting_requests.count + gateway->waiting_watches.count));
-    return nk_min_u64(next_us, now + HEARTBEAT_INTERVAL_US);
+    return gateway_scheduler_is_idle(&gateway->scheduler)
+               ? nk_min_u64(next_us, now + HEARTBEAT_INTERVAL_US)
+               : now;
 }
 
 /* ---- Shutdown ---- */
@@ -554,6 +560,7 @@ static void gateway_stop(void *role)
     gateway->keyspace_client.is_stopping = true;
     gateway_dispatcher_stop(gateway->dispatcher);
     loop_resume_waiters(gateway);
+    (void)gateway_scheduler_run(&gateway->scheduler, SIZE_MAX, UINT64_MAX);
     loop_terminate_all_watches(gateway);
 }
 
@@ -571,12 +578,11 @@ void gateway_abort(struct gateway *gateway)
 
     /* Repeat, because a frontend thread may be in the middle of a submit or cancel call, and a
      * waiter for a lock may submit a deletion. */
-    while (!gateway_stopped(gateway)) {
+    while (!gateway_stopped(gateway) || !gateway_scheduler_is_idle(&gateway->scheduler)) {
         loop_drain_queues(gateway);
         gateway_scans_tick(gateway->scans, gateway_now_us(gateway));
         keyspace_client_tick(&gateway->keyspace_client);
-        (void)etcd_calls_tick(&gateway->etcd_calls);
-        etcd_elections_tick(&gateway->etcd_elections);
+        (void)gateway_scheduler_run(&gateway->scheduler, SIZE_MAX, UINT64_MAX);
         gateway_dispatcher_abort_all(gateway->dispatcher);
         nk_calls_cancel_all(gateway->calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
@@ -596,6 +602,7 @@ static void gateway_deinit(void **role)
     gateway_dispatcher_close(&gateway->dispatcher);
     usage_meter_close(&gateway->usage_meter);
     gateway_batches_close(&gateway->batches);
+    gateway_scheduler_deinit(&gateway->scheduler);
     gateway_deadlines_deinit(&gateway->deadlines);
     rate_limit_deinit(&gateway->rate_limit);
     ok_to_stop_close(&gateway->ok_to_stop);

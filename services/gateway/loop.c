@@ -1,4 +1,5 @@
-/* Write path (README.md): frontend.c -> drain_request_queues -> routing/dispatcher.c. The result
+/* Write path (README.md): frontend.c -> drain_request_queues -> accept_request ->
+ * routing/dispatcher.c. The result
  * returns through loop_complete_request. */
 
 #include "services/gateway/loop.h"
@@ -122,8 +123,11 @@ static const char *admit_request(struct gateway *gateway, struct gateway_request
     return NULL;
 }
 
-static void accept_request(struct gateway *gateway, struct gateway_request *request, uint64_t now)
+static void accept_request(struct gateway_step *step)
 {
+    struct gateway_request *request = NK_CONTAINER_OF(step, struct gateway_request, admission);
+    struct gateway *gateway = request->gateway;
+    uint64_t now = gateway_now_us(gateway);
     const char *rejection = admit_request(gateway, request, now);
     if (rejection != NULL) {
         gateway_request_set_error(request, NK_BUSY, rejection);
@@ -171,10 +175,18 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
     }
 }
 
+static void schedule_request(struct gateway *gateway, struct gateway_request *request)
+{
+    request->gateway = gateway;
+    gateway_scheduler_add(&gateway->scheduler, &request->admission, request->caller.tenant,
+                          accept_request);
+}
+
 /* Returns false if the handler will release the request itself. */
 static bool cancel_request(struct gateway *gateway, struct gateway_request *request)
 {
     nk_heap_remove(&gateway->waiting_requests, &request->waiter);
+    gateway_step_cancel(&request->admission);
     switch (gateway_operation_of(request->op)->handler) {
     case GATEWAY_HANDLER_DISPATCHER:
         gateway_dispatcher_cancel(gateway->dispatcher, request);
@@ -407,7 +419,7 @@ void loop_resume_waiters(struct gateway *gateway)
         if (waiter->order > now && must_delay_request(gateway, request)) {
             nk_heap_push(&remaining, waiter);
         } else {
-            accept_request(gateway, request, gateway_now_us(gateway));
+            schedule_request(gateway, request);
         }
     }
     return_waiters(&remaining, &gateway->waiting_requests);
@@ -426,13 +438,12 @@ void loop_resume_waiters(struct gateway *gateway)
 /* ---- Queues ---- */
 
 /* Drains the request queues. The cancellation queue is detached before the submit queue. This
- * guarantees that every canceled request has either been accepted already or is in the detached
+ * guarantees that every canceled request has either been scheduled already or is in the detached
  * submit queue. */
 static void drain_request_queues(struct gateway *gateway)
 {
     struct nk_mpsc_node *cancels = nk_mpsc_take_all(&gateway->cancels);
     struct nk_mpsc_node *node = nk_mpsc_take_all(&gateway->submits);
-    uint64_t now = node != NULL ? gateway_now_us(gateway) : 0;
     while (node != NULL) {
         struct gateway_request *request =
             NK_CONTAINER_OF(node, struct gateway_request, submit_node);
@@ -440,7 +451,7 @@ static void drain_request_queues(struct gateway *gateway)
         if (must_delay_request(gateway, request)) {
             delay_request(gateway, request);
         } else {
-            accept_request(gateway, request, now);
+            schedule_request(gateway, request);
         }
     }
     while (cancels != NULL) {

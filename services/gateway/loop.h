@@ -5,7 +5,8 @@
 
 #include "services/gateway/gateway.h"
 
-/* Accepts the queued requests and watches, and applies the queued cancellations. */
+/* Passes the queued requests to the scheduler, accepts the queued watches, and applies the queued
+ * cancellations. */
 void loop_drain_queues(struct gateway *gateway);
 
 /* Dequeues and processes the waiting requests and watches whose permissions can now be checked, or

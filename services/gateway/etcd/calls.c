@@ -36,7 +36,7 @@ enum call_state {
     CALL_EXECUTED,
     CALL_PAGING,
 
-    /* The call waits in etcd_calls.packing for its next slice. */
+    /* The call waits in the scheduler for its next slice. */
     CALL_PACKING,
 };
 
@@ -71,9 +71,9 @@ struct call {
     int64_t lease_id;
     size_t next_op;
 
-    /* The packed response, and the link in etcd_calls.packing. */
+    /* The packed response, and the step that packs its next slice. */
     struct nk_buf response;
-    struct nk_list packing_link;
+    struct gateway_step packing;
 
     /* What the call has cost, and the time at which its current slice began, or 0 while it
      * waits. */
@@ -117,7 +117,7 @@ static void free_call(struct call *call)
                         call->work);
     }
     keyspace_call_cancel(&call->shard);
-    nk_list_remove(&call->packing_link);
+    gateway_step_cancel(&call->packing);
     etcd_txn_deinit(&call->txn);
     nk_arena_deinit(&call->request_arena);
     nk_arena_deinit(&call->arena);
@@ -415,6 +415,8 @@ static void start_txn(struct call *call)
     }
 }
 
+static void resume_packing(struct gateway_step *step);
+
 /* Packs one slice of the response, and either completes the call or queues it for the next. */
 static void pack_txn_slice(struct call *call)
 {
@@ -423,9 +425,17 @@ static void pack_txn_slice(struct call *call)
         complete_call(call);
     } else if (reserve_memory(call, call->received_bytes)) {
         set_state(call, CALL_PACKING);
-        nk_list_append(&call->calls->packing, &call->packing_link);
+        gateway_scheduler_add(call->calls->client->scheduler, &call->packing,
+                              call->request->caller.tenant, resume_packing);
         end_slice(call);
     }
+}
+
+static void resume_packing(struct gateway_step *step)
+{
+    struct call *call = NK_CONTAINER_OF(step, struct call, packing);
+    begin_slice(call);
+    pack_txn_slice(call);
 }
 
 static void continue_txn(struct call *call, const keyspace_response *response)
@@ -817,7 +827,6 @@ static void start_call(struct etcd_calls *calls, struct gateway_request *request
     call->shard.keyspace = call->tenant.keyspace;
     call->shard.arena = &call->arena;
     call->shard.parent = request;
-    nk_list_init(&call->packing_link);
     begin_slice(call);
 
     /* The message of a stream must fit into its fixed cost, because it has no charge that could
@@ -880,17 +889,6 @@ void etcd_calls_cancel(struct gateway_request *request)
     if (request->entry != NULL) {
         free_call(request->entry);
     }
-}
-
-uint64_t etcd_calls_tick(struct etcd_calls *calls)
-{
-    struct call *call = NK_LIST_FIRST(struct call, &calls->packing, packing_link);
-    if (call != NULL) {
-        nk_list_remove(&call->packing_link);
-        begin_slice(call);
-        pack_txn_slice(call);
-    }
-    return nk_list_empty(&calls->packing) ? UINT64_MAX : 0;
 }
 
 void etcd_calls_register_metrics(struct etcd_calls *calls, struct nk_registry *registry)

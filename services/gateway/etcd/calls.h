@@ -36,9 +36,6 @@ struct etcd_calls {
     /* Generates lease IDs. */
     struct nk_prng prng;
 
-    /* The calls whose responses need further slices, which take turns. It starts empty. */
-    struct nk_list packing;
-
     /* Called exactly once for each accepted request that is not canceled. */
     void (*completed)(void *ctx, struct gateway_request *request);
     void *ctx;
@@ -63,10 +60,6 @@ void etcd_calls_accept(struct etcd_calls *calls, struct gateway_request *request
  * fence is not sent, and that error is NK_TIMEOUT. */
 void etcd_calls_start(struct etcd_calls *calls, struct gateway_request *step, bool is_persistent,
                       Norikv__Internal__V1__KeyspaceFence *fence);
-
-/* Packs one slice of a large response, and returns the time of the next tick, or UINT64_MAX. Call
- * it after keyspace_client_tick. */
-uint64_t etcd_calls_tick(struct etcd_calls *calls);
 
 /* Lets a step complete after its current attempt. Does nothing if it has completed. */
 void etcd_calls_stop_retrying(struct gateway_request *step);

@@ -58,7 +58,7 @@ struct call {
     int64_t put_version;
     int64_t lost_version;
 
-    /* The current step. `resume` runs in a tick, and receives the decoded response. */
+    /* The current step. `resume` runs in the scheduler, and receives the decoded response. */
     struct gateway_request step;
     struct nk_buf step_message;
     const ProtobufCMessageDescriptor *result_type;
@@ -66,15 +66,16 @@ struct call {
     const void *result;
     void (*resume)(struct call *call, const void *result);
 
-    /* The stream on which the call waits, and the link in etcd_elections.ready. */
+    /* The stream on which the call waits. `ready` is queued once the step or the wait has ended. */
     struct gateway_watch watch;
-    struct nk_list ready_link;
+    struct gateway_step ready;
 
     /* Set once the call has been canceled, and once it has started to delete its entry. */
     bool is_canceled;
     bool is_leaving;
 };
 
+static void continue_call(struct gateway_step *ready);
 static void handle_entry_put(struct call *call, const void *result);
 static void read_predecessor(struct call *call, const void *unused);
 static void read_leader(struct call *call, const void *unused);
@@ -101,7 +102,7 @@ static void end_step(struct call *call)
 {
     etcd_calls_cancel(&call->step);
     etcd_watches_remove(&call->watch);
-    nk_list_remove(&call->ready_link);
+    gateway_step_cancel(&call->ready);
 }
 
 static void free_call(struct call *call)
@@ -148,9 +149,8 @@ static void respond_with_header(struct call *call, const void *result)
 
 static void mark_ready(struct call *call)
 {
-    if (!nk_list_linked(&call->ready_link)) {
-        nk_list_append(&call->elections->ready, &call->ready_link);
-    }
+    gateway_scheduler_add(call->elections->calls->client->scheduler, &call->ready,
+                          call->request->caller.tenant, continue_call);
 }
 
 /* The step that creates a watch has no result, and lasts until that watch marks the call ready. */
@@ -345,7 +345,7 @@ static void handle_watch_response(struct gateway_watch *watch, struct nk_bytes p
     const etcd_watch_response *response = (const void *)nk_unpack(
         &etcdserverpb__watch_response__descriptor, packed, &call->result_arena);
     NK_ASSERT(response != NULL);
-    for (size_t i = 0; i < response->n_events && !nk_list_linked(&call->ready_link); i++) {
+    for (size_t i = 0; i < response->n_events && !gateway_step_is_queued(&call->ready); i++) {
         handle_event(call, *response->header, response->events[i]);
     }
 
@@ -663,7 +663,6 @@ void etcd_elections_accept(struct etcd_elections *elections, struct gateway_requ
     call->charge = is_observer(call) && request->stream->caller.account != NULL
                        ? &request->stream->charge
                        : request->charge;
-    nk_list_init(&call->ready_link);
     nk_arena_init(&call->request_arena, NK_KIB, request->message.size + NK_KIB);
     nk_arena_init(&call->result_arena, NK_KIB, 0);
 
@@ -708,34 +707,29 @@ bool etcd_elections_cancel(struct gateway_request *request)
     return false;
 }
 
-void etcd_elections_tick(struct etcd_elections *elections)
+static void continue_call(struct gateway_step *ready)
 {
-    while (!nk_list_empty(&elections->ready)) {
-        /* clang-tidy does not see that end_step has unlinked the previous call. */
-        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc) */
-        struct call *call = NK_LIST_FIRST(struct call, &elections->ready, ready_link);
-        end_step(call);
-        if (call->is_leaving) {
-            complete_call(call, NULL);
-        } else if (call->step.err == NK_INTERRUPTED && call->resume == handle_entry_put) {
-            call->lost_version = call->put_version;
-            read_entry(call);
-        } else if (call->step.err == NK_CONFLICT && is_step_fenced(call) && !call->is_canceled) {
-            /* The fence has failed, because of another call, a lost put or a compaction. */
-            (is_candidate(call) ? read_entry : start_release)(call);
-        } else if (call->step.err != NK_OK) {
-            /* A lost put may have left an entry, unless the lease has ended. */
-            bool is_in_doubt = call->lost_version != 0 && call->step.err != NK_NOT_FOUND;
-            fail_call(call, ETCD_ERROR(is_in_doubt ? NK_TIMEOUT : call->step.err, call->step.text));
-        } else {
-            call->resume(call, call->result);
-        }
+    struct call *call = NK_CONTAINER_OF(ready, struct call, ready);
+    end_step(call);
+    if (call->is_leaving) {
+        complete_call(call, NULL);
+    } else if (call->step.err == NK_INTERRUPTED && call->resume == handle_entry_put) {
+        call->lost_version = call->put_version;
+        read_entry(call);
+    } else if (call->step.err == NK_CONFLICT && is_step_fenced(call) && !call->is_canceled) {
+        /* The fence has failed, because of another call, a lost put or a compaction. */
+        (is_candidate(call) ? read_entry : start_release)(call);
+    } else if (call->step.err != NK_OK) {
+        /* A lost put may have left an entry, unless the lease has ended. */
+        bool is_in_doubt = call->lost_version != 0 && call->step.err != NK_NOT_FOUND;
+        fail_call(call, ETCD_ERROR(is_in_doubt ? NK_TIMEOUT : call->step.err, call->step.text));
+    } else {
+        call->resume(call, call->result);
     }
 }
 
 void etcd_elections_init(struct etcd_elections *elections, struct nk_registry *registry)
 {
-    nk_list_init(&elections->ready);
     nk_registry_counter(
         registry, "gateway_etcd_lock_wakeups_total",
         "Total number of times that a waiting Lock or Campaign call of the etcd API "

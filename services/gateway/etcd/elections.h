@@ -17,12 +17,10 @@ struct etcd_elections {
      * calls->ctx. */
     void (*released)(void *ctx, struct gateway_request *request);
 
-    /* The calls that continue in the next tick. */
-    struct nk_list ready;
     struct nk_counter wakeup_count;
 };
 
-/* Initializes the other fields. `registry` must not be rendered after `elections` is freed. */
+/* Registers the metrics. `registry` must not be rendered after `elections` is freed. */
 void etcd_elections_init(struct etcd_elections *elections, struct nk_registry *registry);
 
 /* Accepts a request as etcd_calls_accept does. Lock, Campaign and Observe have no deadline, because
@@ -33,13 +31,3 @@ void etcd_elections_accept(struct etcd_elections *elections, struct gateway_requ
 /* Cancels a request. Returns false if the request remains borrowed until `released`, because it
  * must first leave its queue. */
 [[nodiscard]] bool etcd_elections_cancel(struct gateway_request *request);
-
-/* Continues the calls that are ready. Call it after etcd_calls_tick and before
- * etcd_watches_tick. */
-void etcd_elections_tick(struct etcd_elections *elections);
-
-/* Returns the time of the next tick, or UINT64_MAX. */
-static inline uint64_t etcd_elections_next_us(const struct etcd_elections *elections)
-{
-    return nk_list_empty(&elections->ready) ? UINT64_MAX : 0;
-}

@@ -7,15 +7,6 @@
 #define FIELD_KV           2
 #define FIELD_MOD_REVISION 3
 
-/* The limit on the number of events in one response times the number of watches. Every event may
- * match every watch, and the limit keeps the event loop from stalling for more than about 30 ms. */
-#define MATCHES_MAX        ((size_t)1 << 21)
-
-/* The limit on the events that a feed copies for all of its watches before it sends them, which
- * takes about as long. No further revision is started after half of it, and the watches that a
- * single revision takes beyond it read that revision again with their own streams. */
-#define COPIED_BYTES_MAX   ((size_t)(16 * NK_MIB))
-
 #define ARENA_CHUNK_BYTES  ((size_t)(16 * NK_KIB))
 
 /* ---- Responses ---- */
@@ -23,8 +14,8 @@
 static void send_packed(struct etcd_stream *stream, struct nk_buf *packed)
 {
     atomic_fetch_add(&stream->base->backlog_bytes, (int64_t)packed->size);
-    stream->keyspace->sent_count += !stream->is_internal;
-    stream->keyspace->sent_bytes += stream->is_internal ? 0 : packed->size;
+    stream->keyspace->usage.watch_response_count += !stream->is_internal;
+    stream->keyspace->usage.read_bytes += stream->is_internal ? 0 : packed->size;
     stream->base->response_buffer = packed;
     stream->base->changed(stream->base, nk_buf_bytes(packed));
     nk_buf_deinit(packed);
@@ -164,6 +155,14 @@ static size_t send_batch(struct etcd_watch *watch, etcd_header header, struct nk
     return events.size - rest.size;
 }
 
+/* Replaces `previous` with `bytes` in the size of a stream's collected events. */
+static void change_collected(struct etcd_stream *stream, size_t previous, size_t bytes)
+{
+    NK_ASSERT(previous <= stream->collected_bytes);
+    stream->collected_bytes += bytes - previous;
+    stream->keyspace->collected_bytes += bytes - previous;
+}
+
 /* Sends the first fragments of an incomplete revision, so that its size does not matter. The watch
  * must be the oversized one, which never has to read the revision again. */
 static void send_fragments(struct etcd_watch *watch, etcd_header header)
@@ -173,15 +172,14 @@ static void send_fragments(struct etcd_watch *watch, etcd_header header)
     if (size > 0) {
         watch->events.size -= size;
         memmove(watch->events.data, watch->events.data + size, watch->events.size);
-        watch->stream->collected_bytes -= size;
+        change_collected(watch->stream, size, 0);
         watch->complete_bytes = 0;
     }
 }
 
 static void free_events(struct etcd_stream *stream, struct nk_buf *events)
 {
-    NK_ASSERT(events->size <= stream->collected_bytes);
-    stream->collected_bytes -= events->size;
+    change_collected(stream, events->size, 0);
     if (events->capacity > 0) {
         nk_charge_remove(stream->charge, events->capacity);
     }
@@ -192,33 +190,33 @@ static void append_events(struct etcd_stream *stream, struct nk_buf *events, str
 {
     size_t capacity = events->capacity;
     nk_buf_append(events, packed);
-    stream->collected_bytes += packed.size;
+    change_collected(stream, 0, packed.size);
     if (events->capacity > capacity) {
         nk_charge_add(stream->charge, events->capacity - capacity);
         stream->is_reclaimed |= !nk_charge_grow(stream->charge, 0);
     }
 }
 
-void etcd_stream_flush(struct etcd_stream *stream)
+size_t etcd_watch_flush(struct etcd_watch *watch)
 {
-    size_t bytes_max = stream->base->batch_bytes_max;
+    struct etcd_stream *stream = watch->stream;
     etcd_header header = stream->ready_header;
-    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &stream->ready, ready_link) {
-        nk_list_remove(&watch->ready_link);
-        for (struct nk_bytes rest = nk_buf_bytes(&watch->ready_events); rest.size > 0;) {
-            header.revision = watch->ready_revision;
-            size_t size =
-                bytes_max > 0 ? batch_bytes_of(rest, bytes_max, &header.revision) : rest.size;
-            (void)send_batch(watch, header, nk_bytes_of(rest.data, size), true);
-            rest = nk_bytes_of(rest.data + size, rest.size - size);
-        }
-        free_events(stream, &watch->ready_events);
+    size_t ready_bytes = watch->ready_events.size;
+    nk_list_remove(&watch->ready_link);
+    struct nk_bytes rest = nk_buf_bytes(&watch->ready_events);
+    while (rest.size > 0 && !stream->is_reclaimed) {
+        size_t bytes_max = stream->base->batch_bytes_max;
+        header.revision = watch->ready_revision;
+        size_t size = bytes_max > 0 ? batch_bytes_of(rest, bytes_max, &header.revision) : rest.size;
+        (void)send_batch(watch, header, nk_bytes_of(rest.data, size), true);
+        rest = nk_bytes_of(rest.data + size, rest.size - size);
     }
+    free_events(stream, &watch->ready_events);
+    return ready_bytes;
 }
 
 void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response)
 {
-    etcd_stream_flush(stream);
     send_with_events(stream, response, (struct nk_bytes){0});
 }
 
@@ -259,11 +257,11 @@ static void clear_events(struct etcd_watch *watch)
 static bool has_room(const struct etcd_watch *watch)
 {
     const struct etcd_stream *stream = watch->stream;
-    int64_t unsent_bytes = atomic_load(&stream->base->backlog_bytes) +
-                           (int64_t)(stream->collected_bytes + stream->held.size);
-    return unsent_bytes < ETCD_WINDOW_BYTES && watch->feed->copied_bytes < COPIED_BYTES_MAX &&
+    int64_t sent_bytes = atomic_load(&stream->base->backlog_bytes) + (int64_t)stream->held.size;
+    return sent_bytes + (int64_t)stream->collected_bytes < ETCD_WINDOW_BYTES &&
            (watch->feed == &stream->catch_up ||
-            nk_charge_may_add_output(stream->charge, (size_t)unsent_bytes, false));
+            nk_charge_may_add_output(
+                stream->charge, (size_t)sent_bytes + stream->keyspace->collected_bytes, false));
 }
 
 /* Drops the events of the revision that the watch is collecting, which it then has to read
@@ -271,12 +269,12 @@ static bool has_room(const struct etcd_watch *watch)
 static void fall_behind(struct etcd_watch *watch)
 {
     NK_ASSERT(watch->complete_bytes <= watch->events.size);
-    watch->stream->collected_bytes -= watch->events.size - watch->complete_bytes;
+    change_collected(watch->stream, watch->events.size, watch->complete_bytes);
     watch->events.size = watch->complete_bytes;
     watch->next_revision = watch->collected_revision;
     watch->collected_revision = watch->complete_revision;
     watch->is_falling_behind = true;
-    watch->feed->is_full = watch->feed == &watch->stream->catch_up;
+    watch->feed->must_stop |= watch->feed == &watch->stream->catch_up;
 }
 
 /* Returns whether a watch that is inside a revision may exceed the window. One watch at a time may
@@ -313,7 +311,6 @@ static void collect_event(struct etcd_watch *watch, int64_t revision, struct nk_
         return;
     }
     append_events(stream, &watch->events, packed);
-    watch->feed->copied_bytes += packed.size;
 }
 
 /* Returns whether the watch wants an event in its range. */
@@ -333,77 +330,117 @@ static void pack_event(const etcd_event *event, bool has_prev_kv, struct nk_buf 
     nk_pack(&copy.base, out);
 }
 
-static void match_event(struct etcd_feed *feed, const etcd_event *event)
+/* Passes an event to its watches from feed->next_match on, and returns the work that it has done,
+ * which hardly exceeds `work_max`. */
+static int64_t match_event(struct etcd_feed *feed, const etcd_event *event, int64_t work_max)
 {
     /* The event is packed at most once with its previous value, and once without it. */
     struct nk_buf packed[2] = {0};
-    struct nk_bytes key = nk_bytes_of_binary(event->kv->key);
-    for (struct range_node *node = range_index_first(&feed->index, key); node != NULL;
-         node = range_index_next(node, key)) {
-        struct etcd_watch *watch = NK_CONTAINER_OF(node, struct etcd_watch, node);
+    int64_t work = 0;
+    while (feed->next_match != NULL && work < work_max) {
+        struct etcd_watch *watch = NK_CONTAINER_OF(feed->next_match, struct etcd_watch, node);
         NK_ASSERT(watch->feed == feed);
+        feed->next_match = range_index_next(&watch->node, nk_bytes_of_binary(event->kv->key));
+        work += ETCD_WATCH_WORK + (int64_t)event->kv->key.len;
         if (accepts_event(watch, event)) {
             bool has_prev_kv = event->kv->mod_revision > watch->prev_kv_after;
             if (packed[has_prev_kv].size == 0) {
                 pack_event(event, has_prev_kv, &packed[has_prev_kv]);
             }
             collect_event(watch, event->kv->mod_revision, nk_buf_bytes(&packed[has_prev_kv]));
+            work += (int64_t)packed[has_prev_kv].size;
         }
     }
     nk_buf_deinit(&packed[0]);
     nk_buf_deinit(&packed[1]);
+    return work;
 }
 
-void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__KeyspaceEvents *events,
-                       etcd_header header, void (*matched)(struct etcd_watch *watch))
+/* Returns the event that the feed has started last. */
+static const etcd_event *current_event(const struct etcd_feed *feed)
+{
+    return feed->response->events->events[feed->started_count - 1];
+}
+
+/* Matches events until it has set feed->batch_end, or `work` is used up. */
+static void match_batch(struct etcd_feed *feed, int64_t *work)
 {
     /* An incomplete revision that follows complete ones is read again, so that the cursor stays
      * inside a revision only while that revision alone exceeds a page. */
-    bool is_same_revision = events->next->revision == feed->cursor.revision;
-    feed->copied_bytes = feed->cursor.event > 0 ? feed->copied_bytes : 0;
-    feed->is_full = false;
-    feed->cursor.revision = events->next->revision;
-    feed->cursor.event = is_same_revision ? events->next->event : 0;
-    for (size_t i = 0; i < events->n_events; i++) {
-        int64_t revision = events->events[i]->kv->mod_revision;
-        if ((feed->is_full || feed->copied_bytes >= COPIED_BYTES_MAX / 2) && i > 0 &&
-            revision > events->events[i - 1]->kv->mod_revision) {
-            feed->cursor.revision = revision;
-            break;
-        }
-        if (is_same_revision || revision < feed->cursor.revision) {
-            match_event(feed, events->events[i]);
+    const Norikv__Internal__V1__KeyspaceEvents *events = feed->response->events;
+    int64_t end = events->next->revision;
+    int64_t last_revision = end == feed->cursor.revision ? end : end - 1;
+    while (feed->batch_end == 0 && *work > 0) {
+        int64_t revision = feed->started_count < events->n_events
+                               ? events->events[feed->started_count]->kv->mod_revision
+                               : INT64_MAX;
+        if (feed->next_match != NULL) {
+            int64_t done = match_event(feed, current_event(feed), *work);
+            feed->batch_work += done;
+            *work -= done;
+        } else if (revision > last_revision) {
+            feed->batch_end = end;
+        } else if (revision > feed->started_revision && feed->started_count > 0 &&
+                   (feed->must_stop || feed->batch_work >= GATEWAY_STEP_WORK)) {
+            feed->batch_end = revision;
+        } else {
+            feed->started_revision = revision;
+            feed->started_count++;
+            struct nk_bytes key = nk_bytes_of_binary(current_event(feed)->kv->key);
+            feed->next_match = range_index_first(&feed->index, key);
+            *work -= ETCD_WATCH_WORK;
         }
     }
-    if (feed->cursor.event > 0) {
-        if (feed->oversized != NULL && feed->oversized->allows_fragments) {
-            send_fragments(feed->oversized, header);
+}
+
+bool etcd_feed_deliver(struct etcd_feed *feed, etcd_header header,
+                       void (*matched)(struct etcd_watch *watch), int64_t *work)
+{
+    const keyspace_position *next = feed->response->events->next;
+    do {
+        match_batch(feed, work);
+        if (feed->batch_end == feed->cursor.revision && next->revision == feed->cursor.revision &&
+            next->event > 0) {
+            feed->cursor.event = next->event;
+            if (feed->oversized != NULL && feed->oversized->allows_fragments) {
+                send_fragments(feed->oversized, header);
+            }
+            return true;
         }
-        return;
-    }
-    NK_LIST_FOR_EACH (struct etcd_watch, watch, &feed->matched, matched_link) {
-        make_ready(watch, header);
-    }
-    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->matched, matched_link) {
-        clear_events(watch);
-        if (watch->is_falling_behind) {
-            etcd_watch_move(watch, NULL);
+        while (*work > 0 && !nk_list_empty(&feed->matched)) {
+            struct etcd_watch *watch =
+                NK_LIST_FIRST(struct etcd_watch, &feed->matched, matched_link);
+            *work -= ETCD_WATCH_WORK + (int64_t)watch->events.size;
+            make_ready(watch, header);
+            clear_events(watch);
+            if (watch->is_falling_behind) {
+                etcd_watch_move(watch, NULL);
+            }
+            matched(watch);
         }
-        matched(watch);
-    }
-    NK_ASSERT(feed->oversized == NULL);
+        if (*work <= 0) {
+            return false;
+        }
+        NK_ASSERT(feed->oversized == NULL);
+        feed->cursor.revision = feed->batch_end;
+        feed->cursor.event = 0;
+        feed->batch_end = feed->batch_work = 0;
+    } while (feed->cursor.revision != next->revision && !feed->must_stop);
+    return true;
 }
 
 /* ---- Feeds ---- */
 
-void etcd_feed_init(struct etcd_feed *feed, const struct etcd_keyspace_key *keyspace,
-                    uint64_t random_seed,
+void etcd_feed_init(struct etcd_feed *feed, struct etcd_keyspace *keyspace, uint64_t random_seed,
                     void (*done)(struct keyspace_call *call, const keyspace_response *response))
 {
     *feed = (struct etcd_feed){
+        .keyspace = keyspace,
         .call = {.done = done,
-                 .keyspace = keyspace->name,
-                 .instance = keyspace->instance,
+                 .keyspace = keyspace->key.name,
+                 .instance = keyspace->key.instance,
+                 .tenant = keyspace->tenant,
+                 .waiting_charge = &keyspace->charge,
                  .arena = &feed->arena,
                  .is_persistent = true},
         .cursor = KEYSPACE_PB(POSITION__INIT),
@@ -414,12 +451,29 @@ void etcd_feed_init(struct etcd_feed *feed, const struct etcd_keyspace_key *keys
     range_index_init(&feed->index, random_seed);
 }
 
-void etcd_feed_deinit(struct etcd_feed *feed)
+void etcd_feed_stop(struct etcd_feed *feed)
+{
+    keyspace_call_cancel(&feed->call);
+    gateway_step_cancel(&feed->step);
+    if (feed->charged_bytes > 0) {
+        nk_charge_remove(&feed->keyspace->charge, feed->charged_bytes);
+    }
+    nk_arena_deinit(&feed->arena);
+    feed->response = NULL;
+    feed->next_match = NULL;
+    feed->charged_bytes = feed->started_count = 0;
+    feed->batch_end = feed->batch_work = 0;
+    feed->must_stop = false;
+}
+
+void etcd_feed_seek(struct etcd_feed *feed, int64_t revision)
 {
     NK_ASSERT(feed->watch_count == 0);
-    NK_ASSERT(nk_list_empty(&feed->matched));
-    keyspace_call_cancel(&feed->call);
-    nk_arena_deinit(&feed->arena);
+    etcd_feed_stop(feed);
+    feed->cursor.revision = revision;
+    feed->cursor.event = 0;
+    feed->started_revision = INT64_MIN;
+    feed->reads_prev_kv = false;
 }
 
 void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed)
@@ -430,7 +484,10 @@ void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed)
         NK_ASSERT(feed->reads_prev_kv || watch->prev_kv_after == INT64_MAX);
     }
     if (watch->feed != NULL) {
-        etcd_stream_flush(watch->stream);
+        if (watch->feed->next_match == &watch->node) {
+            watch->feed->next_match = range_index_next(
+                &watch->node, nk_bytes_of_binary(current_event(watch->feed)->kv->key));
+        }
         if (!watch->is_falling_behind && watch->next_revision < watch->feed->cursor.revision) {
             watch->next_revision = watch->feed->cursor.revision;
         }
@@ -455,7 +512,6 @@ void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
     NK_ASSERT(feed->watch_count > 0);
     Norikv__Internal__V1__KeyspaceEventsQuery query = KEYSPACE_PB(EVENTS_QUERY__INIT);
     query.start = &feed->cursor;
-    query.count_max = (uint32_t)(MATCHES_MAX / feed->watch_count) + 1;
 
     /* Long bounds are truncated, which does not change their order relative to any stored key. */
     range.start.size = nk_min_size(range.start.size, NK_KEYSPACE_KEY_BYTES_MAX + 1);

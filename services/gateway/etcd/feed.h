@@ -5,21 +5,29 @@
  * has. A watch has been sent all events before the later of its own `next_revision` and the cursor
  * of its feed, apart from its *ready* events. These wait while the stream is sending earlier
  * responses, so that a busy stream receives few large responses instead of many small ones. They
- * are sent before any other response, and before their watch leaves its feed. */
+ * are sent before any other response that concerns their watch.
+ *
+ * A client chooses the numbers of watches and events, so a feed delivers a response in as many
+ * steps as it needs. Watches may join and leave between these steps. */
 
 #include "common/base/map.h"
 #include "services/gateway/etcd/keyspace_client.h"
+#include "services/gateway/etcd/usage_meter.h"
 #include "services/gateway/watch/range_index.h"
 
 /* The unsent responses of a stream at which its watches take no further revisions. It holds two
  * pages, so that one can be sent while the next is read. */
 #define ETCD_WINDOW_BYTES ((int64_t)(2 * NK_KEYSPACE_PAGE_BYTES_MAX))
 
+/* Visiting a watch takes about as long as copying this many bytes (see GATEWAY_STEP_WORK). */
+#define ETCD_WATCH_WORK   1024
+
 struct etcd_feed {
+    struct etcd_keyspace *keyspace;
     struct keyspace_call call;
     struct nk_arena arena;
 
-    /* The first event that has not been read. */
+    /* The first event that is neither ready nor collected as part of an incomplete revision. */
     keyspace_position cursor;
     bool reads_prev_kv;
     struct nk_list watches;
@@ -29,11 +37,27 @@ struct etcd_feed {
     /* The watches that have matched an event since the cursor was last between two revisions. */
     struct nk_list matched;
 
-    /* The size of the events that those watches have collected. */
-    size_t copied_bytes;
+    /* The response that `step` is delivering, or NULL, and the memory that is charged for it. */
+    const keyspace_response *response;
+    size_t charged_bytes;
+    struct gateway_step step;
 
-    /* Set if this is a stream's own feed, and the stream can take no further revision. */
-    bool is_full;
+    /* The number of its events that have been started, the revision of the last one, and the next
+     * watch that matches that event. */
+    size_t started_count;
+    int64_t started_revision;
+    struct range_node *next_match;
+
+    /* A *batch* is a run of revisions whose events become ready together. These fields are the work
+     * of matching the current batch, and the revision after it, which is 0 until it is matched. */
+    int64_t batch_work;
+    int64_t batch_end;
+
+    /* Set to ignore the remaining revisions of the response, which are then read again. */
+    bool must_stop;
+
+    /* After the events, the number of watches that watches.c has yet to visit, or SIZE_MAX. */
+    size_t unvisited_count;
 
     /* In a stream's own feed, the one watch of `matched` that may exceed the window in order to
      * complete its revision, or NULL. */
@@ -55,8 +79,19 @@ struct etcd_keyspace {
     /* Follows the current revision, for all keys, while it has watches. */
     struct etcd_feed live;
 
-    /* The link in the list of keyspaces whose live feed may have to start or stop reading. */
-    struct nk_list changed_link;
+    /* The tenant of the stream that has opened the keyspace, and its charge for the live feed. */
+    nk_user_id tenant;
+    struct nk_charge charge;
+
+    /* Starts or stops the read of the live feed, and reports `usage` to the meter. */
+    struct gateway_step update;
+    struct usage_work usage;
+
+    /* The streams that have an unanswered progress request. */
+    struct nk_list awaiting_progress;
+
+    /* The sum of `collected_bytes` of the streams. */
+    size_t collected_bytes;
 
     /* The term of the latest response. */
     uint64_t raft_term;
@@ -64,16 +99,19 @@ struct etcd_keyspace {
 
     /* The last time at which the shard had a leader. */
     uint64_t leader_seen_us;
-
-    /* The responses to clients that have not been passed to the usage meter, and their size. */
-    uint64_t sent_count;
-    uint64_t sent_bytes;
 };
 
 struct etcd_stream {
     struct etcd_watches *owner;
     struct etcd_keyspace *keyspace;
+
+    /* NULL once the stream has been removed. `step` then frees its watches, and continues at
+     * `freed_position` in `by_id`. */
     struct gateway_watch *base;
+    size_t freed_position;
+
+    /* Sends the ready events, reads for the watches that are behind, and reports progress. */
+    struct gateway_step step;
 
     /* Set if the stream belongs to a module of the gateway instead of a frontend. */
     bool is_internal;
@@ -91,14 +129,16 @@ struct etcd_stream {
      * because events may be missing from then on. */
     bool is_reclaimed;
 
-    /* The links in the keyspace's streams, and in the list of those that have ready events, watches
-     * outside the live feed or an unanswered progress request. */
+    /* The links in the keyspace's `streams` and `awaiting_progress`. */
     struct nk_list link;
-    struct nk_list pending_link;
+    struct nk_list progress_link;
 
     /* All watches, and the next ID that the gateway tries to assign. */
     struct nk_map by_id;
     int64_t next_id;
+
+    /* Includes all watches whose start revision is in the future. */
+    struct nk_list future;
 
     /* A watch that is behind the live feed is in `catch_up`, or waits for that feed's next read. */
     struct etcd_feed catch_up;
@@ -110,6 +150,9 @@ struct etcd_stream {
     /* The watches that have ready events, and the header of their responses. */
     struct nk_list ready;
     etcd_header ready_header;
+
+    /* Set if the last step has sent only some of them. */
+    bool is_flushing;
 
     /* Set from the first fragment of the watch `fragmented_id` until its last one. Clients expect
      * no other response in between, so those wait in `held`, each after its size as a u64. */
@@ -134,8 +177,9 @@ struct etcd_watch {
     struct range_node node;
     int64_t next_revision;
 
-    /* The start revision of the request, which may be in the future, or 0. */
+    /* The start revision of the request or 0, and the link in etcd_stream.future. */
     int64_t start_revision;
+    struct nk_list future_link;
 
     /* Only events after this revision have previous values. INT64_MAX means that none has. */
     int64_t prev_kv_after;
@@ -173,20 +217,22 @@ struct etcd_watch {
     uint8_t bounds[];
 };
 
-/* Returns whether the cursor is after the first event of `revision`. */
+/* Returns whether the feed is past the first event of `revision`. */
 static inline bool etcd_feed_has_passed(const struct etcd_feed *feed, int64_t revision)
 {
-    return feed->cursor.revision > revision ||
+    return feed->started_revision >= revision || feed->cursor.revision > revision ||
            (feed->cursor.revision == revision && feed->cursor.event > 0);
 }
 
 /* `keyspace` is borrowed. */
-void etcd_feed_init(struct etcd_feed *feed, const struct etcd_keyspace_key *keyspace,
-                    uint64_t random_seed,
+void etcd_feed_init(struct etcd_feed *feed, struct etcd_keyspace *keyspace, uint64_t random_seed,
                     void (*done)(struct keyspace_call *call, const keyspace_response *response));
 
-/* Releases a feed that has no watches. */
-void etcd_feed_deinit(struct etcd_feed *feed);
+/* Cancels the read of a feed, and frees its response. The feed then holds no memory. */
+void etcd_feed_stop(struct etcd_feed *feed);
+
+/* Stops a feed that has no watches, and moves its cursor to the start of `revision`. */
+void etcd_feed_seek(struct etcd_feed *feed, int64_t revision);
 
 /* Moves a waiting watch to a feed that has not passed the watch's next revision. If `feed` is NULL,
  * any watch returns to waiting in its stream. Discards the events of an incomplete revision. */
@@ -197,16 +243,16 @@ void etcd_watch_move(struct etcd_watch *watch, struct etcd_feed *feed);
 void etcd_feed_read(struct etcd_feed *feed, struct keyspace_client *client,
                     struct nk_key_range range, uint32_t wait_ms);
 
-/* Makes the first complete revisions of a response ready, and advances the cursor past them. Calls
- * `matched` for each watch that has matched an event. Such a watch has left the feed if its stream
- * is full. */
-void etcd_feed_deliver(struct etcd_feed *feed, const Norikv__Internal__V1__KeyspaceEvents *events,
-                       etcd_header header, void (*matched)(struct etcd_watch *watch));
+/* Continues to make the complete revisions of `feed->response` ready, and advances the cursor past
+ * them. Calls `matched` for each watch that has matched an event. Such a watch has left the feed if
+ * its stream is full. Returns false if `work` is used up first. */
+bool etcd_feed_deliver(struct etcd_feed *feed, etcd_header header,
+                       void (*matched)(struct etcd_watch *watch), int64_t *work);
 
-/* Sends the ready events of all watches of a stream. */
-void etcd_stream_flush(struct etcd_stream *stream);
+/* Sends the ready events of a watch, and returns their size. */
+size_t etcd_watch_flush(struct etcd_watch *watch);
 
-/* Sends the ready events, and then a response that has a header but no events. */
+/* Sends a response that has a header but no events. */
 void etcd_stream_send(struct etcd_stream *stream, const etcd_watch_response *response);
 
 /* Sends a message of another type on a stream that has no watches. */

@@ -10,28 +10,71 @@ void keyspace_client_deinit(struct keyspace_client *client)
     nk_heap_deinit(&client->due);
 }
 
-static void schedule_call(struct keyspace_call *call, uint64_t due_us)
+static const keyspace_response *decode_response(struct keyspace_call *call, struct nk_bytes packed)
 {
-    NK_ASSERT(call->is_running);
-    call->due.order = due_us;
-    nk_heap_push(&call->client->due, &call->due);
+    return (const void *)nk_unpack(&norikv__internal__v1__keyspace_response__descriptor, packed,
+                                   call->arena);
+}
+
+static void end_call(struct keyspace_call *call)
+{
+    if (call->charged_bytes > 0) {
+        nk_charge_remove(call->waiting_charge, call->charged_bytes);
+        call->charged_bytes = 0;
+    }
+    nk_buf_deinit(&call->message);
+    nk_buf_deinit(&call->packed);
+    call->is_running = false;
+}
+
+static void complete_call(struct gateway_step *step)
+{
+    struct keyspace_call *call = NK_CONTAINER_OF(step, struct keyspace_call, step);
+    if (call->packed.size > 0) {
+        call->response = decode_response(call, nk_buf_bytes(&call->packed));
+    }
+    if (call->response == NULL && call->internal.request.err == NK_OK) {
+        keyspace_call_reject_response(call);
+    }
+    end_call(call);
+    call->done(call, call->response);
+}
+
+/* Keeps a response for the call's step. A large response is decoded in that step, unless nothing
+ * else is waiting, in which case a copy would be wasted. */
+static void keep_response(struct keyspace_call *call, struct nk_bytes response)
+{
+    size_t previous_bytes = call->arena->total_bytes;
+    bool is_large = response.size > GATEWAY_SMALL_RESPONSE_BYTES;
+    call->response_bytes = response.size;
+    if (is_large && !gateway_scheduler_is_idle(call->client->scheduler)) {
+        nk_buf_append(&call->packed, response);
+    } else {
+        call->response = decode_response(call, response);
+    }
+    if (is_large) {
+        call->charged_bytes = call->packed.capacity + call->arena->total_bytes - previous_bytes;
+        nk_charge_add(call->waiting_charge, call->charged_bytes);
+    }
 }
 
 static void handle_attempt_done(struct gateway_request *request)
 {
     struct keyspace_call *call = NK_CONTAINER_OF(request, struct keyspace_call, internal.request);
-    call->needs_retry = call->is_persistent &&
-                        !(call->is_at_most_once && request->err == NK_TIMEOUT) &&
-                        (gateway_is_unavailable(request->err) || request->err == NK_BUSY) &&
-                        (call->parent == NULL || nk_charge_grow(call->parent->charge, 0));
+    struct keyspace_client *client = call->client;
+    NK_ASSERT(call->is_running);
     call->response = NULL;
     if (request->err == NK_OK) {
-        call->response_bytes = request->response.size;
-        call->response = (const void *)nk_unpack(
-            &norikv__internal__v1__keyspace_response__descriptor, request->response, call->arena);
+        keep_response(call, request->response);
     }
-    uint64_t retry_us = nk_mono_us(&call->client->clock) + nk_rpc_backoff_us(call->retry_count++);
-    schedule_call(call, call->needs_retry ? retry_us : 0);
+    if (call->is_persistent && !(call->is_at_most_once && request->err == NK_TIMEOUT) &&
+        (gateway_is_unavailable(request->err) || request->err == NK_BUSY) &&
+        (call->parent == NULL || nk_charge_grow(call->parent->charge, 0))) {
+        call->due.order = nk_mono_us(&client->clock) + nk_rpc_backoff_us(call->retry_count++);
+        nk_heap_push(&client->due, &call->due);
+    } else {
+        gateway_scheduler_add(client->scheduler, &call->step, call->tenant, complete_call);
+    }
 }
 
 static void submit_attempt(struct keyspace_call *call)
@@ -61,6 +104,10 @@ static void start_call(struct keyspace_client *client, struct keyspace_call *cal
     call->is_running = true;
     call->client = client;
     call->retry_count = 0;
+    if (call->parent != NULL) {
+        call->tenant = call->parent->caller.tenant;
+        call->waiting_charge = call->parent->charge;
+    }
     nk_pack(message, &call->message);
     call->internal.request.op = op;
     call->internal.parent = call->parent;
@@ -108,8 +155,18 @@ void keyspace_call_cancel(struct keyspace_call *call)
     if (call->is_running) {
         gateway_dispatcher_cancel(call->client->dispatcher, &call->internal.request);
         nk_heap_remove(&call->client->due, &call->due);
-        nk_buf_deinit(&call->message);
-        call->is_running = false;
+        gateway_step_cancel(&call->step);
+        end_call(call);
+    }
+}
+
+static void retry_call(struct gateway_step *step)
+{
+    struct keyspace_call *call = NK_CONTAINER_OF(step, struct keyspace_call, step);
+    if (call->client->is_stopping || call->internal.is_last_attempt) {
+        complete_call(step);
+    } else {
+        submit_attempt(call);
     }
 }
 
@@ -129,16 +186,7 @@ void keyspace_client_tick(struct keyspace_client *client)
         struct keyspace_call *call =
             NK_CONTAINER_OF(nk_heap_peek(&client->due), struct keyspace_call, due);
         nk_heap_remove(&client->due, &call->due);
-        if (call->needs_retry && !client->is_stopping && !call->internal.is_last_attempt) {
-            submit_attempt(call);
-            continue;
-        }
-        if (call->response == NULL && call->internal.request.err == NK_OK) {
-            keyspace_call_reject_response(call);
-        }
-        nk_buf_deinit(&call->message);
-        call->is_running = false;
-        call->done(call, call->response);
+        gateway_scheduler_add(client->scheduler, &call->step, call->tenant, retry_call);
     }
 }
 

@@ -2,9 +2,8 @@
 
 /* Sends the requests of keyspace.proto through the dispatcher, and decodes their responses.
  *
- * A call completes in the next keyspace_client_tick, because the dispatcher's callback must not
- * call into the dispatcher. Its `done` callback may therefore start and cancel any call. All
- * functions must be called on the event loop thread. */
+ * A call completes in a step of its tenant, so its `done` callback may start and cancel any call.
+ * All functions must be called on the event loop thread. */
 
 #include "services/gateway/etcd/errors.h"
 #include "services/gateway/routing/dispatcher.h"
@@ -12,6 +11,7 @@
 struct keyspace_client {
     /* The owner sets these fields and zeroes the others. The pointers are borrowed. */
     struct gateway_dispatcher *dispatcher;
+    struct gateway_scheduler *scheduler;
     struct nk_clock clock;
     const uint8_t *cluster_id;
     uint64_t member_id;
@@ -19,7 +19,7 @@ struct keyspace_client {
     /* Ends the retries of persistent calls. */
     bool is_stopping;
 
-    /* The calls that have completed or must be repeated, by the time at which they are due. */
+    /* The calls that must be repeated, by the time at which they are due. */
     struct nk_heap due;
 };
 
@@ -45,6 +45,11 @@ struct keyspace_call {
     struct gateway_request *parent;
     struct nk_charge *charge;
 
+    /* The tenant of a call without a parent, and the charge for a response that is waiting for its
+     * step, which may be NULL. */
+    nk_user_id tenant;
+    struct nk_charge *waiting_charge;
+
     /* Set to repeat a request for as long as the shard is unavailable or overloaded, unless the
      * parent's charge has been reclaimed. Each attempt then has the default timeout. An earlier
      * attempt of a write may arrive even after the call has completed, so the write must either be
@@ -60,11 +65,15 @@ struct keyspace_call {
     /* The remaining fields are private. */
     struct keyspace_client *client;
     struct nk_buf message;
-    const keyspace_response *response;
     uint64_t wait_us;
     uint32_t retry_count;
-    bool needs_retry;
     struct nk_heap_node due;
+
+    /* Until `step` runs, the response is either decoded or packed. */
+    struct gateway_step step;
+    const keyspace_response *response;
+    struct nk_buf packed;
+    size_t charged_bytes;
 };
 
 /* Releases a client that has no running calls. */
@@ -83,7 +92,7 @@ void keyspace_call_cancel(struct keyspace_call *call);
  * `internal.request`. */
 void keyspace_call_reject_response(struct keyspace_call *call);
 
-/* Runs the callbacks and retries that are due. Call it before gateway_dispatcher_tick. */
+/* Schedules the retries that are due. */
 void keyspace_client_tick(struct keyspace_client *client);
 
 /* Returns the time of the next tick, or UINT64_MAX. */

@@ -8,11 +8,10 @@
 #include <stdlib.h>
 
 #include "proto/wire.h"
+#include "services/gateway/request/scheduler.h"
 
-/* Work is counted in the bytes that are copied or compared. Visiting a key takes
- * about as long as copying VISIT_WORK bytes, because it usually misses the cache. A slice takes a
- * few milliseconds, and suffices for a page of keys of ordinary size. */
-#define SLICE_WORK       ((int64_t)(4 * NK_KEYSPACE_PAGE_BYTES_MAX))
+/* Visiting a key takes about as long as copying this many bytes, because it usually misses the
+ * cache. One step therefore suffices for a page of keys of ordinary size. */
 #define VISIT_WORK       128
 
 /* An upper bound on the size of the fields before or after the keys of a response. */
@@ -375,7 +374,7 @@ static bool write_response(struct etcd_txn *txn, size_t index, const etcd_header
 bool etcd_txn_pack_slice(struct etcd_txn *txn, const etcd_header *header, struct nk_buf *out)
 {
     NK_ASSERT(txn->complete_count == txn->op_count);
-    int64_t work = SLICE_WORK;
+    int64_t work = GATEWAY_STEP_WORK;
     for (; txn->measured_count < txn->op_count; txn->measured_count++) {
         size_t index = txn->op_count - 1 - txn->measured_count;
         if (etcd_txn_op_at(txn, index)->result != NULL &&

@@ -4,6 +4,7 @@
 #include "common/base/injected_bug.h"
 #include "common/base/assert.h"
 #include "common/service/copy_string.h"
+#include "common/service/mutex.h"
 #include "services/gateway/etcd/feed.h"
 #include "services/gateway/request/status.h"
 
@@ -21,45 +22,37 @@
 struct etcd_watches {
     struct etcd_watches_options options;
 
-    /* The keyspaces by name, and those that have changed since the last tick. */
+    /* The keyspaces by name. */
     struct nk_map keyspaces;
-    struct nk_list changed;
 
-    /* The streams that have ready events, watches outside the live feed, or an unanswered progress
-     * request. */
-    struct nk_list pending;
-
-    /* Set if a pending stream may be able to continue. Any thread may set it. */
-    _Atomic bool has_changed;
+    /* The streams whose backlog has fallen below the awaited size. Any thread may add one. */
+    struct nk_mutex woken_lock;
+    struct nk_list woken;
+    _Atomic bool has_woken;
 
     uint64_t next_leader_check_us;
     struct nk_gauge watch_count;
     struct nk_counter pause_count;
 };
 
+static void update_keyspace(struct gateway_step *step);
+static void continue_stream(struct gateway_step *step);
+static void continue_delivery(struct gateway_step *step);
+
+static void schedule_step(struct etcd_keyspace *keyspace, struct gateway_step *step,
+                          void (*run)(struct gateway_step *step))
+{
+    gateway_scheduler_add(keyspace->owner->options.client->scheduler, step, keyspace->tenant, run);
+}
+
 static void mark_changed(struct etcd_keyspace *keyspace)
 {
-    if (!nk_list_linked(&keyspace->changed_link)) {
-        nk_list_append(&keyspace->owner->changed, &keyspace->changed_link);
-    }
+    schedule_step(keyspace, &keyspace->update, update_keyspace);
 }
 
 static void mark_pending(struct etcd_stream *stream)
 {
-    if (!nk_list_linked(&stream->pending_link)) {
-        nk_list_append(&stream->owner->pending, &stream->pending_link);
-    }
-    atomic_store(&stream->owner->has_changed, true);
-}
-
-/* Adds work to the usage of a keyspace, together with the responses that have been sent. */
-static void count_usage(struct etcd_keyspace *keyspace, struct usage_work work)
-{
-    work.read_bytes = keyspace->sent_bytes;
-    work.watch_response_count = keyspace->sent_count;
-    keyspace->sent_count = keyspace->sent_bytes = 0;
-    usage_meter_add(keyspace->owner->options.meter, keyspace->key.name, keyspace->key.instance,
-                    work);
+    schedule_step(stream->keyspace, &stream->step, continue_stream);
 }
 
 static etcd_header header_at(const struct etcd_keyspace *keyspace, int64_t revision)
@@ -86,6 +79,9 @@ static void fail_stream(struct etcd_stream *stream, enum nk_err err, const char 
 {
     const struct etcd_watches_options *options = &stream->owner->options;
     struct gateway_watch *base = stream->base;
+    if (base == NULL) {
+        return;
+    }
     nk_copy_string(base->text, sizeof base->text, text);
     if (stream->is_internal) {
         etcd_watches_remove(base);
@@ -133,11 +129,13 @@ static void free_watch(struct etcd_watch *watch)
     uint64_t key = map_key_of(stream, watch->id);
     const void *removed = nk_map_remove(&stream->by_id, nk_map_key_u64(&key));
     NK_ASSERT(removed == watch);
+    (void)etcd_watch_flush(watch);
     etcd_watch_move(watch, NULL);
     nk_list_remove(&watch->link);
+    nk_list_remove(&watch->future_link);
     nk_charge_remove(stream->charge, watch->charged_bytes);
     nk_gauge_add(&stream->owner->watch_count, -1);
-    count_usage(stream->keyspace, (struct usage_work){.watches = stream->is_internal ? 0 : -1});
+    stream->keyspace->usage.watches -= !stream->is_internal;
     mark_changed(stream->keyspace);
     nk_free(watch);
 }
@@ -150,6 +148,7 @@ static void end_watch(struct etcd_watch *watch, int64_t compact_revision, const 
     response.canceled = true;
     response.compact_revision = compact_revision != 0 ? compact_revision : -1;
     response.cancel_reason = etcd_string(reason);
+    (void)etcd_watch_flush(watch);
     send_response(watch->stream, response, watch->id, 0);
     free_watch(watch);
 }
@@ -165,10 +164,7 @@ static void try_to_go_live(struct etcd_watch *watch, int64_t revision)
         const struct etcd_watches_options *options = &keyspace->owner->options;
         keyspace->progress_due_us =
             nk_mono_us(&options->client->clock) + options->progress_interval_us;
-        keyspace_call_cancel(&live->call);
-        live->cursor.revision = revision + 1;
-        live->cursor.event = 0;
-        live->reads_prev_kv = false;
+        etcd_feed_seek(live, revision + 1);
     }
     if (etcd_feed_has_passed(live, watch->next_revision)) {
         mark_pending(watch->stream);
@@ -177,170 +173,201 @@ static void try_to_go_live(struct etcd_watch *watch, int64_t revision)
     if (watch->prev_kv_after != INT64_MAX && !live->reads_prev_kv) {
         keyspace_call_cancel(&live->call);
         live->reads_prev_kv = true;
+        live->must_stop = live->response != NULL;
     }
     etcd_watch_move(watch, live);
 }
 
 /* ---- Feeds ---- */
 
-/* Returns whether the stream has fewer than `bytes` of unconsumed responses. If it has not, the
- * event loop is woken when it has. */
+/* Returns whether the stream has fewer than `bytes` of unconsumed responses. If it has not, it is
+ * scheduled when it has. */
 static bool await_backlog_below(struct etcd_stream *stream, int64_t bytes)
 {
     atomic_store(&stream->base->awaited_backlog_bytes, bytes);
-    return atomic_load(&stream->base->backlog_bytes) < bytes;
-}
-
-static void handle_fell_behind(struct etcd_watch *watch)
-{
-    mark_pending(watch->stream);
-    if (!watch->exceeds_limit) {
-        nk_counter_add(&watch->stream->owner->pause_count, 1);
-        return;
+    bool is_below = atomic_load(&stream->base->backlog_bytes) < bytes;
+    if (is_below) {
+        atomic_store(&stream->base->awaited_backlog_bytes, 0);
     }
-
-    /* The revision is reported as compacted, so that the client reads its keys again. */
-    end_watch(watch, watch->next_revision + 1,
-              "the events of one revision exceed an eighth of the gateway's budget; "
-              "read the keys again, and allow fragments or raise memory.limit_bytes");
+    return is_below;
 }
 
 static void handle_match(struct etcd_watch *watch)
 {
-    struct etcd_stream *stream = watch->stream;
-    if (watch->feed == NULL) {
-        handle_fell_behind(watch);
-    } else if (atomic_load(&stream->base->backlog_bytes) == 0) {
-        etcd_stream_flush(stream);
-    } else if (!nk_list_empty(&stream->ready)) {
-        mark_pending(stream);
+    mark_pending(watch->stream);
+    if (watch->exceeds_limit) {
+        /* The revision is reported as compacted, so that the client reads its keys again. */
+        end_watch(watch, watch->next_revision + 1,
+                  "the events of one revision exceed an eighth of the gateway's budget; "
+                  "read the keys again, and allow fragments or raise memory.limit_bytes");
+    } else if (watch->feed == NULL) {
+        nk_counter_add(&watch->stream->owner->pause_count, 1);
     }
 }
 
 static bool has_valid_events(const keyspace_response *response)
 {
     const Norikv__Internal__V1__KeyspaceEvents *events = response->events;
-    bool is_valid = events != NULL && events->next != NULL;
+    bool is_valid = events != NULL && events->next != NULL && events->next->revision > 0;
     for (size_t i = 0; is_valid && i < events->n_events; i++) {
         is_valid = events->events[i]->kv != NULL;
     }
     return is_valid;
 }
 
-/* Ends the watches whose next events are gone. The others continue at their own revisions. */
-static void end_compacted_watches(struct etcd_feed *feed, int64_t compacted_revision)
+static bool is_compacted(const keyspace_response *response)
 {
-    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->watches, link) {
+    return response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COMPACTED);
+}
+
+/* Returns the number of watches that visit_watch must see after the events of a response. */
+static size_t count_watches_to_visit(struct etcd_feed *feed, uint64_t now_us)
+{
+    struct etcd_keyspace *keyspace = feed->keyspace;
+    if (is_compacted(feed->response)) {
+        return feed->watch_count;
+    }
+    if (feed != &keyspace->live) {
+        return feed->cursor.event == 0 ? feed->watch_count : 0;
+    }
+    if (now_us < keyspace->progress_due_us) {
+        return 0;
+    }
+    keyspace->progress_due_us = now_us + keyspace->owner->options.progress_interval_us;
+    return feed->watch_count;
+}
+
+/* Handles the first watch of a feed, and moves it to the end of the list or out of the feed. */
+static void visit_watch(struct etcd_feed *feed, int64_t *work)
+{
+    struct etcd_watch *watch = NK_LIST_FIRST(struct etcd_watch, &feed->watches, link);
+    *work -= ETCD_WATCH_WORK + (int64_t)etcd_watch_flush(watch);
+    if (is_compacted(feed->response)) {
+        /* The watches whose next events are not gone continue at their own revisions. */
         mark_pending(watch->stream);
         etcd_watch_move(watch, NULL);
         if (watch->next_revision <= feed->cursor.revision) {
-            end_watch(watch, compacted_revision, "");
+            end_watch(watch, feed->response->compacted_revision, "");
         }
-    }
-}
-
-/* Processes the result of a feed's read, and frees the response. Returns false if the read has
- * failed with the error in feed->call. */
-static bool process_read(struct etcd_keyspace *keyspace, struct etcd_feed *feed,
-                         const keyspace_response *response)
-{
-    if (response == NULL) {
-        return false;
-    }
-    const struct nk_clock *clock = &keyspace->owner->options.client->clock;
-    uint64_t started_us = nk_mono_us(clock);
-    bool is_valid = true;
-    keyspace->raft_term = response->raft_term;
-    if (response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COMPACTED)) {
-        end_compacted_watches(feed, response->compacted_revision);
-    } else if (response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_OTHER_INSTANCE)) {
-        struct etcd_error error = etcd_error_of_response(response);
-        gateway_request_set_error(&feed->call.internal.request, error.err, error.text);
-        is_valid = false;
-    } else if (has_valid_events(response)) {
-        etcd_feed_deliver(feed, response->events, header_at(keyspace, 0), handle_match);
+    } else if (feed != &feed->keyspace->live) {
+        etcd_watch_move(watch, NULL);
+        try_to_go_live(watch, feed->response->revision);
     } else {
-        keyspace_call_reject_response(&feed->call);
-        is_valid = false;
-    }
-    nk_arena_deinit(&feed->arena);
-    count_usage(keyspace, (struct usage_work){.time_us = nk_mono_us(clock) - started_us});
-    atomic_store(&keyspace->owner->has_changed, true);
-    return is_valid;
-}
-
-/* Reports the cursor of the live feed to the watches that have had no events for an interval. */
-static void notify_idle_watches(struct etcd_keyspace *keyspace)
-{
-    int64_t next_revision = keyspace->live.cursor.revision;
-    NK_LIST_FOR_EACH (struct etcd_watch, watch, &keyspace->live.watches, link) {
-        /* A watch of a future revision is skipped, because its client would resume it too early. */
-        if (watch->wants_progress && !watch->is_active && watch->next_revision <= next_revision) {
-            send_progress(watch->stream, watch->id, next_revision - 1);
+        /* A watch that has had no events for an interval receives the cursor. A watch of a future
+         * revision is skipped, because its client would resume it too early. */
+        if (watch->wants_progress && !watch->is_active &&
+            watch->next_revision <= feed->cursor.revision) {
+            send_progress(watch->stream, watch->id, feed->cursor.revision - 1);
         }
         watch->is_active = false;
+        nk_list_remove(&watch->link);
+        nk_list_append(&feed->watches, &watch->link);
     }
 }
 
-static void handle_live_read(struct keyspace_call *call, const keyspace_response *response)
+/* Schedules the streams that have waited for a feed to deliver its response. */
+static void finish_delivery(struct etcd_feed *feed)
 {
-    struct etcd_keyspace *keyspace = NK_CONTAINER_OF(call, struct etcd_keyspace, live.call);
-    const struct etcd_watches_options *options = &keyspace->owner->options;
-    uint64_t now_us = nk_mono_us(&options->client->clock);
-    mark_changed(keyspace);
-    if (!process_read(keyspace, &keyspace->live, response)) {
-        fail_streams(keyspace, call->internal.request.err, call->internal.request.text);
-    } else if (now_us >= keyspace->progress_due_us) {
-        keyspace->progress_due_us = now_us + options->progress_interval_us;
-        notify_idle_watches(keyspace);
+    struct etcd_keyspace *keyspace = feed->keyspace;
+    etcd_feed_stop(feed);
+    if (feed != &keyspace->live) {
+        mark_pending(NK_CONTAINER_OF(feed, struct etcd_stream, catch_up));
+        return;
     }
+    NK_LIST_FOR_EACH (struct etcd_stream, stream, &keyspace->awaiting_progress, progress_link) {
+        mark_pending(stream);
+    }
+}
+
+static void continue_delivery(struct gateway_step *step)
+{
+    struct etcd_feed *feed = NK_CONTAINER_OF(step, struct etcd_feed, step);
+    struct etcd_keyspace *keyspace = feed->keyspace;
+    const struct nk_clock *clock = &keyspace->owner->options.client->clock;
+    uint64_t started_us = nk_mono_us(clock);
+    int64_t work = GATEWAY_STEP_WORK;
+    if (feed->unvisited_count == SIZE_MAX &&
+        (is_compacted(feed->response) ||
+         etcd_feed_deliver(feed, header_at(keyspace, 0), handle_match, &work))) {
+        feed->unvisited_count = count_watches_to_visit(feed, started_us);
+    }
+    for (; work > 0 && feed->unvisited_count > 0 && feed->watch_count > 0;
+         feed->unvisited_count--) {
+        visit_watch(feed, &work);
+    }
+    if (work > 0) {
+        finish_delivery(feed);
+    } else {
+        if (feed->charged_bytes == 0) {
+            feed->charged_bytes = feed->arena.total_bytes;
+            nk_charge_add(&keyspace->charge, feed->charged_bytes);
+        }
+        schedule_step(keyspace, step, continue_delivery);
+    }
+    keyspace->usage.time_us += nk_mono_us(clock) - started_us;
+    mark_changed(keyspace);
+}
+
+static void handle_read(struct keyspace_call *call, const keyspace_response *response)
+{
+    struct etcd_feed *feed = NK_CONTAINER_OF(call, struct etcd_feed, call);
+    struct gateway_request *request = &call->internal.request;
+    if (response != NULL && response->error == KEYSPACE_PB(ERROR__KEYSPACE_ERROR_OTHER_INSTANCE)) {
+        struct etcd_error error = etcd_error_of_response(response);
+        gateway_request_set_error(request, error.err, error.text);
+    } else if (response != NULL && !is_compacted(response) && !has_valid_events(response)) {
+        keyspace_call_reject_response(call);
+    } else if (response != NULL) {
+        feed->keyspace->raft_term = response->raft_term;
+        feed->response = response;
+        feed->unvisited_count = SIZE_MAX;
+        continue_delivery(&feed->step);
+        return;
+    }
+    etcd_feed_stop(feed);
+    if (feed == &feed->keyspace->live) {
+        fail_streams(feed->keyspace, request->err, request->text);
+    } else {
+        fail_stream(NK_CONTAINER_OF(feed, struct etcd_stream, catch_up), request->err,
+                    request->text);
+    }
+}
+
+static bool is_busy(const struct etcd_feed *feed)
+{
+    return feed->call.is_running || feed->response != NULL;
 }
 
 /* Starts or cancels the read of the live feed. The notifications need no timer, because the leader
  * holds the read only until they are due. */
-static void continue_live_feed(struct etcd_keyspace *keyspace, uint64_t now_us)
+static void continue_live_feed(struct etcd_keyspace *keyspace)
 {
     struct etcd_feed *live = &keyspace->live;
-    if (nk_list_empty(&live->watches)) {
-        keyspace_call_cancel(&live->call);
-    } else if (!live->call.is_running) {
-        uint64_t wait_us =
-            keyspace->progress_due_us - nk_min_u64(now_us, keyspace->progress_due_us);
-        etcd_feed_read(live, keyspace->owner->options.client, (struct nk_key_range){0},
+    struct keyspace_client *client = keyspace->owner->options.client;
+    if (live->watch_count == 0) {
+        etcd_feed_stop(live);
+    } else if (!is_busy(live)) {
+        uint64_t wait_us = keyspace->progress_due_us -
+                           nk_min_u64(nk_mono_us(&client->clock), keyspace->progress_due_us);
+        etcd_feed_read(live, client, (struct nk_key_range){0},
                        (uint32_t)(wait_us / NK_US_PER_MS + 1));
     }
 }
 
-static void handle_catch_up_read(struct keyspace_call *call, const keyspace_response *response)
-{
-    struct etcd_stream *stream = NK_CONTAINER_OF(call, struct etcd_stream, catch_up.call);
-    struct etcd_feed *feed = &stream->catch_up;
-    int64_t revision = response != NULL ? response->revision : 0;
-    if (!process_read(stream->keyspace, feed, response)) {
-        fail_stream(stream, call->internal.request.err, call->internal.request.text);
-    } else if (feed->cursor.event == 0) {
-        NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &feed->watches, link) {
-            etcd_watch_move(watch, NULL);
-            try_to_go_live(watch, revision);
-        }
-    }
-}
-
-/* Moves the waiting watches to the stream's own feed, which starts at the earliest of them. */
+/* Moves as many waiting watches as one step can to the stream's own feed, which starts at the
+ * earliest of them. They return to the end of the list after the read. */
 static void fill_catch_up_feed(struct etcd_stream *stream)
 {
     struct etcd_feed *feed = &stream->catch_up;
-    NK_ASSERT(feed->watch_count == 0);
-    NK_ASSERT(!feed->call.is_running);
-    feed->cursor.revision = INT64_MAX;
-    feed->cursor.event = 0;
-    feed->reads_prev_kv = false;
-    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &stream->waiting, link) {
+    etcd_feed_seek(feed, INT64_MAX);
+    for (int64_t work = GATEWAY_STEP_WORK; work > 0 && !nk_list_empty(&stream->waiting);) {
+        struct etcd_watch *watch = NK_LIST_FIRST(struct etcd_watch, &stream->waiting, link);
         if (watch->next_revision < feed->cursor.revision) {
             feed->cursor.revision = watch->next_revision;
         }
         feed->reads_prev_kv |= watch->prev_kv_after != INT64_MAX;
         etcd_watch_move(watch, feed);
+        work -= ETCD_WATCH_WORK + (int64_t)watch->node.range.start.size;
     }
 }
 
@@ -349,11 +376,11 @@ static void fill_catch_up_feed(struct etcd_stream *stream)
 static void continue_catch_up(struct etcd_stream *stream)
 {
     struct etcd_feed *feed = &stream->catch_up;
-    if (feed->call.is_running) {
+    if (is_busy(feed)) {
         return;
     }
 
-    /* A read visits all waiting watches, so it must find room for more than a few responses. */
+    /* A read visits many watches, so it must find room for more than a few responses. */
     bool has_room = await_backlog_below(stream, ETCD_WINDOW_BYTES / 2);
     if (stream->is_fragmented && !has_room) {
         return;
@@ -367,13 +394,13 @@ static void continue_catch_up(struct etcd_stream *stream)
 }
 
 /* Returns whether a client that resumes its watches after `revision` would start one too early. */
-static bool has_future_watch(const struct etcd_stream *stream, int64_t revision)
+static bool has_future_watch(struct etcd_stream *stream, int64_t revision)
 {
-    size_t position = 0;
-    for (struct nk_map_entry *entry; (entry = nk_map_next(&stream->by_id, &position)) != NULL;) {
-        if (((const struct etcd_watch *)entry->value)->start_revision > revision + 1) {
+    NK_LIST_FOR_EACH_SAFE (struct etcd_watch, watch, &stream->future, future_link) {
+        if (watch->start_revision > revision + 1) {
             return true;
         }
+        nk_list_remove(&watch->future_link);
     }
     return false;
 }
@@ -388,44 +415,88 @@ static void answer_progress(struct etcd_stream *stream)
     int64_t revision = NK_BUG_INJECTED(progress_precedes_events)
                            ? stream->progress_revision
                            : stream->keyspace->live.cursor.revision - 1;
-    if (stream->by_id.count == 0) {
-        /* A stream without watches receives no response, as in etcd. */
-        stream->progress_revision = 0;
-    } else if (stream->progress_revision != 0 && revision >= stream->progress_revision &&
-               revision >= stream->sent_revision) {
-        stream->progress_revision = 0;
+    bool has_watches = stream->by_id.count > 0;
+    if (has_watches && (revision < stream->progress_revision || revision < stream->sent_revision)) {
+        return;
+    }
+    stream->progress_revision = 0;
+    nk_list_remove(&stream->progress_link);
 
-        /* Clients apply the response to all watches, so the request is ignored, as in etcd. */
-        if (!has_future_watch(stream, revision)) {
-            send_progress(stream, NO_WATCH_ID, revision);
-        }
+    /* As in etcd, the request is ignored if the stream has no watches, or has a future watch,
+     * because clients apply the response to all watches. */
+    if (has_watches && !has_future_watch(stream, revision)) {
+        send_progress(stream, NO_WATCH_ID, revision);
+        mark_changed(stream->keyspace);
     }
 }
 
-static void continue_stream(struct etcd_stream *stream)
+/* Frees the watches of a removed stream, and then the stream. */
+static void free_removed_stream(struct etcd_stream *stream)
 {
-    if (!nk_list_empty(&stream->ready) && await_backlog_below(stream, 1)) {
-        etcd_stream_flush(stream);
+    for (int64_t work = GATEWAY_STEP_WORK; stream->by_id.count > 0; work -= ETCD_WATCH_WORK) {
+        if (work <= 0) {
+            mark_pending(stream);
+            return;
+        }
+        free_watch(nk_map_next(&stream->by_id, &stream->freed_position)->value);
     }
-    if (!nk_list_empty(&stream->waiting) || !nk_list_empty(&stream->catch_up.watches)) {
+    NK_ASSERT(nk_list_empty(&stream->waiting));
+    NK_ASSERT(stream->collected_bytes == 0);
+    nk_map_deinit(&stream->by_id);
+    nk_list_remove(&stream->link);
+    gateway_step_cancel(&stream->step);
+    mark_changed(stream->keyspace);
+    nk_free(stream);
+}
+
+/* Sends the ready events, unless they may wait for the stream's earlier responses. Returns false if
+ * some of them remain. */
+static bool flush_stream(struct etcd_stream *stream, bool may_wait)
+{
+    if (nk_list_empty(&stream->ready)) {
+        stream->is_flushing = false;
+        return true;
+    }
+    if (may_wait && !stream->is_flushing && !await_backlog_below(stream, 1)) {
+        return false;
+    }
+    for (int64_t work = GATEWAY_STEP_WORK; work > 0 && !nk_list_empty(&stream->ready);) {
+        struct etcd_watch *watch = NK_LIST_FIRST(struct etcd_watch, &stream->ready, ready_link);
+        work -= ETCD_WATCH_WORK + (int64_t)etcd_watch_flush(watch);
+    }
+    mark_changed(stream->keyspace);
+    stream->is_flushing = !nk_list_empty(&stream->ready);
+    if (stream->is_flushing) {
+        mark_pending(stream);
+    }
+    return !stream->is_flushing;
+}
+
+static void continue_stream(struct gateway_step *step)
+{
+    struct etcd_stream *stream = NK_CONTAINER_OF(step, struct etcd_stream, step);
+    if (stream->base == NULL) {
+        free_removed_stream(stream);
+        return;
+    }
+    bool is_behind = !nk_list_empty(&stream->waiting) || stream->catch_up.watch_count > 0;
+    if (!flush_stream(stream, !is_behind && stream->progress_revision == 0)) {
+        return;
+    }
+    if (is_behind) {
         continue_catch_up(stream);
-        return;
-    }
-    if (stream->is_half_closed && stream->by_id.count == 0) {
+    } else if (stream->is_half_closed && stream->by_id.count == 0) {
         fail_stream(stream, NK_OK, "");
-        return;
-    }
-    answer_progress(stream);
-    if (stream->progress_revision == 0 && nk_list_empty(&stream->ready)) {
-        atomic_store(&stream->base->awaited_backlog_bytes, 0);
-        nk_list_remove(&stream->pending_link);
+    } else if (stream->progress_revision != 0) {
+        answer_progress(stream);
     }
 }
 
 /* ---- Keyspaces ---- */
 
 static struct etcd_keyspace *find_or_add_keyspace(struct etcd_watches *watches,
-                                                  const struct gateway_tenant *tenant)
+                                                  const struct gateway_tenant *tenant,
+                                                  nk_user_id tenant_id)
 {
     struct etcd_keyspace_key key = {.instance = tenant->keyspace_id};
     nk_copy_string(key.name, sizeof key.name, tenant->keyspace);
@@ -435,9 +506,10 @@ static struct etcd_keyspace *find_or_add_keyspace(struct etcd_watches *watches,
         keyspace->owner = watches;
         keyspace->key = key;
         nk_list_init(&keyspace->streams);
-        nk_list_init(&keyspace->changed_link);
-        etcd_feed_init(&keyspace->live, &keyspace->key, watches->options.random_seed,
-                       handle_live_read);
+        nk_list_init(&keyspace->awaiting_progress);
+        keyspace->tenant = tenant_id;
+        nk_charge_open_shared(&keyspace->charge, watches->options.budget, tenant_id);
+        etcd_feed_init(&keyspace->live, keyspace, watches->options.random_seed, handle_read);
         keyspace->leader_seen_us = nk_mono_us(&watches->options.client->clock);
         (void)nk_map_put(&watches->keyspaces, nk_bytes_of(&key, sizeof key), keyspace);
     }
@@ -452,17 +524,18 @@ static struct etcd_keyspace *next_keyspace(const struct etcd_watches *watches, s
 }
 
 /* A keyspace is freed only here, because its last stream may end inside one of its callbacks. */
-static void update_keyspaces(struct etcd_watches *watches, uint64_t now_us)
+static void update_keyspace(struct gateway_step *step)
 {
-    NK_LIST_FOR_EACH_SAFE (struct etcd_keyspace, keyspace, &watches->changed, changed_link) {
-        nk_list_remove(&keyspace->changed_link);
-        continue_live_feed(keyspace, now_us);
-        if (nk_list_empty(&keyspace->streams)) {
-            (void)nk_map_remove(&watches->keyspaces,
-                                nk_bytes_of(&keyspace->key, sizeof keyspace->key));
-            etcd_feed_deinit(&keyspace->live);
-            nk_free(keyspace);
-        }
+    struct etcd_keyspace *keyspace = NK_CONTAINER_OF(step, struct etcd_keyspace, update);
+    struct etcd_watches *watches = keyspace->owner;
+    usage_meter_add(watches->options.meter, keyspace->key.name, keyspace->key.instance,
+                    keyspace->usage);
+    keyspace->usage = (struct usage_work){0};
+    continue_live_feed(keyspace);
+    if (nk_list_empty(&keyspace->streams)) {
+        (void)nk_map_remove(&watches->keyspaces, nk_bytes_of(&keyspace->key, sizeof keyspace->key));
+        nk_charge_close(&keyspace->charge);
+        nk_free(keyspace);
     }
 }
 
@@ -473,7 +546,7 @@ static void check_leader(struct etcd_keyspace *keyspace, uint64_t now_us)
     } else if (now_us >= keyspace->leader_seen_us + NO_LEADER_TIMEOUT_US) {
         keyspace->leader_seen_us = now_us;
         NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &keyspace->streams, link) {
-            if (stream->base->requires_leader) {
+            if (stream->base != NULL && stream->base->requires_leader) {
                 fail_stream(stream, NK_NOT_LEADER, "the shard of the keyspace has no leader");
             }
         }
@@ -489,20 +562,34 @@ void etcd_watches_tick(struct etcd_watches *watches, uint64_t now_us)
             check_leader(each, now_us);
         }
     }
-    if (atomic_load(&watches->has_changed) && atomic_exchange(&watches->has_changed, false)) {
-        NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &watches->pending, pending_link) {
-            continue_stream(stream);
+    if (atomic_load(&watches->has_woken)) {
+        nk_mutex_lock(&watches->woken_lock);
+        atomic_store(&watches->has_woken, false);
+        NK_LIST_FOR_EACH_SAFE (struct gateway_watch, base, &watches->woken, woken_link) {
+            nk_list_remove(&base->woken_link);
+            mark_pending(base->entry);
         }
+        nk_mutex_unlock(&watches->woken_lock);
     }
-    update_keyspaces(watches, now_us);
 }
 
 bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream, size_t size)
 {
-    int64_t previous = atomic_fetch_sub(&stream->backlog_bytes, (int64_t)size);
-    int64_t awaited = atomic_load(&stream->awaited_backlog_bytes);
-    bool has_opened = previous >= awaited && previous - (int64_t)size < awaited;
-    return has_opened && !atomic_exchange(&watches->has_changed, true);
+    int64_t backlog_bytes = atomic_fetch_sub(&stream->backlog_bytes, (int64_t)size) - (int64_t)size;
+    if (backlog_bytes >= atomic_load(&stream->awaited_backlog_bytes)) {
+        return false;
+    }
+
+    /* A stream that has been removed meanwhile awaits nothing. */
+    nk_mutex_lock(&watches->woken_lock);
+    bool is_woken = atomic_exchange(&stream->awaited_backlog_bytes, 0) != 0 &&
+                    !nk_list_linked(&stream->woken_link);
+    if (is_woken) {
+        nk_list_append(&watches->woken, &stream->woken_link);
+    }
+    bool is_first = is_woken && !atomic_exchange(&watches->has_woken, true);
+    nk_mutex_unlock(&watches->woken_lock);
+    return is_first;
 }
 
 /* ---- Requests ---- */
@@ -539,6 +626,7 @@ static struct etcd_watch *new_watch(struct etcd_stream *stream,
     nk_list_init(&watch->link);
     nk_list_init(&watch->matched_link);
     nk_list_init(&watch->ready_link);
+    nk_list_init(&watch->future_link);
     return watch;
 }
 
@@ -567,7 +655,7 @@ static const char *admit_watch(struct etcd_watch *watch)
     const void *replaced = nk_map_put(&stream->by_id, nk_map_key_u64(&key), watch);
     NK_ASSERT(replaced == NULL);
     nk_gauge_add(&stream->owner->watch_count, 1);
-    count_usage(stream->keyspace, (struct usage_work){.watches = stream->is_internal ? 0 : 1});
+    stream->keyspace->usage.watches += !stream->is_internal;
     etcd_watch_move(watch, NULL);
     return NULL;
 }
@@ -588,6 +676,9 @@ static void create_watch(struct etcd_stream *stream,
     } else if (watch->next_revision < status->compacted_revision || watch->next_revision < 0) {
         end_watch(watch, status->compacted_revision, "");
     } else {
+        if (watch->start_revision > status->revision + 1) {
+            nk_list_append(&stream->future, &watch->future_link);
+        }
         try_to_go_live(watch, status->revision);
     }
 }
@@ -620,6 +711,8 @@ void etcd_watches_execute(struct gateway_watch *base, const etcd_watch_request *
         break;
     case ETCD_PB(WATCH_REQUEST__REQUEST_UNION_PROGRESS_REQUEST):
         stream->progress_revision = status->revision;
+        nk_list_remove(&stream->progress_link);
+        nk_list_append(&stream->keyspace->awaiting_progress, &stream->progress_link);
         break;
     default:
         /* An unknown request is ignored, as in etcd. */
@@ -651,16 +744,17 @@ enum nk_err etcd_watches_add(struct etcd_watches *watches, struct gateway_watch 
     }
     struct etcd_stream *stream = nk_alloc_zero(1, sizeof *stream);
     stream->owner = watches;
-    stream->keyspace = find_or_add_keyspace(watches, &tenant);
+    stream->keyspace = find_or_add_keyspace(watches, &tenant, base->caller.tenant);
     stream->base = base;
     stream->charge = base->caller.account != NULL ? &base->charge : NULL;
     stream->revision_bytes_max = watches->options.revision_bytes_max;
-    nk_list_init(&stream->pending_link);
+    nk_list_init(&base->woken_link);
+    nk_list_init(&stream->progress_link);
+    nk_list_init(&stream->future);
     nk_list_init(&stream->waiting);
     nk_list_init(&stream->ready);
     nk_map_init(&stream->by_id);
-    etcd_feed_init(&stream->catch_up, &stream->keyspace->key, watches->options.random_seed,
-                   handle_catch_up_read);
+    etcd_feed_init(&stream->catch_up, stream->keyspace, watches->options.random_seed, handle_read);
     stream->catch_up.call.charge = stream->charge;
     nk_list_append(&stream->keyspace->streams, &stream->link);
     base->entry = stream;
@@ -695,21 +789,23 @@ void etcd_watches_remove(struct gateway_watch *base)
     if (stream == NULL) {
         return;
     }
-    stream->is_reclaimed = true;
-    size_t position = 0;
-    for (struct nk_map_entry *entry; (entry = nk_map_next(&stream->by_id, &position)) != NULL;) {
-        free_watch(entry->value);
-    }
-    NK_ASSERT(nk_list_empty(&stream->waiting));
-    NK_ASSERT(stream->collected_bytes == 0);
-    etcd_stream_drop_held(stream);
-    etcd_feed_deinit(&stream->catch_up);
-    nk_map_deinit(&stream->by_id);
-    nk_list_remove(&stream->link);
-    nk_list_remove(&stream->pending_link);
-    mark_changed(stream->keyspace);
-    nk_free(stream);
+    nk_mutex_lock(&stream->owner->woken_lock);
+    atomic_store(&base->awaited_backlog_bytes, 0);
+    nk_list_remove(&base->woken_link);
+    nk_mutex_unlock(&stream->owner->woken_lock);
     base->entry = NULL;
+    stream->base = NULL;
+    stream->is_reclaimed = true;
+    nk_list_remove(&stream->progress_link);
+    etcd_stream_drop_held(stream);
+    etcd_feed_stop(&stream->catch_up);
+
+    /* Only the stream of a frontend can have so many watches that it outlives this call. Its charge
+     * is closed as a whole. */
+    if (stream->by_id.count > GATEWAY_STEP_WORK / ETCD_WATCH_WORK) {
+        stream->charge = NULL;
+    }
+    free_removed_stream(stream);
 }
 
 /* The first check has an empty range, and so concerns only the keyspace. */
@@ -733,7 +829,9 @@ void etcd_watches_reauthorize(struct etcd_watches *watches)
     size_t position = 0;
     for (struct etcd_keyspace *each; (each = next_keyspace(watches, &position)) != NULL;) {
         NK_LIST_FOR_EACH_SAFE (struct etcd_stream, stream, &each->streams, link) {
-            reauthorize_stream(stream);
+            if (stream->base != NULL) {
+                reauthorize_stream(stream);
+            }
         }
     }
 }
@@ -752,8 +850,8 @@ void etcd_watches_open(const struct etcd_watches_options *options,
     struct etcd_watches *watches = nk_alloc_zero(1, sizeof *watches);
     watches->options = *options;
     nk_map_init(&watches->keyspaces);
-    nk_list_init(&watches->changed);
-    nk_list_init(&watches->pending);
+    nk_mutex_init(&watches->woken_lock);
+    nk_list_init(&watches->woken);
     nk_registry_gauge(options->metrics, "gateway_etcd_watches",
                       "Number of open watches of the etcd API.", &watches->watch_count);
     nk_registry_counter(options->metrics, "gateway_etcd_watches_paused_total",
@@ -765,9 +863,9 @@ void etcd_watches_open(const struct etcd_watches_options *options,
 
 void etcd_watches_close(struct etcd_watches **watches)
 {
-    update_keyspaces(*watches, 0);
     NK_ASSERT((*watches)->keyspaces.count == 0);
     nk_map_deinit(&(*watches)->keyspaces);
+    nk_mutex_deinit(&(*watches)->woken_lock);
     nk_free(*watches);
     *watches = NULL;
 }

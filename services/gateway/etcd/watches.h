@@ -11,6 +11,7 @@ struct etcd_watches_options {
     struct keyspace_client *client;
     struct usage_meter *meter;
     struct gateway_authorizer *authorizer;
+    struct nk_budget *budget;
     struct nk_registry *metrics;
     uint64_t progress_interval_us;
     uint64_t random_seed;
@@ -28,7 +29,7 @@ struct etcd_watches;
 void etcd_watches_open(const struct etcd_watches_options *options,
                        struct etcd_watches **out_watches);
 
-/* Frees the module, which must have no streams. */
+/* Frees the module, which must have no streams and no steps in the scheduler. */
 void etcd_watches_close(struct etcd_watches **watches);
 
 /* Authorizes and adds a stream of the kind GATEWAY_WATCH_ETCD. Sets its `text` on failure. */
@@ -51,7 +52,7 @@ void etcd_watches_remove(struct gateway_watch *stream);
 void etcd_watches_execute(struct gateway_watch *stream, const etcd_watch_request *request,
                           const keyspace_response *status);
 
-/* Ends a stream with NK_OK in the first tick in which it has no watches. Does nothing if the stream
+/* Ends a stream with NK_OK as soon as it has no watches. Does nothing if the stream
  * has ended. */
 void etcd_watches_half_close(struct gateway_watch *stream);
 
@@ -60,8 +61,8 @@ void etcd_watches_half_close(struct gateway_watch *stream);
 [[nodiscard]] bool etcd_watches_consumed(struct etcd_watches *watches, struct gateway_watch *stream,
                                          size_t size);
 
-/* Starts the reads and sends the progress responses that are due. Call it after
- * keyspace_client_tick, and at least once a second. */
+/* Schedules the streams whose clients have made room, and checks the leaders. Call it at least once
+ * a second. */
 void etcd_watches_tick(struct etcd_watches *watches, uint64_t now_us);
 
 /* Ends the streams whose callers have lost a permission, or have another keyspace. */

@@ -7,7 +7,6 @@
 #include <grpc/slice.h>
 #include <pthread.h>
 
-#include "common/base/fair_queue.h"
 #include "common/bridge/listener.h"
 #include "common/service/cluster_id.h"
 #include "services/gateway/grpc/grpc.h"
@@ -86,9 +85,6 @@ struct frontend_unary {
     /* The calls whose response is ready to be sent. Any thread may add a call. */
     struct nk_mpsc responses;
 
-    /* The calls that have been taken from `responses`, but not sent yet. */
-    struct nk_mpsc_node *unsent;
-
     /* The number of calls whose response has not been sent completely. */
     size_t open_count;
 };
@@ -97,14 +93,6 @@ struct frontend_unary {
 struct frontend_streams {
     /* The posted messages and the completed tasks. Any thread may add an event. */
     struct nk_mpsc events;
-
-    /* The streams that may have to start a gRPC operation. */
-    struct nk_list changed;
-
-    /* The streams that are waiting for their user's turn to send, and the number of sends that the
-     * current iteration may still start. */
-    struct fair_queue senders;
-    size_t send_credit;
 
     /* The number of streams that have a status, but have not closed yet. */
     size_t ending_count;
@@ -158,6 +146,11 @@ struct frontend_worker {
     /* The number of references to `queue`. See worker.c. */
     size_t ref_count;
     bool is_queue_shut_down;
+
+    /* The unary responses and the streams that are waiting for their tenant's turn, and the number
+     * of turns that remain in the current iteration. */
+    struct gateway_scheduler scheduler;
+    size_t turn_count;
 
     /* Whether the last iteration left completion events in the queue. */
     bool has_backlog;
@@ -386,15 +379,11 @@ extern const struct frontend_handler frontend_health_check_handler;
 extern const struct frontend_handler frontend_health_watch_handler;
 extern const struct frontend_handler frontend_reflection_handler;
 
-/* Passes up to `count_max` queued responses to gRPC. Returns true if more responses remain. */
-bool frontend_unary_send_responses(struct frontend_worker *worker, size_t count_max);
+/* Passes the completed unary calls to the scheduler. */
+void frontend_unary_schedule_responses(struct frontend_worker *worker);
 
 /* Queues the posted messages of all streams, and finishes their completed tasks. */
 void frontend_streams_handle_events(struct frontend_worker *worker);
-
-/* Starts the gRPC operations of the streams that have changed, and frees those that have ended. At
- * most `sends_max` sends are started until the next call, for which the users take turns. */
-void frontend_streams_update(struct frontend_worker *worker, size_t sends_max);
 
 /* Cancels the pipelined calls that the budget has reclaimed. Call it in each iteration. */
 void frontend_pipelines_cancel_reclaimed(struct frontend_worker *worker);

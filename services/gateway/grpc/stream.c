@@ -1,5 +1,7 @@
 /* Methods, events and gRPC's completions only change the state of a stream. update_stream then
- * starts the operations that this state calls for, and is the only function that frees a stream. */
+ * starts the operations that this state calls for, and is the only function that frees a stream.
+ * It waits for the tenant's turn. If each completion started the next operation instead, the
+ * streams of one tenant could occupy the worker indefinitely. */
 
 #include "services/gateway/grpc/stream.h"
 
@@ -11,11 +13,12 @@
 
 #define CANCELED_TEXT "the client canceled the call"
 
+static void update_stream(struct gateway_step *turn);
+
 void frontend_stream_mark_changed(struct frontend_stream *stream)
 {
-    if (!nk_list_linked(&stream->changed_link)) {
-        nk_list_append(&stream->call.worker->streams.changed, &stream->changed_link);
-    }
+    gateway_scheduler_add(&stream->call.worker->scheduler, &stream->turn,
+                          stream->call.caller.tenant, update_stream);
 }
 
 /* The worker may free the event and its stream as soon as the event has been pushed. */
@@ -289,7 +292,7 @@ static bool is_send_due(const struct frontend_stream *stream)
 /* Starts a send that is due. */
 static void send_next(struct frontend_stream *stream)
 {
-    stream->call.worker->streams.send_credit--;
+    nk_bridge_record_turn(stream->call.worker->bridge, stream->call.caller.tenant);
     struct frontend_batch batch = {0};
     if (!stream->has_sent_metadata) {
         frontend_batch_send_metadata(&batch, stream->metadata);
@@ -316,7 +319,6 @@ static void send_next(struct frontend_stream *stream)
 static void free_stream(struct frontend_stream *stream)
 {
     NK_ASSERT(nk_list_empty(&stream->ready) && atomic_load(&stream->output_bytes) == 0);
-    nk_list_remove(&stream->sender_link);
     if (stream->ops->close != NULL) {
         stream->ops->close(stream);
     }
@@ -324,21 +326,36 @@ static void free_stream(struct frontend_stream *stream)
     frontend_call_free(&stream->call);
 }
 
-/* Starts the operations that are due, or frees the stream if nothing refers to it any longer. */
-static void update_stream(struct frontend_stream *stream)
+/* There is no message if the client has half-closed the stream or the call has failed. */
+static void process_received(struct frontend_stream *stream)
 {
-    const struct frontend_stream_ops *ops = stream->ops;
-    nk_list_remove(&stream->changed_link);
-    if (is_send_due(stream) && !nk_list_linked(&stream->sender_link)) {
-        /* Credit is left only if no stream is waiting. */
-        struct frontend_streams *streams = &stream->call.worker->streams;
-        uint64_t user = stream->call.caller.user;
-        if (streams->send_credit > 0) {
-            send_next(stream);
-        } else {
-            nk_list_append(fair_queue_items(&streams->senders, nk_map_key_u64(&user)),
-                           &stream->sender_link);
+    stream->is_receiving = stream->has_received = false;
+    if (stream->received == NULL) {
+        if (stream->state == FRONTEND_STREAM_OPEN && stream->ops->half_close != NULL) {
+            stream->ops->half_close(stream);
         }
+        frontend_stream_drain(stream, NK_OK, "");
+    } else {
+        frontend_call_read(&stream->call, stream->received);
+        stream->received = NULL;
+        if (stream->state < FRONTEND_STREAM_FAILED) {
+            stream->ops->receive(stream, stream->call.message);
+        }
+        frontend_call_drop_message(&stream->call);
+    }
+}
+
+/* Starts the operations that are due, or frees the stream if nothing refers to it any longer. */
+static void update_stream(struct gateway_step *turn)
+{
+    struct frontend_stream *stream = NK_CONTAINER_OF(turn, struct frontend_stream, turn);
+    const struct frontend_stream_ops *ops = stream->ops;
+    if (stream->has_received) {
+        process_received(stream);
+    }
+    gateway_step_cancel(turn);
+    if (is_send_due(stream)) {
+        send_next(stream);
     }
     if (stream->has_output_changed) {
         stream->has_output_changed = false;
@@ -358,23 +375,9 @@ static void update_stream(struct frontend_stream *stream)
 
 static void handle_received(struct frontend_tag *tag, bool)
 {
-    /* There is no message if the client has half-closed the stream or the call has failed. */
     struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, received_tag);
-    stream->is_receiving = false;
-    if (stream->received == NULL) {
-        if (stream->state == FRONTEND_STREAM_OPEN && stream->ops->half_close != NULL) {
-            stream->ops->half_close(stream);
-        }
-        frontend_stream_drain(stream, NK_OK, "");
-    } else {
-        frontend_call_read(&stream->call, stream->received);
-        stream->received = NULL;
-        if (stream->state < FRONTEND_STREAM_FAILED) {
-            stream->ops->receive(stream, stream->call.message);
-        }
-        frontend_call_drop_message(&stream->call);
-    }
-    update_stream(stream);
+    stream->has_received = true;
+    frontend_stream_mark_changed(stream);
 }
 
 static void handle_sent(struct frontend_tag *tag, bool ok)
@@ -395,7 +398,7 @@ static void handle_sent(struct frontend_tag *tag, bool ok)
     if (!ok) {
         frontend_stream_fail(stream, NK_CANCELLED, CANCELED_TEXT);
     }
-    update_stream(stream);
+    frontend_stream_mark_changed(stream);
 }
 
 static void handle_closed(struct frontend_tag *tag, bool)
@@ -406,7 +409,7 @@ static void handle_closed(struct frontend_tag *tag, bool)
     stream->state = FRONTEND_STREAM_CLOSED;
     stream->call.worker->streams.ending_count--;
     frontend_call_finish(&stream->call);
-    update_stream(stream);
+    frontend_stream_mark_changed(stream);
 }
 
 void frontend_stream_start(struct frontend_call *call)
@@ -425,8 +428,6 @@ void frontend_stream_start(struct frontend_call *call)
     frontend_message_queue_init(&stream->main_queue);
     nk_list_init(&stream->ready);
     nk_list_init(&stream->tasks);
-    nk_list_init(&stream->changed_link);
-    nk_list_init(&stream->sender_link);
     call->drain = drain_call;
     call->interrupt = interrupt_call;
     gateway_caller_forget_proof(&call->caller);
@@ -435,7 +436,7 @@ void frontend_stream_start(struct frontend_call *call)
         stream->ops->open(stream, call->message);
     }
     frontend_call_drop_message(call);
-    update_stream(stream);
+    frontend_stream_mark_changed(stream);
 }
 
 /* ---- The worker's interface ---- */
@@ -447,19 +448,5 @@ void frontend_streams_handle_events(struct frontend_worker *worker)
         struct frontend_event *event = NK_CONTAINER_OF(node, struct frontend_event, node);
         node = node->next;
         event->deliver(event);
-    }
-}
-
-void frontend_streams_update(struct frontend_worker *worker, size_t sends_max)
-{
-    struct frontend_streams *streams = &worker->streams;
-    streams->send_credit = 0;
-    while (!nk_list_empty(&streams->changed)) {
-        update_stream(NK_LIST_FIRST(struct frontend_stream, &streams->changed, changed_link));
-    }
-    streams->send_credit = sends_max;
-    struct nk_list *link;
-    while (streams->send_credit > 0 && (link = fair_queue_pop(&streams->senders)) != NULL) {
-        update_stream(NK_CONTAINER_OF(link, struct frontend_stream, sender_link));
     }
 }

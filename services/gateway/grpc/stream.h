@@ -154,17 +154,17 @@ struct frontend_stream {
     /* Set until the charge has been updated, which locks the budget. */
     bool has_output_changed;
 
-    /* The link in frontend_streams.changed. */
-    struct nk_list changed_link;
-
-    /* The link in frontend_streams.senders. */
-    struct nk_list sender_link;
+    /* Queued while the stream may have to start a gRPC operation or to handle `received`. */
+    struct gateway_step turn;
     struct frontend_tag received_tag;
     struct frontend_tag sent_tag;
     struct frontend_tag closed_tag;
     grpc_byte_buffer *received;
     int canceled;
+
+    /* `is_receiving` remains set until the stream has handled the result. */
     bool is_receiving;
+    bool has_received;
     bool is_sending;
     bool has_sent_metadata;
 };

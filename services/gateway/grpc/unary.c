@@ -18,8 +18,9 @@
 struct unary_call {
     struct frontend_call base;
 
-    /* The link in frontend_unary.responses. */
+    /* The link in frontend_unary.responses, and the step that then sends the response. */
     struct nk_mpsc_node response_node;
+    struct gateway_step sending;
     struct frontend_tag closed_tag;
     struct frontend_tag sent_tag;
 
@@ -93,8 +94,9 @@ static void call_done(struct gateway_request *request)
     }
 }
 
-static void send_response(struct unary_call *call)
+static void send_response(struct gateway_step *step)
 {
+    struct unary_call *call = NK_CONTAINER_OF(step, struct unary_call, sending);
     const struct gateway_request *request = &call->request;
     struct frontend_batch batch = {0};
     frontend_batch_send_metadata(&batch, frontend_call_cluster_metadata(&call->base));
@@ -127,18 +129,14 @@ static void send_response(struct unary_call *call)
     grpc_slice_unref(text);
 }
 
-bool frontend_unary_send_responses(struct frontend_worker *worker, size_t count_max)
+void frontend_unary_schedule_responses(struct frontend_worker *worker)
 {
-    struct frontend_unary *unary = &worker->unary;
-    if (unary->unsent == NULL) {
-        unary->unsent = nk_mpsc_take_all(&unary->responses);
+    for (struct nk_mpsc_node *node = nk_mpsc_take_all(&worker->unary.responses); node != NULL;
+         node = node->next) {
+        struct unary_call *call = NK_CONTAINER_OF(node, struct unary_call, response_node);
+        gateway_scheduler_add(&worker->scheduler, &call->sending, call->base.caller.tenant,
+                              send_response);
     }
-    for (size_t i = 0; i < count_max && unary->unsent != NULL; i++) {
-        struct unary_call *call = NK_CONTAINER_OF(unary->unsent, struct unary_call, response_node);
-        unary->unsent = unary->unsent->next;
-        send_response(call);
-    }
-    return unary->unsent != NULL;
 }
 
 /* ---- Requests ---- */

@@ -1,6 +1,6 @@
 /* The loop of a worker. Each iteration performs these steps:
  *
- *   1. Pass the queued responses to gRPC, which writes them to the socket pairs.
+ *   1. Let the tenants take turns passing responses to gRPC, which writes them to the socket pairs.
  *   2. Forward the data of all ready sockets, so that the responses of a connection share packets.
  *   3. Poll gRPC without blocking until it has read its input, and handle its completion events.
  *   4. Wake the event loop once for all new requests.
@@ -32,7 +32,8 @@
  * more events are ready. A unary call has four events. */
 #define EVENTS_PER_STREAM        4
 
-/* While several users send requests, the limits of an iteration are divided by this number. */
+/* While several tenants are active, the limits of an iteration are divided by this number. A request
+ * needs several iterations, and a stream may send only one message in each. */
 #define SHARED_DIVISOR           8
 
 /* The number of responses after which the socket pairs are emptied. Each response is a separate
@@ -104,8 +105,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
     worker->ref_count = 1;
     nk_mpsc_init(&worker->unary.responses);
     nk_mpsc_init(&worker->streams.events);
-    nk_list_init(&worker->streams.changed);
-    fair_queue_init(&worker->streams.senders, SHARED_QUEUE_STREAM_SENDS);
+    gateway_scheduler_init(&worker->scheduler, SHARED_QUEUE_GRPC_WORKER, options.clock);
     nk_reclaim_queue_init(&worker->pipelines.reclaimed, options.budget,
                           nk_poller_waker(&worker->poller));
     nk_list_init(&worker->pipelines.streams);
@@ -117,7 +117,7 @@ void frontend_worker_init(struct frontend_worker *worker, struct gateway_grpc *f
 void frontend_worker_deinit(struct frontend_worker *worker)
 {
     nk_bridge_free(worker->bridge);
-    fair_queue_deinit(&worker->streams.senders);
+    gateway_scheduler_deinit(&worker->scheduler);
     http2_connections_deinit(&worker->connections);
     grpc_server_destroy(worker->server);
     grpc_completion_queue_destroy(worker->queue);
@@ -244,6 +244,15 @@ static size_t iteration_limit(const struct frontend_worker *worker, size_t limit
     return nk_bridge_is_shared(worker->bridge) ? limit / SHARED_DIVISOR : limit;
 }
 
+/* Runs up to `count_max` of the iteration's remaining turns, and returns their number. */
+static size_t take_turns(struct frontend_worker *worker, size_t count_max)
+{
+    size_t count = gateway_scheduler_run(&worker->scheduler,
+                                         nk_min_size(count_max, worker->turn_count), UINT64_MAX);
+    worker->turn_count -= count;
+    return count;
+}
+
 /* Polls gRPC and handles its events. Returns the number of events.
  *
  * A poll serves at most one socket, so a timeout does not mean that gRPC has read its input. Each
@@ -261,6 +270,7 @@ static size_t handle_completions(struct frontend_worker *worker)
         if (event.type == GRPC_OP_COMPLETE) {
             struct frontend_tag *tag = event.tag;
             tag->event(tag, event.success != 0);
+            (void)take_turns(worker, 1);
             event_count++;
             fruitless_count = 0;
         } else if (event.type == GRPC_QUEUE_SHUTDOWN) {
@@ -283,10 +293,12 @@ static size_t transfer_data(struct frontend_worker *worker)
 {
     frontend_pipelines_cancel_reclaimed(worker);
     frontend_streams_handle_events(worker);
+    frontend_unary_schedule_responses(worker);
 
-    /* Each completed send would otherwise start the next, and leave no events for new calls. */
-    frontend_streams_update(worker, iteration_limit(worker, ITERATION_STREAMS_MAX));
-    while (frontend_unary_send_responses(worker, RESPONSES_PER_BRIDGE)) {
+    /* A turn causes at most two completion events, so half of the events remain for new calls. */
+    worker->turn_count = iteration_limit(worker, ITERATION_STREAMS_MAX);
+    while (take_turns(worker, RESPONSES_PER_BRIDGE) == RESPONSES_PER_BRIDGE &&
+           worker->turn_count > 0) {
         (void)nk_poller_dispatch(&worker->poller);
     }
     size_t socket_count = nk_poller_dispatch(&worker->poller);
@@ -356,8 +368,7 @@ void frontend_worker_iterate(struct frontend_worker *worker)
 
 bool frontend_worker_has_work(struct frontend_worker *worker)
 {
-    return worker->has_backlog || !nk_list_empty(&worker->streams.changed) ||
-           fair_queue_owner_count(&worker->streams.senders) > 0 ||
+    return worker->has_backlog || !gateway_scheduler_is_idle(&worker->scheduler) ||
            nk_poller_is_woken(&worker->poller);
 }
 

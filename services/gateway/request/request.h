@@ -14,6 +14,7 @@
 #include "common/view/cluster.h"
 #include "common/service/service.h"
 #include "services/gateway/request/operations.h"
+#include "services/gateway/request/scheduler.h"
 #include "services/gateway/request/watch_response.h"
 
 #define GATEWAY_TEXT_BYTES_MAX       ((size_t)256)
@@ -185,6 +186,8 @@ struct gateway_request {
     /* The remaining fields are private to the gateway. The frontend must zero them. */
     struct nk_mpsc_node submit_node;
     struct nk_mpsc_node cancel_node;
+    struct gateway *gateway;
+    struct gateway_step admission;
 
     /* The node in the heap of those that wait for the user list. */
     struct nk_heap_node waiter;
@@ -326,8 +329,10 @@ struct gateway_watch {
      * consumed. */
     _Atomic int64_t backlog_bytes;
 
-    /* An etcd stream wakes the event loop when its backlog falls below this size. */
+    /* When the backlog of an etcd stream falls below this size, the stream is added to a list for
+     * the event loop. */
     _Atomic int64_t awaited_backlog_bytes;
+    struct nk_list woken_link;
 };
 
 /* Returns whether a client should continue with its last token after a key watch has ended with

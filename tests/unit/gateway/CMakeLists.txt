@@ -9,7 +9,7 @@ nk_unit_test(gateway
     routing/retry_policy_test.c routing/router_test.c
     request/deadlines_test.c request/status_test.c
     request/op_list_test.c request/txn_test.c request/validation_test.c
-    request/rate_limit_test.c
+    request/rate_limit_test.c request/scheduler_test.c
     watch/key_watches_test.c watch/messages_test.c watch/ranges_test.c watch/rig.c
     locks/lock_queue_test.c
   DEPS gateway unit_fake_env)

@@ -305,6 +305,32 @@ Test(gateway_role, polls_frequently_only_at_the_start_of_a_series_of_route_chang
     close_gateway(&fixture);
 }
 
+/* Stores in `done` how many requests have completed up to this one. */
+static void record_position(struct gateway_request *request)
+{
+    static size_t count;
+    NK_CONTAINER_OF(request, struct test_request, request)->done = ++count;
+}
+
+Test(gateway_role, a_request_does_not_wait_for_the_users_of_another_tenant)
+{
+    struct fixture fixture;
+    open_gateway(&fixture);
+    static struct test_request requests[50];
+    for (size_t i = 0; i < NK_COUNT_OF(requests); i++) {
+        /* A get without a key completes as soon as it has been decoded. */
+        requests[i] = get_request();
+        requests[i].request.message.size = 0;
+        requests[i].request.done = record_position;
+        requests[i].request.caller.user = 100 + i;
+        requests[i].request.caller.tenant = i + 1 < NK_COUNT_OF(requests) ? 2 : 3;
+        gateway_submit(fixture.role, &requests[i].request);
+    }
+    tick(&fixture);
+    cr_expect_eq(requests[NK_COUNT_OF(requests) - 1].done, 2);
+    close_gateway(&fixture);
+}
+
 Test(gateway_role, submitted_request_completes_exactly_once)
 {
     struct fixture fixture;

@@ -173,6 +173,30 @@ static bool anonymous_may(const Norikv__Internal__V1__UserList *list,
 
 /* The lists in the following tests are those that version 0.12.0 writes. */
 
+/* Returns the tenant of a certificate user. `keyspace` may be NULL. */
+static nk_user_id tenant_of(char *name, char *keyspace)
+{
+    Norikv__V1__KeyspaceAccess access = NORIKV__V1__KEYSPACE_ACCESS__INIT;
+    access.name = keyspace;
+    Norikv__V1__User message = NORIKV__V1__USER__INIT;
+    message.name = name;
+    message.certificate = true;
+    message.keyspace = keyspace != NULL ? &access : NULL;
+    struct gateway_user user;
+    cr_assert(gateway_user_init(&user, &message, &(struct nk_arena){0}));
+    return user.tenant;
+}
+
+Test(gateway_users, the_users_of_a_keyspace_are_one_tenant)
+{
+    char a[] = "a";
+    char b[] = "b";
+    cr_expect_eq(tenant_of(a, a), tenant_of(b, a));
+    cr_expect_neq(tenant_of(a, a), tenant_of(a, b));
+    cr_expect_neq(tenant_of(b, a), tenant_of(a, NULL));
+    cr_expect_neq(tenant_of(a, NULL), tenant_of(b, NULL));
+}
+
 Test(gateway_users, anonymous_has_no_role_without_a_grant_once_there_has_been_a_user)
 {
     Norikv__Internal__V1__UserList list = NORIKV__INTERNAL__V1__USER_LIST__INIT;

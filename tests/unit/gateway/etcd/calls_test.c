@@ -181,17 +181,17 @@ static void reply_with_keys(uint32_t count, size_t value_bytes)
         keyspace_response response = KEYSPACE_PB(RESPONSE__INIT);
         response.results = (keyspace_result *[]){&result};
         response.n_results = 1;
+        rig.steps_max = 1;
         etcd_rig_reply(&rig, 0, NK_OK, &response);
     }
 }
 
-/* Returns the number of further event loop iterations that the call needs. */
+/* Returns the number of further steps that the call needs. */
 static size_t count_ticks(void)
 {
     size_t count = 0;
     for (; !call.is_done; count++) {
-        uint64_t next_us = etcd_calls_tick(&rig.calls);
-        cr_assert_eq(next_us, call.is_done ? UINT64_MAX : 0);
+        cr_assert_eq(gateway_scheduler_run(&rig.scheduler, 1, UINT64_MAX), 1);
     }
     return count;
 }
@@ -245,7 +245,7 @@ Test(etcd_calls, a_call_can_be_canceled_between_two_slices)
     cr_assert_not(call.is_done);
     cr_expect_geq(budget_used_bytes(rig.budget), 50000 * sizeof(etcd_key_value));
     etcd_rig_end(&call);
-    cr_expect_eq(etcd_calls_tick(&rig.calls), UINT64_MAX);
+    cr_expect(gateway_scheduler_is_idle(&rig.scheduler));
 }
 
 Test(etcd_calls, rejects_a_response_that_exceeds_half_of_the_budget)

@@ -54,13 +54,15 @@ static void receive_batch(struct etcd_rig *rig, const Norikv__Internal__V1__Shar
 
 void etcd_rig_settle(struct etcd_rig *rig)
 {
+    size_t step_count;
     do {
         keyspace_client_tick(&rig->client);
-        (void)etcd_calls_tick(&rig->calls);
-        etcd_elections_tick(&rig->elections);
         etcd_watches_tick(rig->watches, rig->fake.now_us);
+        step_count = gateway_scheduler_run(
+            &rig->scheduler, rig->steps_max > 0 ? rig->steps_max : SIZE_MAX, UINT64_MAX);
         (void)gateway_dispatcher_tick(rig->dispatcher, rig->fake.now_us);
-    } while (keyspace_client_next_us(&rig->client) == 0);
+    } while (rig->steps_max == 0 &&
+             (step_count > 0 || !gateway_scheduler_is_idle(&rig->scheduler)));
     for (size_t i = 0; i < rig->fake.frame_count; i++) {
         receive_batch(rig, (const void *)fake_env_message(&rig->fake, &rig->fake.frames[i]));
     }
@@ -167,7 +169,9 @@ void etcd_rig_open(struct etcd_rig *rig)
     };
     gateway_dispatcher_open(&dispatcher, &rig->dispatcher);
     gateway_authorizer_open(&rig->fake.context, NULL, &rig->authorizer);
+    gateway_scheduler_init(&rig->scheduler, SHARED_QUEUE_GATEWAY_LOOP, rig->fake.env.clock);
     rig->client = (struct keyspace_client){
+        .scheduler = &rig->scheduler,
         .dispatcher = rig->dispatcher,
         .clock = rig->fake.env.clock,
         .cluster_id = cluster_id,
@@ -183,12 +187,12 @@ void etcd_rig_open(struct etcd_rig *rig)
         .response_bytes_max = ETCD_RIG_BYTES_MAX / 2,
         .completed = record_result,
     };
-    nk_list_init(&rig->calls.packing);
     nk_prng_init(&rig->calls.prng, 1);
     const struct etcd_watches_options watches = {
         .client = &rig->client,
         .meter = meter,
         .authorizer = rig->authorizer,
+        .budget = rig->budget,
         .metrics = rig->fake.context.metrics,
         .progress_interval_us = ETCD_RIG_PROGRESS_MS * NK_US_PER_MS,
         .revision_bytes_max = ETCD_RIG_BYTES_MAX / 8,
@@ -205,6 +209,8 @@ void etcd_rig_open(struct etcd_rig *rig)
 
 void etcd_rig_close(struct etcd_rig *rig)
 {
+    (void)gateway_scheduler_run(&rig->scheduler, SIZE_MAX, UINT64_MAX);
+    gateway_scheduler_deinit(&rig->scheduler);
     cr_expect_eq(fake_env_metric(&rig->fake, "gateway_etcd_watches"), 0);
     nk_gossip_client_close(&rig->calls.gossip_client);
     nk_bus_close(&rig->bus);

@@ -26,11 +26,15 @@ struct etcd_rig {
     struct test_connection connection;
     struct gateway_dispatcher *dispatcher;
     struct gateway_authorizer *authorizer;
+    struct gateway_scheduler scheduler;
     struct keyspace_client client;
     struct etcd_calls calls;
     struct etcd_watches *watches;
     struct etcd_elections elections;
     uint64_t frame_number;
+
+    /* If this is not 0, settling runs at most this many steps, and may leave work for later. */
+    size_t steps_max;
 
     /* A test may open the bus and `calls.gossip_client`. The rig closes them after it has read the
      * metrics, which include their counters. */

@@ -397,8 +397,11 @@ Test(etcd_watches, delivers_every_event_under_any_order_of_reads_and_stalls)
         for (size_t step = 0; step < (seed % 10 == 0 ? 150 : 500); step++) {
             /* Large values make the watches fall behind inside a revision. */
             value_bytes = seed % 10 == 0 ? 100 * NK_KIB : 0;
+            rig.steps_max = nk_prng_below(&prng, 4);
             take_random_step(&prng);
         }
+        rig.steps_max = 0;
+        etcd_rig_settle(&rig);
 
         /* A watch that has not started would suppress the progress response. */
         for (size_t i = 0; i < FUTURE_REVISIONS; i++) {
@@ -537,38 +540,98 @@ Test(etcd_watches, copies_a_large_revision_for_one_watch_at_a_time)
     }
 }
 
-/* Writes two revisions for a watch of every client, and returns the number of events that the first
- * response of the shardhost delivers. All watches must receive both revisions in the end. */
-static size_t count_events_of_first_step(size_t bytes)
+static size_t count_all_events(void)
 {
-    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
-        create_watch(&clients[i], (struct model_watch){.first_key = 'a', 'z'}, false);
-        serve_all(8);
-    }
-    value_bytes = bytes;
-    write_keys("a");
-    write_keys("b");
-    serve_request(0, 8);
     size_t count = 0;
     for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
-        count += clients[i].watches[0].event_count;
-    }
-    serve_all(8);
-    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
-        cr_expect_eq(clients[i].watches[0].event_count, 2);
+        for (size_t id = 0; id < clients[i].watch_count; id++) {
+            count += clients[i].watches[id].event_count;
+        }
     }
     return count;
 }
 
-Test(etcd_watches, postpones_the_revisions_that_would_make_a_step_long)
+static void watch_from_all_clients(size_t count)
 {
-    cr_expect_eq(count_events_of_first_step(NK_MIB / 4), NK_COUNT_OF(clients));
+    for (size_t i = 0; i < count * NK_COUNT_OF(clients); i++) {
+        create_watch(&clients[i / count], (struct model_watch){.first_key = 'a', 'z'}, false);
+        serve_all(8);
+    }
+}
+
+/* Serves the first request of the shardhost, and returns the number of steps that follow. */
+static size_t count_steps_of_response(void)
+{
+    rig.steps_max = 1;
+    serve_request(0, 8);
+    rig.steps_max = 0;
+    return gateway_scheduler_run(&rig.scheduler, SIZE_MAX, UINT64_MAX);
+}
+
+Test(etcd_watches, divides_the_copies_of_a_response_among_steps_without_reading_it_again)
+{
+    watch_from_all_clients(1);
+    value_bytes = NK_MIB / 2;
+    write_keys("a");
+    write_keys("b");
+    cr_expect_geq(count_steps_of_response(),
+                  NK_COUNT_OF(clients) + NK_COUNT_OF(clients) * NK_MIB / GATEWAY_STEP_WORK);
+    cr_expect_eq(count_all_events(), 2 * NK_COUNT_OF(clients));
     cr_expect_eq(fake_env_metric(&rig.fake, "gateway_etcd_watches_paused_total"), 0);
 }
 
-Test(etcd_watches, divides_the_copies_of_one_large_revision_among_several_steps)
+static void expect_no_events(struct gateway_step *)
 {
-    cr_expect_eq(count_events_of_first_step(NK_MIB), 16);
+    cr_expect_eq(count_all_events(), 0);
+}
+
+Test(etcd_watches, another_tenant_runs_while_a_revision_is_matched)
+{
+    watch_from_all_clients(WATCHES_MAX);
+    write_keys("abcdefgh");
+    rig.steps_max = 1;
+    serve_request(0, 8);
+    struct gateway_step step = {0};
+    gateway_scheduler_add(&rig.scheduler, &step, 7, expect_no_events);
+    cr_expect_eq(gateway_scheduler_run(&rig.scheduler, 3, UINT64_MAX), 3);
+    cr_expect(!gateway_step_is_queued(&step) && count_all_events() == 0);
+    rig.steps_max = 0;
+    etcd_rig_settle(&rig);
+    cr_expect_eq(count_all_events(), 8 * WATCHES_MAX * NK_COUNT_OF(clients));
+}
+
+/* The revisions take several steps each, and the model checks every response. */
+Test(etcd_watches, watches_may_change_between_the_steps_of_a_delivery)
+{
+    watch_from_all_clients(WATCHES_MAX - 8);
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    rig.steps_max = 1;
+    for (size_t step = 0; step < 2000; step++) {
+        struct client *client = &clients[nk_prng_below(&prng, NK_COUNT_OF(clients))];
+        if (step % 200 == 0) {
+            write_keys("abcde");
+            write_keys("edc");
+        } else if (step % 4 == 0 && client->call.request.entry == NULL) {
+            send_random_request(client, &prng);
+        } else if (step % 500 == 1 && clients[step / 500].stream.entry != NULL) {
+            etcd_watches_remove(&clients[step / 500].stream);
+            clients[step / 500].watch_count = 0;
+        } else if (rig.request_count > 0) {
+            serve_request(nk_prng_below(&prng, rig.request_count), 8);
+        } else {
+            etcd_rig_settle(&rig);
+        }
+    }
+    rig.steps_max = 0;
+    etcd_rig_settle(&rig);
+    serve_all(8);
+    for (struct client *client = clients; client < clients + NK_COUNT_OF(clients); client++) {
+        for (size_t i = 0; i < client->watch_count; i++) {
+            struct model_watch *watch = &client->watches[i];
+            cr_assert(!watch->is_open || next_revision_of(watch) == INT64_MAX);
+        }
+    }
 }
 
 Test(etcd_watches, cancels_only_the_watch_for_which_a_revision_is_too_large)

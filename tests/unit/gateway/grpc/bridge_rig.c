@@ -37,7 +37,7 @@ static void attach_grpc_connection(void *ctx, struct nk_connection *base, int fd
     ((struct http2_connection *)base->state)->frames.has_request = true;
 }
 
-void rig_open(struct rig *rig, bool has_tls)
+void rig_open_with_limit(struct rig *rig, bool has_tls, size_t connections_max)
 {
     static const struct nk_clock_ops clock_ops = {read_clock, read_clock};
     const struct nk_clock clock = {&clock_ops, rig};
@@ -50,7 +50,7 @@ void rig_open(struct rig *rig, bool has_tls)
     }
     enum nk_err err = nk_poller_init(&rig->poller);
     NK_ASSERT(err == NK_OK);
-    rig->budget = nk_budget_new(8 * NK_MIB, RIG_CONNECTIONS_MAX, NULL);
+    rig->budget = nk_budget_new(2 * NK_MIB * connections_max, connections_max, NULL);
     http2_connections_init(&rig->connections, clock, record_attached_socket, rig);
     static struct nk_bridge_protocol protocol;
     protocol = http2_protocol;

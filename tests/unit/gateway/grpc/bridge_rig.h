@@ -41,8 +41,13 @@ struct rig {
     int attached_fd;
 };
 
-void rig_open(struct rig *rig, bool has_tls);
+void rig_open_with_limit(struct rig *rig, bool has_tls, size_t connections_max);
 void rig_close(struct rig *rig);
+
+static inline void rig_open(struct rig *rig, bool has_tls)
+{
+    rig_open_with_limit(rig, has_tls, RIG_CONNECTIONS_MAX);
+}
 
 /* Runs the bridge until it has nothing to do. */
 void rig_run(struct rig *rig);

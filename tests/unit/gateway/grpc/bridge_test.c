@@ -263,6 +263,51 @@ Test(bridge, a_user_does_not_wait_for_every_connection_of_another_user)
     }
 }
 
+Test(bridge, a_connection_that_waits_for_its_turn_does_not_hide_other_sockets)
+{
+    connect_client(false);
+    (void)rig_send(&connection.client, FRAME(HEADERS));
+    cr_expect_eq(nk_poller_dispatch(&rig.poller), 1);
+    (void)nk_poller_dispatch(&rig.poller);
+    cr_expect_eq(nk_poller_dispatch(&rig.poller), 0);
+    receive_all(&connection.server);
+    (void)rig_send(&connection.client, FRAME(SETTINGS));
+    rig_run(&rig);
+    cr_expect_gt(rig_receive(&connection.server), 0);
+}
+
+Test(bridge, the_output_of_a_tenant_does_not_wait_for_every_connection_of_another)
+{
+    /* These bytes are empty DATA frames. */
+    static const uint8_t output[9 * 20000];
+    static struct rig_connection others[24];
+    rig_open_with_limit(&rig, false, NK_COUNT_OF(others) + 1);
+    rig_connect(&rig, &connection, 1, true);
+    assign_new_connections(2);
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        rig_connect(&rig, &others[i], 1, true);
+        assign_new_connections(3);
+    }
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        cr_assert_eq(rig_send(&others[i].server, nk_bytes_of(output, sizeof output)),
+                     sizeof output);
+    }
+    (void)rig_send(&connection.server, FRAME(SETTINGS));
+    (void)nk_poller_dispatch(&rig.poller);
+    nk_bridge_tick(rig.bridge);
+    cr_expect_gt(rig_receive(&connection.client), 0);
+    size_t served_count = 0;
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        served_count += rig_receive(&others[i].client) > 0;
+    }
+    cr_expect_lt(served_count, NK_COUNT_OF(others));
+    for (size_t i = 0; i < NK_COUNT_OF(others); i++) {
+        receive_all(&others[i].client);
+        cr_expect_eq(others[i].client.received.size, sizeof output);
+        rig_disconnect(&others[i]);
+    }
+}
+
 Test(bridge, a_started_handshake_runs_before_a_new_one)
 {
     struct rig_connection other;
