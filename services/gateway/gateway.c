@@ -442,6 +442,13 @@ static uint64_t first_deadline_us(const struct nk_heap *waiters)
     return waiters->count > 0 ? nk_heap_peek(waiters)->order : UINT64_MAX;
 }
 
+/* The key watches of all users share their feeds, so they take their turns as one tenant. */
+static void tick_key_watches(struct gateway_step *step)
+{
+    struct gateway *gateway = NK_CONTAINER_OF(step, struct gateway, key_watches_step);
+    key_watches_tick(gateway->key_watches, gateway_now_us(gateway));
+}
+
 static uint64_t gateway_tick(void *role)
 {
     struct gateway *gateway = role;
@@ -482,7 +489,8 @@ static uint64_t gateway_tick(void *role)
         atomic_fetch_add(&gateway->submitted_count, 1);
     }
     gateway_scans_tick(gateway->scans, now);
-    key_watches_tick(gateway->key_watches, now);
+    gateway_scheduler_add(&gateway->scheduler, &gateway->key_watches_step, NK_USER_ID_ANONYMOUS,
+                          tick_key_watches);
     keyspace_client_tick(&gateway->keyspace_client);
     etcd_watches_tick(gateway->etcd_watches, now);
     (void)gateway_scheduler_run(&gateway->scheduler, SIZE_MAX, now + STEPS_US);

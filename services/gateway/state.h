@@ -57,6 +57,7 @@ struct gateway {
     /* The watches that the budget has reclaimed. Any thread may add one. */
     struct nk_reclaim_queue reclaimed_watches;
     struct gateway_scheduler scheduler;
+    struct gateway_step key_watches_step;
     struct gateway_deadlines deadlines;
     struct gateway_dispatcher *dispatcher;
     struct gateway_scans *scans;

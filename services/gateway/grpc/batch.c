@@ -21,9 +21,12 @@ void frontend_batch_send_metadata(struct frontend_batch *batch, grpc_metadata *e
     op->data.send_initial_metadata.metadata = entry;
 }
 
-void frontend_batch_send_message(struct frontend_batch *batch, grpc_byte_buffer *message)
+void frontend_batch_send_message(struct frontend_batch *batch, grpc_byte_buffer *message,
+                                 uint32_t flags)
 {
-    add_op(batch, GRPC_OP_SEND_MESSAGE)->data.send_message.send_message = message;
+    grpc_op *op = add_op(batch, GRPC_OP_SEND_MESSAGE);
+    op->flags = flags;
+    op->data.send_message.send_message = message;
 }
 
 void frontend_batch_send_status(struct frontend_batch *batch, enum nk_err err, grpc_slice *details,

@@ -13,7 +13,8 @@ struct frontend_batch {
 /* Adds the initial metadata, which consists of one entry, or is empty if `entry` is NULL. */
 void frontend_batch_send_metadata(struct frontend_batch *batch, grpc_metadata *entry);
 
-void frontend_batch_send_message(struct frontend_batch *batch, grpc_byte_buffer *message);
+void frontend_batch_send_message(struct frontend_batch *batch, grpc_byte_buffer *message,
+                                 uint32_t flags);
 
 /* Adds the final status for `err`. `details` and `trailer` may be NULL. `details` must remain valid
  * only until the batch has started, because gRPC takes its own reference. */

@@ -375,7 +375,7 @@ void frontend_call_reply(struct frontend_call *call, grpc_byte_buffer *message, 
     struct frontend_batch batch = {0};
     frontend_batch_send_metadata(&batch, NULL);
     if (message != NULL) {
-        frontend_batch_send_message(&batch, message);
+        frontend_batch_send_message(&batch, message, 0);
     }
     frontend_batch_send_status(&batch, err, &details, NULL);
     frontend_batch_receive_close(&batch, &call->canceled);

@@ -11,7 +11,12 @@
 #include "common/base/assert.h"
 #include "services/gateway/grpc/batch.h"
 
-#define CANCELED_TEXT "the client canceled the call"
+#define CANCELED_TEXT          "the client canceled the call"
+
+/* The memory that gRPC may hold for the small messages of a stream without writing them, and the
+ * part of it that each message needs apart from its contents. */
+#define BUFFERED_BYTES_MAX     ((size_t)(16 * NK_KIB))
+#define MESSAGE_OVERHEAD_BYTES ((size_t)256)
 
 static void update_stream(struct gateway_step *turn);
 
@@ -289,6 +294,18 @@ static bool is_send_due(const struct frontend_stream *stream)
             (stream->sends_metadata_first && !stream->has_sent_metadata));
 }
 
+/* Returns whether gRPC may keep the current message until the next one, so that they share a write.
+ * Only the main queue is certain to be sent. The initial metadata would never complete. */
+static bool may_buffer(struct frontend_stream *stream)
+{
+    size_t bytes = stream->buffered_bytes + MESSAGE_OVERHEAD_BYTES +
+                   grpc_byte_buffer_length(stream->current->buffer);
+    stream->is_buffering = bytes < BUFFERED_BYTES_MAX && stream->has_sent_metadata &&
+                           !nk_list_empty(&stream->main_queue.messages);
+    stream->buffered_bytes = stream->is_buffering ? bytes : stream->buffered_bytes;
+    return stream->is_buffering;
+}
+
 /* Starts a send that is due. */
 static void send_next(struct frontend_stream *stream)
 {
@@ -304,7 +321,8 @@ static void send_next(struct frontend_stream *stream)
             message->buffer = stream->ops->pack(stream, message);
         }
         stream->current = message;
-        frontend_batch_send_message(&batch, message->buffer);
+        frontend_batch_send_message(&batch, message->buffer,
+                                    may_buffer(stream) ? GRPC_WRITE_BUFFER_HINT : 0);
     } else if (is_status_due(stream)) {
         stream->state = FRONTEND_STREAM_FINISHED;
         frontend_batch_send_status(&batch, stream->status_err, &stream->status_text, NULL);
@@ -359,7 +377,7 @@ static void update_stream(struct gateway_step *turn)
     }
     if (stream->has_output_changed) {
         stream->has_output_changed = false;
-        stream->call.unsent_bytes = atomic_load(&stream->output_bytes);
+        stream->call.unsent_bytes = atomic_load(&stream->output_bytes) + stream->buffered_bytes;
         nk_charge_set_output(&stream->call.frames.charge, stream->call.unsent_bytes);
     }
     if (stream->state == FRONTEND_STREAM_OPEN && ops->receive != NULL && !stream->is_receiving &&
@@ -385,6 +403,7 @@ static void handle_sent(struct frontend_tag *tag, bool ok)
     struct frontend_stream *stream = NK_CONTAINER_OF(tag, struct frontend_stream, sent_tag);
     stream->is_sending = false;
     stream->call.is_waiting = false;
+    stream->buffered_bytes = stream->is_buffering ? stream->buffered_bytes : 0;
     if (stream->current != NULL) {
         /* The queue moves behind all queues that have become ready during the send. */
         struct frontend_message_queue *queue = stream->current->queue;

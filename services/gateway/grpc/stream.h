@@ -151,6 +151,11 @@ struct frontend_stream {
     /* The total `output_bytes` of the messages, including those that are still events. */
     _Atomic size_t output_bytes;
 
+    /* The memory of the messages that gRPC has accepted but may not have written, and whether the
+     * current message is one of them. */
+    size_t buffered_bytes;
+    bool is_buffering;
+
     /* Set until the charge has been updated, which locks the budget. */
     bool has_output_changed;
 

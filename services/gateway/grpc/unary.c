@@ -103,7 +103,7 @@ static void send_response(struct gateway_step *step)
     grpc_slice text = grpc_empty_slice();
     enum nk_err err = request->err;
     if (err == NK_OK) {
-        frontend_batch_send_message(&batch, call->response);
+        frontend_batch_send_message(&batch, call->response, 0);
         call->base.unsent_bytes = grpc_byte_buffer_length(call->response);
     } else {
         const char *message = call->long_text != NULL ? call->long_text : request->text;

@@ -158,6 +158,7 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
         struct nk_bytes key = offered.event.key;
         for (struct range_node *node = range_index_first(&group->index, key); node != NULL;
              node = range_index_next(node, key)) {
+            group->context->feeds.work -= FEED_MATCH_WORK;
             offer_event(NK_CONTAINER_OF(node, struct catch_up_member, index_node), &offered,
                         events.size, &receivers);
         }

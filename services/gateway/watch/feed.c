@@ -278,14 +278,18 @@ static void advance_cursor(struct feed *feed, struct feed_shard *shard, uint64_t
     assign_shard(feed, shard, shard->poll);
 }
 
-/* Delivers the entries of a response, and records its cursors and reports in the shards. */
-static void apply_response(struct feed *feed, struct poll *poll,
+/* Delivers the entries of a response, and records its cursors and reports in the shards. Returns
+ * false if the work is used up first. The cursors then let another call continue. */
+static bool apply_response(struct feed *feed, struct poll *poll,
                            const watch_poll_response *response)
 {
     for (size_t i = 0; i < response->n_entries; i++) {
         const Norikv__Internal__V1__WatchEntry *entry = response->entries[i];
         struct feed_shard *shard = shard_in_poll(poll, entry->shard);
         if (shard != NULL && entry->index > shard->cursor) {
+            if (feed->context->work <= 0) {
+                return false;
+            }
             feed->options.entry(feed->options.ctx, entry->shard, entry->index,
                                 nk_bytes_of(entry->events.data, entry->events.len));
             advance_cursor(feed, shard, entry->index);
@@ -307,6 +311,7 @@ static void apply_response(struct feed *feed, struct poll *poll,
                                                  shard->state == SHARD_STATE(UNCONFIRMED));
         }
     }
+    return true;
 }
 
 /* Records the barriers that a shard has passed. `stamp` is the latest stamp for which the commit
@@ -431,19 +436,32 @@ static const watch_poll_response *decode_response(struct feed *feed, const struc
     return response->recovery == feed->recovery ? response : NULL;
 }
 
+/* Reports the cursors that a part of a response has advanced. */
+static void report_partial_progress(struct feed *feed, struct poll *poll)
+{
+    NK_LIST_FOR_EACH_SAFE (struct feed_shard, shard, &poll->shards, link) {
+        if (shard->advanced && feed->options.advanced != NULL) {
+            feed->options.advanced(feed->options.ctx, number_of(feed, shard), shard->cursor);
+        }
+    }
+}
+
+/* Leaves the poll completed if the work is used up before its last entry. */
 static void finish_poll(struct feed *feed, struct poll *poll)
 {
     const watch_poll_response *response = decode_response(feed, poll);
     NK_LIST_FOR_EACH (struct feed_shard, shard, &poll->shards, link) {
         shard->state = response != NULL ? SHARD_STATE(CURRENT) : SHARD_STATE(UNAVAILABLE);
-        shard->advanced = false;
         shard->left_out = false;
     }
     uint64_t stamp = 0;
     uint64_t lease_age_us = 0;
+    if (response != NULL && !apply_response(feed, poll, response)) {
+        report_partial_progress(feed, poll);
+        nk_arena_reset(&feed->context->arena);
+        return;
+    }
     if (response != NULL) {
-        apply_response(feed, poll, response);
-
         /* If the shardhost has restarted, the difference wraps around and causes a turnover. */
         poll->history_position = response->history_position;
         feed->turnover_due |= poll->history_position - poll->turnover_position >= TURNOVER_STEPS;
@@ -580,6 +598,7 @@ static void send_polls(struct feed *feed)
         }
         struct poll *poll = poll_at(feed, node);
         if (poll->state == POLL_IDLE) {
+            shard->advanced = false;
             assign_shard(feed, shard, poll);
         } else {
             wake_poll(feed, poll);
@@ -642,11 +661,18 @@ bool feed_tick(struct feed *feed)
         return false;
     }
     bool processed = false;
+    bool is_unfinished = false;
     for (size_t node = 0; node < feed->poll_count; node++) {
         struct poll *poll = feed->polls[node];
         if (poll->state == POLL_COMPLETED) {
-            finish_poll(feed, poll);
-            processed = true;
+            if (feed->options.live) {
+                feed->context->work = GATEWAY_STEP_WORK;
+            }
+            if (feed->context->work > 0) {
+                finish_poll(feed, poll);
+                processed = true;
+            }
+            is_unfinished |= poll->state == POLL_COMPLETED;
         } else if (poll->stamp < feed->barrier_stamp) {
             wake_poll(feed, poll);
         }
@@ -658,7 +684,8 @@ bool feed_tick(struct feed *feed)
         feed->router_generation = generation;
         follow_routes(feed);
     }
-    feed->due_us = UINT64_MAX;
+    feed->due_us = is_unfinished ? 0 : UINT64_MAX;
+    feed->context->tick_due |= is_unfinished;
     send_polls(feed);
     return processed;
 }

@@ -23,6 +23,9 @@
 /* A shard fails with NK_INTERRUPTED after this long without progress. */
 #define FEED_STALL_US    ((uint64_t)(5 * NK_US_PER_SEC))
 
+/* Offering an event to a watch takes about as long as copying this many bytes. */
+#define FEED_MATCH_WORK  64
+
 /* The state that all feeds of a gateway share. */
 struct feed_context {
     struct gateway_dispatcher *dispatcher;
@@ -35,6 +38,11 @@ struct feed_context {
 
     /* Set when a request has completed, and another tick is therefore due. The owner clears it. */
     bool tick_due;
+
+    /* The work that may still be done (GATEWAY_STEP_WORK), which the `entry` callbacks reduce. When
+     * it is used up, the rest of a response waits for the next tick. A live feed renews it for each
+     * response, and the owner renews it in each tick. */
+    int64_t work;
 
     /* The highest recovery counter that any shardhost has reported. */
     uint64_t recovery;
@@ -56,7 +64,7 @@ struct feed_options {
      * before `index`. The callback must not add shards to this feed or remove them. */
     void (*entry)(void *ctx, uint32_t shard, uint64_t index, struct nk_bytes events);
 
-    /* If not NULL, called after a response has advanced a cursor. It may remove the shard. */
+    /* If not NULL, called in each tick in which a cursor has advanced. It may remove the shard. */
     void (*advanced)(void *ctx, uint32_t shard, uint64_t cursor);
 
     /* If not NULL, called when the leader lacks the events after the cursor, and the feed has to

@@ -144,6 +144,7 @@ static void deliver_entry(void *ctx, uint32_t shard, uint64_t index, struct nk_b
              node = range_index_next(node, key)) {
             struct subscription *subscription =
                 NK_CONTAINER_OF(node, struct subscription, index_node);
+            watches->context.feeds.work -= FEED_MATCH_WORK;
             if (follows_shard(subscription, shard) && subscription->entry_number != entry_number) {
                 subscription->entry_number = entry_number;
                 offer_entry(subscription, shard, index, events.size);
@@ -338,6 +339,7 @@ void key_watches_tick(struct key_watches *watches, uint64_t now_us)
     struct subscription_context *context = &watches->context;
     context->feeds.now_us = now_us;
     context->feeds.tick_due = false;
+    context->feeds.work = GATEWAY_STEP_WORK;
     watches->all_shards_err = NK_OK;
     rebuild_cover_if_due(watches);
     backfill_wake(&watches->backfill);

@@ -213,6 +213,7 @@ static size_t tail_charge(size_t size)
 /* Counts the bytes that have been appended to the tail since it had `previous_size`. */
 static void count_tail(struct subscription *subscription, size_t previous_size)
 {
+    subscription->context->feeds.work -= (int64_t)(subscription->tail.size - previous_size);
     watch_pool_add(subscription->user->pool,
                    tail_charge(subscription->tail.size) - tail_charge(previous_size));
     count_output(subscription, subscription->tail.size - previous_size);

@@ -388,6 +388,42 @@ static void finish_resumers(struct client *clients, size_t lost_count)
     rig_close(&rig);
 }
 
+/* Each tick ends with a response, and the model returns all eight entries at once. */
+static void expect_entries_in_several_ticks(const struct client *client)
+{
+    const struct nk_buf *indexes = &client->indexes[rig_shard_of("a")];
+    cr_assert_eq(indexes->size, 8 * 3 * sizeof(uint64_t));
+    const char *first_end = memchr(client->trace.data, '|', client->trace.size);
+    cr_assert_null(memmem(client->trace.data,
+                          (size_t)(first_end - (const char *)client->trace.data), "@8", 2));
+}
+
+Test(gateway_key_watches, a_response_with_many_matches_takes_several_ticks)
+{
+    static struct client clients[256];
+    struct nk_buf token = {0};
+    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
+        open_synced(&clients[i], OPTIONS(.prefix = "a"));
+    }
+    nk_buf_append(&token, nk_buf_bytes(&clients[0].token));
+    for (size_t i = 0; i < 8; i++) {
+        (void)rig_write(&rig, "a a1 a2", 950);
+    }
+    rig_settle(&rig);
+    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
+        expect_entries_in_several_ticks(&clients[i]);
+        client_close(&clients[i]);
+        client_open(&clients[i], &rig, OPTIONS(.prefix = "a", .token = nk_buf_bytes(&token)));
+    }
+    rig_settle(&rig);
+    for (size_t i = 0; i < NK_COUNT_OF(clients); i++) {
+        expect_entries_in_several_ticks(&clients[i]);
+        client_close(&clients[i]);
+    }
+    nk_buf_deinit(&token);
+    rig_close(&rig);
+}
+
 Test(gateway_key_watches, watches_that_resume_together_share_their_polls)
 {
     struct client *clients = resume_together(0);
