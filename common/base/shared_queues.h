@@ -28,6 +28,8 @@
       "tests/system/security/busy_streams_test.py")                                                \
     X(GATEWAY_LOOP, "tenant", "time", "services/gateway/request/scheduler.c",                      \
       "tests/unit/gateway/request/scheduler_test.c")                                               \
+    X(KEY_WATCH_JOBS, "tenant", "jobs", "services/gateway/watch/backfill.c",                       \
+      "tests/unit/gateway/watch/key_watches_test.c")                                               \
                                                                                                    \
     /* ---- The HTTP thread and the links ---- */                                                  \
                                                                                                    \
