@@ -39,15 +39,13 @@ void nk_frame_window_discard(struct nk_frame_window *window)
 {
     window->flight_count = 0;
     window->in_flight = 0;
-    window->large_number = 0;
     window->sample_number = 0;
 }
 
 bool nk_frame_window_is_open(const struct nk_frame_window *window)
 {
     /* Without a sample, no acknowledgment would arrive to open the window. */
-    return window->in_flight < window->limit.bytes || window->sample_number == 0 ||
-           window->large_number == 0;
+    return window->in_flight < window->limit.bytes || window->sample_number == 0;
 }
 
 size_t nk_frame_window_fragment_bytes(const struct nk_frame_window *window)
@@ -74,16 +72,13 @@ bool nk_frame_window_needs_acknowledgment(const struct nk_frame_window *window, 
            now_us - window->sampled_us >= SAMPLE_INTERVAL_US;
 }
 
-void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes, bool large,
+void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes,
                          uint64_t now_us)
 {
     bool sampled = nk_frame_window_needs_acknowledgment(window, bytes, now_us);
     struct nk_frame_flight flight = {.number = number, .sent_us = now_us, .bytes = bytes};
     window->in_flight += bytes;
     window->unsampled += bytes;
-    if (large) {
-        window->large_number = number;
-    }
     if (sampled) {
         flight.in_flight = window->in_flight;
         window->sample_number = number;
@@ -112,9 +107,6 @@ void nk_frame_window_acknowledge(struct nk_frame_window *window, uint64_t number
     window->flight_count -= count;
     memmove(window->flights, window->flights + count,
             window->flight_count * sizeof *window->flights);
-    if (number >= window->large_number) {
-        window->large_number = 0;
-    }
     if (number >= window->sample_number) {
         window->sample_number = 0;
         nk_send_window_restart_if_idle(&window->limit, now_us);

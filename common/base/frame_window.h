@@ -18,10 +18,6 @@
  * failed connection. */
 #define NK_FRAME_WINDOW_FRAME_BYTES ((size_t)(64 * NK_KIB))
 
-/* Requests and replies up to this size count toward the bytes in flight, but are sent immediately
- * even if the window is full. */
-#define NK_FRAME_WINDOW_SMALL_BYTES ((size_t)(4 * NK_KIB))
-
 /* The kind of connection, which determines the minimum, initial and maximum size of the window. */
 enum nk_frame_window_kind {
     /* One direction of a link between a gateway and a shardhost. */
@@ -49,9 +45,7 @@ struct nk_frame_window {
     size_t flight_count;
     size_t in_flight;
 
-    /* The numbers of the newest large frame and of the newest sample. Each is 0 if that frame has
-     * been acknowledged. */
-    uint64_t large_number;
+    /* The number of the newest sample, or 0 if that frame has been acknowledged. */
     uint64_t sample_number;
 
     /* When the newest sample was sent, and the bytes sent since then. */
@@ -73,9 +67,8 @@ void nk_frame_window_reset_limit(struct nk_frame_window *window);
 /* Forgets the frames in flight, because they were lost. The size of the window does not change. */
 void nk_frame_window_discard(struct nk_frame_window *window);
 
-/* Returns true if another large frame may be sent. At least one large frame is always allowed in
- * flight, so that small frames cannot starve large frames. If the result is false, the sender has
- * already requested an acknowledgment, so the window will eventually reopen. */
+/* Returns true if another frame may be sent. If the result is false, the sender has already
+ * requested an acknowledgment, so the window will eventually reopen. */
 bool nk_frame_window_is_open(const struct nk_frame_window *window);
 
 /* Returns the normal size of a fragment, which is at most NK_FRAME_WINDOW_FRAME_BYTES. */
@@ -91,8 +84,8 @@ size_t nk_frame_window_next_fragment_bytes(const struct nk_frame_window *window)
 bool nk_frame_window_needs_acknowledgment(const struct nk_frame_window *window, size_t bytes,
                                           uint64_t now_us);
 
-/* Records a sent frame. `large` must be true if the frame is subject to nk_frame_window_is_open. */
-void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes, bool large,
+/* Records a sent frame. */
+void nk_frame_window_add(struct nk_frame_window *window, uint64_t number, size_t bytes,
                          uint64_t now_us);
 
 /* Marks all frames up to and including `number` as acknowledged, and adjusts the window size. */

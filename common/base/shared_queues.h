@@ -32,6 +32,12 @@
       "tests/unit/gateway/watch/key_watches_test.c")                                               \
                                                                                                    \
     /* ---- The HTTP thread and the links ---- */                                                  \
+    X(LINK_REQUESTS, "tenant", "bytes", "common/rpc/rpc_link.c",                                   \
+      "tests/unit/rpc/rpc_link_test.c")                                                            \
+    X(LINK_REPLIES, "tenant", "bytes", "services/shardhost/transport/replies.c",                   \
+      "tests/unit/shardhost/transport/replies_test.c")                                             \
+    X(REPLY_MEMORY, "gateway and tenant", "bytes", "services/shardhost/transport/replies.c",       \
+      "tests/unit/shardhost/transport/replies_test.c")                                             \
                                                                                                    \
     /* ---- The shardhost ---- */                                                                  \
     X(SHARDHOST_LOOP, "tenant", "time", "services/shardhost/replica/scheduler.c",                  \

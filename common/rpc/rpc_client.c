@@ -38,6 +38,7 @@ void nk_rpc_open(const struct nk_env *env, struct nk_rpc_timeouts timeouts,
 static void init_link(struct nk_rpc_link *link, struct nk_rpc_target *target)
 {
     link->target = target;
+    nk_send_queue_init(&link->backlog, SHARED_QUEUE_LINK_REQUESTS);
     nk_list_init(&link->queued);
     nk_list_init(&link->sent);
     nk_list_init(&link->dirty);
@@ -47,6 +48,7 @@ static void deinit_link(struct nk_rpc_client *client, struct nk_rpc_link *link)
 {
     NK_ASSERT(nk_list_empty(&link->queued) && nk_list_empty(&link->sent));
     nk_rpc_link_reset(client, link, NULL, 0);
+    nk_send_queue_deinit(&link->backlog);
 }
 
 void nk_rpc_close(struct nk_rpc_client **client)
@@ -88,7 +90,7 @@ static void handle_link_loss(struct nk_rpc_client *client, struct nk_rpc_link *l
 {
     mark_link_down(client, link, state);
     nk_rpc_fail_all(client, &link->sent, NK_RPC_LOST);
-    nk_rpc_fail_all(client, &link->queued, NK_RPC_LINK_DOWN);
+    nk_rpc_fail_all(client, nk_rpc_link_take_unsent(link), NK_RPC_LINK_DOWN);
 }
 
 void nk_rpc_set_target(struct nk_rpc_client *client, uint32_t number,
@@ -155,7 +157,7 @@ const struct nk_rpc_stats *nk_rpc_stats(const struct nk_rpc_client *client)
 static void visit_requests(struct nk_rpc_client *client, struct nk_list *requests,
                            void (*visit)(void *ctx, struct nk_rpc_request *request))
 {
-    NK_LIST_FOR_EACH_SAFE (struct nk_rpc_request, request, requests, node) {
+    NK_LIST_FOR_EACH_SAFE (struct nk_rpc_request, request, requests, item.node) {
         visit(client->ctx, request);
     }
 }
@@ -166,8 +168,11 @@ void nk_rpc_for_each(struct nk_rpc_client *client, enum nk_rpc_request_state sta
     bool sent = state == NK_RPC_SENT;
     for (size_t i = 0; i < client->target_count; i++) {
         struct nk_rpc_target *target = client->targets[i];
-        visit_requests(client, sent ? &target->direct.sent : &target->direct.queued, visit);
-        visit_requests(client, sent ? &target->relayed.sent : &target->relayed.queued, visit);
+        visit_requests(
+            client, sent ? &target->direct.sent : nk_rpc_link_take_unsent(&target->direct), visit);
+        visit_requests(client,
+                       sent ? &target->relayed.sent : nk_rpc_link_take_unsent(&target->relayed),
+                       visit);
     }
 }
 
@@ -209,7 +214,7 @@ bool nk_rpc_owns(const struct nk_rpc_client *client, nk_peer peer)
 static void repeat_with_nonce(struct nk_rpc_client *client, struct nk_rpc_link *link,
                               const Norikv__Internal__V1__ShardReply *reply)
 {
-    NK_LIST_FOR_EACH (struct nk_rpc_request, request, &link->sent, node) {
+    NK_LIST_FOR_EACH (struct nk_rpc_request, request, &link->sent, item.node) {
         if (request->id == reply->id && request->token != 0) {
             request->nonce = reply->nonce;
             nk_rpc_enqueue(client, link->target->number, request);
@@ -292,10 +297,10 @@ static void check_link(struct nk_rpc_client *client, struct nk_rpc_link *link, u
         handle_link_loss(client, link, NK_RPC_SILENT);
     } else if (silence == NK_RPC_SILENCE_LONG && link->state != NK_RPC_SILENT) {
         mark_link_down(client, link, NK_RPC_SILENT);
-        NK_LIST_FOR_EACH_SAFE (struct nk_rpc_request, request, &link->sent, node) {
+        NK_LIST_FOR_EACH_SAFE (struct nk_rpc_request, request, &link->sent, item.node) {
             client->handler->failed(client->ctx, request, NK_RPC_OVERDUE);
         }
-        nk_rpc_fail_all(client, &link->queued, NK_RPC_LINK_DOWN);
+        nk_rpc_fail_all(client, nk_rpc_link_take_unsent(link), NK_RPC_LINK_DOWN);
     }
 }
 

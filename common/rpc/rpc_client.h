@@ -11,7 +11,7 @@
  * thread. */
 
 #include "common/base/backoff.h"
-#include "common/base/list.h"
+#include "common/base/send_queue.h"
 #include "common/view/cluster.h"
 #include "common/env/env.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
@@ -28,7 +28,7 @@ enum nk_rpc_request_state {
     NK_RPC_SENT,
 };
 
-/* One request. The owner allocates it and sets the fields up to `deadline_us`. The struct and the
+/* One request. The owner allocates it and sets the fields up to `item.tenant`. The struct and the
  * message must remain valid until the request is idle again. */
 struct nk_rpc_request {
     /* Nonzero, and unique among the owner's requests. */
@@ -48,12 +48,14 @@ struct nk_rpc_request {
      * enforce the deadline. */
     uint64_t deadline_us;
 
+    /* The owner sets only the tenant, in whose queue the request waits for the send window. */
+    struct nk_send_item item;
+
     /* The client writes the remaining fields, which must be zero initially. */
     enum nk_rpc_request_state state;
     uint32_t sent_count;
     uint64_t nonce;
     struct nk_rpc_link *link;
-    struct nk_list node;
 };
 
 enum nk_rpc_failure {
@@ -194,7 +196,7 @@ void nk_rpc_cancel(struct nk_rpc_client *client, struct nk_rpc_request *request)
 uint32_t nk_rpc_target_of(const struct nk_rpc_request *request);
 
 /* Calls `visit` for each request in `state`. The callback may detach the request that it is passed,
- * but no other request. */
+ * but no other request. It must detach a queued request. */
 void nk_rpc_for_each(struct nk_rpc_client *client, enum nk_rpc_request_state state,
                      void (*visit)(void *ctx, struct nk_rpc_request *request));
 

@@ -45,13 +45,6 @@
 typedef Norikv__Internal__V1__ShardRequest shard_request;
 typedef Norikv__Internal__V1__ShardRequests shard_requests;
 
-/* Selects the queued requests for a batch. */
-enum request_class {
-    REQUESTS_ALL,
-    REQUESTS_SMALL,
-    REQUESTS_LARGE,
-};
-
 static const uint8_t padding[PADDING_BYTES];
 
 static void reconnect(struct nk_rpc_client *client, struct nk_rpc_link *link, uint64_t now_us);
@@ -61,9 +54,9 @@ static enum nk_err send_requests(struct nk_rpc_client *client, struct nk_rpc_lin
 static void reset_window(struct nk_rpc_link *link);
 static enum nk_err flush_link(struct nk_rpc_client *client, struct nk_rpc_link *link,
                               uint64_t now_us);
-static bool is_in_class(const struct nk_rpc_request *request, enum request_class class);
+static bool has_send_window(const struct nk_rpc_link *link);
 static size_t collect_batch(struct nk_rpc_client *client, const struct nk_rpc_link *link,
-                            enum request_class class, uint64_t now_us);
+                            uint64_t now_us);
 static void mark_dirty(struct nk_rpc_client *client, struct nk_rpc_link *link);
 static uint64_t silent_at_us(const struct nk_rpc_client *client, const struct nk_rpc_link *link);
 
@@ -493,9 +486,15 @@ static void send_ping(struct nk_rpc_client *client, struct nk_rpc_link *link, ui
 void nk_rpc_detach(struct nk_rpc_request *request)
 {
     if (request->state != NK_RPC_IDLE) {
-        nk_list_remove(&request->node);
+        nk_list_remove(&request->item.node);
         request->state = NK_RPC_IDLE;
     }
+}
+
+static void add_to_batch(struct nk_rpc_link *link, struct nk_send_item *item)
+{
+    nk_list_append(&link->queued, &item->node);
+    link->queued_bytes += item->bytes;
 }
 
 void nk_rpc_enqueue(struct nk_rpc_client *client, uint32_t target, struct nk_rpc_request *request)
@@ -506,16 +505,35 @@ void nk_rpc_enqueue(struct nk_rpc_client *client, uint32_t target, struct nk_rpc
     request->state = NK_RPC_QUEUED;
     request->link = link;
     link->used_us = nk_mono_us(&client->env->clock);
-    nk_list_append(&link->queued, &request->node);
-    link->has_small_requests |= is_in_class(request, REQUESTS_SMALL);
+    struct nk_send_item *item = &request->item;
+    item->bytes =
+        request->message.size + REQUEST_OVERHEAD_BYTES + (request->token != 0 ? TOKEN_BYTES : 0);
+    if (nk_send_queue_admits(&link->backlog, &link->window, link->queued_bytes, item->bytes) ||
+        !has_send_window(link)) {
+        add_to_batch(link, item);
+    } else {
+        nk_send_queue_push(&link->backlog, item);
+    }
     mark_dirty(client, link);
+}
+
+struct nk_list *nk_rpc_link_take_unsent(struct nk_rpc_link *link)
+{
+    for (enum nk_send_lane lane = 0; lane < NK_SEND_NONE; lane++) {
+        struct nk_send_item *item;
+        while ((item = nk_send_queue_pop(&link->backlog, lane)) != NULL) {
+            nk_list_append(&link->queued, &item->node);
+        }
+    }
+    link->queued_bytes = 0;
+    return &link->queued;
 }
 
 void nk_rpc_fail_all(struct nk_rpc_client *client, struct nk_list *requests,
                      enum nk_rpc_failure failure)
 {
     struct nk_rpc_request *request;
-    while ((request = NK_LIST_FIRST(struct nk_rpc_request, requests, node)) != NULL) {
+    while ((request = NK_LIST_FIRST(struct nk_rpc_request, requests, item.node)) != NULL) {
         nk_rpc_detach(request);
         client->handler->failed(client->ctx, request, failure);
     }
@@ -556,11 +574,10 @@ void nk_rpc_flush(struct nk_rpc_client *client, uint64_t now_us)
         if (err != NK_OK) {
             /* Cancellations can be dropped, because they only save work on the shardhost. */
             nk_buf_clear(&link->canceled);
-            nk_rpc_fail_all(client, &link->queued,
+            nk_rpc_fail_all(client, nk_rpc_link_take_unsent(link),
                             err == NK_BUSY ? NK_RPC_QUEUE_FULL : NK_RPC_DISCONNECTED);
         }
-        if (!nk_list_linked(&link->dirty) &&
-            (link->outgoing.size > 0 || !nk_list_empty(&link->queued))) {
+        if (!nk_list_linked(&link->dirty) && link->backlog.is_active) {
             nk_list_append(&blocked, &link->dirty);
         }
     }
@@ -575,7 +592,7 @@ static bool may_be_idle(const struct nk_rpc_client *client, const struct nk_rpc_
 {
     return is_direct(link) && !nk_rpc_link_is_local(link) && link->state == NK_RPC_RESPONSIVE &&
            now_us < client->idle_until_us && now_us - link->used_us >= IDLE_AFTER_US &&
-           nk_list_empty(&link->sent) && nk_list_empty(&link->queued);
+           nk_list_empty(&link->sent) && nk_list_empty(&link->queued) && !link->backlog.is_active;
 }
 
 void nk_rpc_request_positions(struct nk_rpc_client *client, uint32_t target,
@@ -612,12 +629,6 @@ static bool has_send_window(const struct nk_rpc_link *link)
 {
     return (link->acknowledged_batch != 0 || !is_direct(link)) && !link->target->is_admin &&
            !nk_rpc_link_is_local(link);
-}
-
-static bool is_large(const shard_requests *batch)
-{
-    return batch->fragment.len > 0 ||
-           (batch->n_requests > 0 && batch->requests[0]->request.len > NK_FRAME_WINDOW_SMALL_BYTES);
 }
 
 static size_t payload_bytes(const shard_requests *batch)
@@ -675,7 +686,7 @@ static enum nk_err send_requests(struct nk_rpc_client *client, struct nk_rpc_lin
     link->sent_batch++;
     link->acknowledgment_due = false;
     if (bytes > 0) {
-        nk_frame_window_add(&link->window, link->sent_batch, bytes, is_large(batch), now_us);
+        nk_frame_window_add(&link->window, link->sent_batch, bytes, now_us);
     }
     return NK_OK;
 }
@@ -695,6 +706,7 @@ static enum nk_err send_fragment(struct nk_rpc_client *client, struct nk_rpc_lin
         return err;
     }
     link->outgoing_offset += batch.fragment.len;
+    nk_send_queue_count_fragment(&link->backlog, batch.fragment.len);
     if (!batch.more_fragments) {
         finish_outgoing(link);
     }
@@ -707,7 +719,7 @@ static enum nk_err start_fragments(struct nk_rpc_client *client, struct nk_rpc_l
                                    const shard_requests *whole, uint64_t now_us)
 {
     nk_pack(&whole->base, &link->outgoing);
-    link->outgoing_id = whole->n_requests == 1 ? whole->requests[0]->id : 0;
+    link->outgoing_id = whole->requests[0]->id;
     enum nk_err err = send_fragment(client, link, now_us);
     if (err != NK_OK) {
         nk_buf_deinit(&link->outgoing);
@@ -718,17 +730,11 @@ static enum nk_err start_fragments(struct nk_rpc_client *client, struct nk_rpc_l
     return err;
 }
 
-static bool is_in_class(const struct nk_rpc_request *request, enum request_class class)
+/* Sends the cancellations and the first queued requests, in fragments if `split` is set. */
+static enum nk_err send_batch(struct nk_rpc_client *client, struct nk_rpc_link *link, bool split,
+                              uint64_t now_us)
 {
-    bool small = request->message.size <= NK_FRAME_WINDOW_SMALL_BYTES;
-    return class == REQUESTS_ALL || small == (class == REQUESTS_SMALL);
-}
-
-/* Sends the cancellations and the `count` requests that `collect_batch` has selected for
- * `class`. */
-static enum nk_err send_batch(struct nk_rpc_client *client, struct nk_rpc_link *link,
-                              enum request_class class, size_t count, uint64_t now_us)
-{
+    size_t count = collect_batch(client, link, now_us);
     shard_request *requests = (shard_request *)(void *)client->scratch.data;
     shard_request **pointers = (shard_request **)(void *)(requests + count);
     for (size_t i = 0; i < count; i++) {
@@ -739,41 +745,32 @@ static enum nk_err send_batch(struct nk_rpc_client *client, struct nk_rpc_link *
     batch.n_requests = count;
     batch.cancelled = (uint64_t *)(void *)link->canceled.data;
     batch.n_cancelled = link->canceled.size / sizeof(uint64_t);
-    bool split = class == REQUESTS_LARGE &&
-                 protobuf_c_message_get_packed_size(&batch.base) > NK_FRAME_WINDOW_FRAME_BYTES;
     enum nk_err err = split ? start_fragments(client, link, &batch, now_us)
                             : send_requests(client, link, &batch, now_us);
     if (err != NK_OK) {
         return err;
     }
     nk_buf_clear(&link->canceled);
-    NK_LIST_FOR_EACH_SAFE (struct nk_rpc_request, request, &link->queued, node) {
-        if (count == 0) {
-            break;
-        }
-        if (is_in_class(request, class)) {
-            nk_list_remove(&request->node);
-            nk_list_append(&link->sent, &request->node);
-            request->state = NK_RPC_SENT;
-            request->sent_count++;
-            count--;
-        }
+    for (size_t i = 0; i < count; i++) {
+        struct nk_rpc_request *request =
+            NK_LIST_FIRST(struct nk_rpc_request, &link->queued, item.node);
+        nk_list_remove(&request->item.node);
+        nk_list_append(&link->sent, &request->item.node);
+        request->state = NK_RPC_SENT;
+        request->sent_count++;
     }
     return NK_OK;
 }
 
-/* Sends the cancellations and all requests of a class, regardless of the send window. */
-static enum nk_err send_class(struct nk_rpc_client *client, struct nk_rpc_link *link,
-                              enum request_class class, uint64_t now_us)
+/* Sends the cancellations, and the requests that the send window has admitted. */
+static enum nk_err send_queued(struct nk_rpc_client *client, struct nk_rpc_link *link,
+                               uint64_t now_us)
 {
     enum nk_err err = NK_OK;
-    while (err == NK_OK) {
-        size_t count = collect_batch(client, link, class, now_us);
-        if (count == 0 && link->canceled.size == 0) {
-            break;
-        }
-        err = send_batch(client, link, class, count, now_us);
+    while (err == NK_OK && (!nk_list_empty(&link->queued) || link->canceled.size > 0)) {
+        err = send_batch(client, link, false, now_us);
     }
+    link->queued_bytes = 0;
     return err;
 }
 
@@ -781,22 +778,21 @@ static enum nk_err flush_link(struct nk_rpc_client *client, struct nk_rpc_link *
                               uint64_t now_us)
 {
     enum nk_err err = NK_OK;
-    if (!has_send_window(link)) {
-        err = send_class(client, link, REQUESTS_ALL, now_us);
-    } else if (link->has_small_requests || link->canceled.size > 0) {
-        err = send_class(client, link, REQUESTS_SMALL, now_us);
-    }
-    link->has_small_requests = false;
-    while (err == NK_OK && nk_frame_window_is_open(&link->window)) {
-        if (link->outgoing.size > 0) {
-            err = send_fragment(client, link, now_us);
-            continue;
-        }
-        size_t count = collect_batch(client, link, REQUESTS_LARGE, now_us);
-        if (count == 0) {
+    while (err == NK_OK) {
+        enum nk_send_lane lane = nk_send_queue_next(&link->backlog, &link->window,
+                                                    link->queued_bytes, link->outgoing.size > 0);
+        if (lane == NK_SEND_SMALL || lane == NK_SEND_WHOLE) {
+            add_to_batch(link, nk_send_queue_pop(&link->backlog, lane));
+        } else if (link->queued_bytes > 0 || link->canceled.size > 0) {
+            err = send_queued(client, link, now_us);
+        } else if (lane == NK_SEND_NONE) {
             break;
+        } else if (link->outgoing.size > 0) {
+            err = send_fragment(client, link, now_us);
+        } else {
+            nk_list_append(&link->queued, &nk_send_queue_pop(&link->backlog, lane)->node);
+            err = send_batch(client, link, true, now_us);
         }
-        err = send_batch(client, link, REQUESTS_LARGE, count, now_us);
     }
     if (err == NK_OK && link->acknowledgment_due) {
         shard_requests empty = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
@@ -809,20 +805,14 @@ static enum nk_err flush_link(struct nk_rpc_client *client, struct nk_rpc_link *
 /* Fills `scratch` with the messages of the next batch, and reserves space for as many pointers
  * after them. Returns the number of messages. */
 static size_t collect_batch(struct nk_rpc_client *client, const struct nk_rpc_link *link,
-                            enum request_class class, uint64_t now_us)
+                            uint64_t now_us)
 {
-    size_t bytes_max = class == REQUESTS_ALL     ? NK_FRAME_BYTES_SOFT
-                       : class == REQUESTS_SMALL ? NK_FRAME_WINDOW_FRAME_BYTES
-                                                 : nk_frame_window_fragment_bytes(&link->window);
+    size_t bytes_max = has_send_window(link) ? NK_FRAME_WINDOW_FRAME_BYTES : NK_FRAME_BYTES_SOFT;
     size_t count = 0;
     size_t bytes = 0;
     nk_buf_clear(&client->scratch);
-    NK_LIST_FOR_EACH (struct nk_rpc_request, queued, &link->queued, node) {
-        if (!is_in_class(queued, class)) {
-            continue;
-        }
-        bytes +=
-            queued->message.size + REQUEST_OVERHEAD_BYTES + (queued->token != 0 ? TOKEN_BYTES : 0);
+    NK_LIST_FOR_EACH (struct nk_rpc_request, queued, &link->queued, item.node) {
+        bytes += queued->item.bytes;
         if (count == BATCH_REQUESTS_MAX || (count > 0 && bytes > bytes_max)) {
             break;
         }

@@ -10,8 +10,8 @@
  * process), or as a timeout. An admin process neither numbers its frames nor sends heartbeats, so a
  * link to an admin process sends pings continuously.
  *
- * On a link to a remote shardhost, large requests are limited by a send window so that they do not
- * fill the queues of a slow network. Small requests bypass the window. */
+ * On a link to a remote shardhost, requests are limited by a send window so that they do not fill
+ * the queues of a slow network. The tenants share that window (common/base/send_queue.h). */
 
 #include "common/base/arena.h"
 #include "common/base/frame_window.h"
@@ -58,8 +58,14 @@ struct nk_rpc_link {
     /* When the outstanding request for positions was sent, or 0 if there is no such request. */
     uint64_t positions_sent_us;
 
-    /* The queued and the outstanding requests, oldest first. */
+    /* The requests that wait for the send window. */
+    struct nk_send_queue backlog;
+
+    /* The requests for the next batch, and an upper bound on their size. */
     struct nk_list queued;
+    size_t queued_bytes;
+
+    /* The outstanding requests, oldest first. */
     struct nk_list sent;
 
     /* The IDs (uint64_t) of the canceled requests to report in the next batch. */
@@ -101,15 +107,12 @@ struct nk_rpc_link {
     struct nk_round_trip round_trip;
 
     /* The packed batch that is being sent in fragments, and the offset of the next fragment. Its
-     * requests are already in `sent`. */
+     * only request is already in `sent`. */
     struct nk_buf outgoing;
     size_t outgoing_offset;
 
-    /* The ID of the request in `outgoing` if the batch has only one request, and otherwise 0. */
+    /* The ID of the request in `outgoing`. */
     uint64_t outgoing_id;
-
-    /* Set if `queued` may contain a small request. */
-    bool has_small_requests;
 
     /* Set while the shardhost waits for an acknowledgment that it has requested. */
     bool acknowledgment_due;
@@ -262,6 +265,10 @@ enum nk_rpc_silence {
  * necessary. The caller is responsible for updating the state of a silent link. */
 enum nk_rpc_silence nk_rpc_link_check(struct nk_rpc_client *client, struct nk_rpc_link *link,
                                       uint64_t now_us);
+
+/* Moves the backlog of a link to its `queued` list, and returns that list. The caller must detach
+ * all of its requests. */
+struct nk_list *nk_rpc_link_take_unsent(struct nk_rpc_link *link);
 
 /* Detaches every request in a link's list and reports `failure` for it. */
 void nk_rpc_fail_all(struct nk_rpc_client *client, struct nk_list *requests,

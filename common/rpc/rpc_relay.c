@@ -118,7 +118,8 @@ void nk_rpc_relay_check(struct nk_rpc_client *client, struct nk_rpc_target *targ
         search->deadline_us = 0;
     }
     search->state = target->state;
-    if (in_use || !nk_list_empty(&relayed->sent) || !nk_list_empty(&relayed->queued)) {
+    if (in_use || !nk_list_empty(&relayed->sent) || !nk_list_empty(&relayed->queued) ||
+        relayed->backlog.is_active) {
         return;
     }
 

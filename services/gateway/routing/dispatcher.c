@@ -582,8 +582,22 @@ static enum nk_err add_entry(struct gateway_dispatcher *dispatcher, struct gatew
     return NK_OK;
 }
 
+/* Returns the tenant in whose queue a request waits for its link. */
+static uint64_t tenant_of(const struct gateway_entry *entry)
+{
+    if (entry->op == GATEWAY_OP_KEYSPACE_READ || entry->op == GATEWAY_OP_KEYSPACE_WRITE ||
+        entry->op == GATEWAY_OP_KEYSPACE_POLL) {
+        return nk_send_tenant_of(entry->internal->key);
+    }
+    return client_request_of(entry)->charge != NULL && !gateway_op_is_admin(entry->op)
+               ? NK_SEND_TENANT_NATIVE
+               : NK_SEND_TENANT_CLUSTER;
+}
+
 static void start_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
+    entry->rpc.item.tenant = tenant_of(entry);
+
     /* Repeating an administrative call is harmless only until another call has reverted it. */
     if (gateway_op_is_admin(entry->request->op) ||
         (entry->internal != NULL && entry->internal->is_administrative)) {

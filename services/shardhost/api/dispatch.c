@@ -248,6 +248,9 @@ static void dispatch_request(struct host *host, struct caller caller,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
         .replica = host->by_shard[shard],
     };
+    if (caller.is_client || request_is_for_keyspace(&accepted)) {
+        accepted.caller.tenant = nk_send_tenant_of(scheduler_keyspace_of(&accepted));
+    }
     if (is_overloaded(host, &accepted)) {
         replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending requests", NULL);
         return;

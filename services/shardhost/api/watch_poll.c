@@ -518,7 +518,7 @@ void watch_poll_serve(struct host *host, struct caller caller,
     poll->is_live = message->live;
 
     /* All watches of the gateway fail if large reads delay its live poll for a few seconds. */
-    poll->caller.is_urgent = message->live;
+    poll->caller.tenant = message->live ? NK_SEND_TENANT_CLUSTER : NK_SEND_TENANT_NATIVE;
     if (poll->is_live) {
         succeed_answered_poll(host->watch_poll, poll);
     }

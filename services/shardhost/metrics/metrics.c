@@ -158,7 +158,7 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_dropped_frames(registry, "invalid", &metrics->dropped_frames);
     nk_registry_counter(registry, "shardhost_dropped_replies_total",
                         "Number of responses dropped because the gateway was disconnected or was "
-                        "not reading from its connection.",
+                        "not reading from its connection fast enough.",
                         &metrics->dropped_replies);
     nk_registry_counter(registry, "shardhost_withheld_replies_total",
                         "Total number of reads that a gateway had to repeat because it or the "

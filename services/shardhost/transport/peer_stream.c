@@ -233,7 +233,7 @@ bool peer_stream_track(struct peer_stream *stream, uint64_t number, size_t size,
         stream->first_large_number = number;
     }
     bool request = nk_frame_window_needs_acknowledgment(&stream->window, size, now_us);
-    nk_frame_window_add(&stream->window, number, size, false, now_us);
+    nk_frame_window_add(&stream->window, number, size, now_us);
     return request;
 }
 

@@ -4,7 +4,6 @@
 #include "services/shardhost/transport/replies.h"
 
 #include "common/base/alloc.h"
-#include "common/base/frame_window.h"
 #include "common/base/limits.h"
 #include "common/base/list.h"
 #include "common/base/map.h"
@@ -20,18 +19,21 @@
  * send reveals that the gateway has disconnected. */
 #define IDLE_HEARTBEAT_US    (10 * NK_US_PER_SEC)
 
-/* A packed ShardReplies message that waits for the send window. */
-struct queued_message {
-    struct nk_list link;
-    struct nk_buf packed;
+/* The replies of one tenant in a backlog, oldest first, and their total size. */
+struct backlog_share {
+    struct nk_list replies;
+    size_t bytes;
+};
 
-    /* The request IDs of the replies that have not been canceled. */
-    uint64_t *ids;
-    size_t reply_count;
-    size_t id_capacity;
+/* A reply that waits for the send window. */
+struct queued_reply {
+    struct nk_send_item item;
+    struct caller caller;
+    struct nk_list share_link;
+    size_t response_bytes;
 
-    /* The offset of the next fragment. */
-    size_t offset;
+    /* A ShardReplies message of `item.bytes` that contains only this reply. */
+    uint8_t packed[];
 };
 
 /* The responses queued for one gateway in the current tick. */
@@ -53,6 +55,8 @@ struct outbox {
 
     /* The gateway needs no heartbeats before this time. It is 0 unless the gateway is idle. */
     uint64_t idle_until_us;
+
+    /* The replies for the next frame, and their approximate size. */
     Norikv__Internal__V1__ShardReply **replies;
     size_t count;
     size_t capacity;
@@ -61,9 +65,16 @@ struct outbox {
     /* The fragments of an incomplete batch from the gateway. */
     struct nk_buf fragments;
 
-    /* The queued messages in the order of sending, and their total size. */
-    struct nk_list backlog;
+    /* The waiting replies, their index by request ID, the backlog_share of each tenant that has
+     * any, and their total size. All but the queue include `outgoing`. */
+    struct nk_send_queue backlog;
+    struct nk_map backlog_by_id;
+    struct nk_map shares;
     size_t backlog_bytes;
+
+    /* The reply that has been sent in part, or NULL, and the offset of its next fragment. */
+    struct queued_reply *outgoing;
+    size_t outgoing_offset;
 
     struct nk_frame_window window;
 };
@@ -101,14 +112,18 @@ struct replies {
 
     /* Holds the responses of the current tick. */
     struct nk_arena arena;
+
+    /* The frame that is being built. It is empty between calls. */
     struct nk_buf frame;
 };
 
 static struct outbox *outbox_of(struct replies *replies, nk_peer peer);
 static char *copy_text(struct nk_arena *arena, const char *text);
 static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox);
-static void queue_reply(struct replies *replies, struct outbox *outbox,
-                        Norikv__Internal__V1__ShardReply *reply, bool is_urgent);
+static void queue_reply(struct replies *replies, struct outbox *outbox, struct caller caller,
+                        Norikv__Internal__V1__ShardReply *reply);
+static void free_queued_reply(struct replies *replies, struct outbox *outbox,
+                              struct queued_reply *queued);
 static void add_leader_changes(struct replies *replies, bool all,
                                Norikv__Internal__V1__ShardReplies *message);
 static void free_outbox(struct replies *replies, struct outbox *outbox);
@@ -127,58 +142,70 @@ static void recycle_arena(struct replies *replies)
     nk_arena_reset(&replies->arena);
 }
 
-/* Returns whether a response may be added to a gateway's backlog. A backlog may be as large as the
- * memory that remains free, so a slow gateway leaves memory for the others. An empty backlog
- * accepts any response. */
-static bool backlog_has_space(const struct replies *replies, const struct outbox *outbox,
+/* Responds with `err` and the size of a response that the gateway has to request again. */
+static void withhold_response(struct replies *replies, struct caller caller, enum nk_err err,
                               size_t bytes)
 {
-    return outbox->backlog_bytes == 0 || bytes <= NK_FRAME_WINDOW_SMALL_BYTES ||
-           replies->backlog_bytes + outbox->backlog_bytes + bytes <=
-               replies->context->config->memory.reply_bytes;
-}
-
-static void withhold_response(struct replies *replies, Norikv__Internal__V1__ShardReply *reply,
-                              enum nk_err err, size_t bytes)
-{
-    reply->err = (uint32_t)err;
-    reply->withheld_bytes = (uint32_t)bytes;
+    replies_add(replies, caller, err, NULL, NULL);
+    const struct outbox *outbox = outbox_of(replies, caller.peer);
+    outbox->replies[outbox->count - 1]->withheld_bytes = (uint32_t)bytes;
     nk_counter_add(&replies->metrics->withheld_replies, 1);
 }
 
-void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
-                 const char *message, const ProtobufCMessage *response)
+static struct backlog_share *find_largest_share(const struct outbox *outbox)
 {
-    if (replies->arena.used_bytes >= ARENA_BYTES_SOFT) {
-        recycle_arena(replies);
+    struct backlog_share *largest = NULL;
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&outbox->shares, &position)) != NULL) {
+        struct backlog_share *share = entry->value;
+        largest = largest == NULL || share->bytes > largest->bytes ? share : largest;
     }
-    struct outbox *outbox = outbox_of(replies, caller.peer);
-    Norikv__Internal__V1__ShardReply *reply = nk_arena_alloc(&replies->arena, sizeof *reply);
-    norikv__internal__v1__shard_reply__init(reply);
-    reply->id = caller.id;
-    reply->err = (uint32_t)err;
-    if (message != NULL) {
-        reply->message = copy_text(&replies->arena, message);
+    return largest;
+}
+
+/* Returns whether a response may be added to a gateway's backlog, after withholding the newest
+ * responses of tenants that hold more than the caller's tenant would. A backlog may be as large as
+ * the memory that remains free, so a slow gateway leaves memory for the others. A response that
+ * cannot be requested again may use all of the memory. If such responses fill the backlog, another
+ * tenant may still use an equal share. */
+static bool make_backlog_space(struct replies *replies, struct outbox *outbox, struct caller caller,
+                               size_t bytes)
+{
+    size_t limit = replies->context->config->memory.reply_bytes;
+    while (outbox->backlog_bytes > 0 && bytes > NK_SEND_SMALL_BYTES &&
+           replies->backlog_bytes + outbox->backlog_bytes + bytes > limit) {
+        const struct backlog_share *own =
+            nk_map_get(&outbox->shares, nk_map_key_u64(&caller.tenant));
+        const struct backlog_share *largest = find_largest_share(outbox);
+        struct queued_reply *newest =
+            NK_CONTAINER_OF(largest->replies.prev, struct queued_reply, share_link);
+        size_t own_bytes = (own != NULL ? own->bytes : 0) + bytes;
+        if (largest->bytes <= own_bytes || newest == outbox->outgoing ||
+            newest->caller.response_bytes_max == 0) {
+            return own_bytes < nk_min_size(largest->bytes, limit / 2 / outbox->shares.count) ||
+                   (caller.response_bytes_max == 0 && (caller.tenant == NK_SEND_TENANT_CLUSTER ||
+                                                       replies->backlog_bytes + bytes <= limit));
+        }
+        withhold_response(replies, newest->caller, NK_BUSY, newest->response_bytes);
+        free_queued_reply(replies, outbox, newest);
     }
-    size_t response_bytes = response != NULL ? protobuf_c_message_get_packed_size(response) : 0;
-    bool has_limit = caller.response_bytes_max != 0;
-    if (has_limit && response_bytes > caller.response_bytes_max) {
-        withhold_response(replies, reply, NK_RESPONSE_FULL, response_bytes);
-    } else if (has_limit && !backlog_has_space(replies, outbox, response_bytes)) {
-        withhold_response(replies, reply, NK_BUSY, response_bytes);
-    } else if (response != NULL) {
-        reply->response.len = response_bytes;
-        reply->response.data = nk_arena_alloc(&replies->arena, reply->response.len);
-        (void)protobuf_c_message_pack(response, reply->response.data);
-    }
+    return true;
+}
+
+static void add_reply(struct replies *replies, struct outbox *outbox, struct caller caller,
+                      Norikv__Internal__V1__ShardReply *reply)
+{
     size_t bytes = REPLY_OVERHEAD_BYTES + reply->response.len + strlen(reply->message);
     size_t bytes_max = outbox->has_send_window ? NK_FRAME_WINDOW_FRAME_BYTES : NK_FRAME_BYTES_SOFT;
 
-    /* Health reports must not be delayed behind large values, so replies to internal requests are
-     * added to the backlog only if they have to be fragmented. */
-    size_t small_bytes = caller.is_client ? NK_FRAME_WINDOW_SMALL_BYTES : bytes_max;
-    if (outbox->has_send_window && reply->response.len > small_bytes) {
-        queue_reply(replies, outbox, reply, caller.is_urgent);
+    /* A reply without a response is no larger than its request, which has passed a send window. The
+     * cluster's own replies, such as health reports, wait only if they have to be fragmented. */
+    bool is_exempt =
+        reply->response.len == 0 || (caller.tenant == NK_SEND_TENANT_CLUSTER && bytes <= bytes_max);
+    if (outbox->has_send_window && !is_exempt &&
+        !nk_send_queue_admits(&outbox->backlog, &outbox->window, outbox->bytes, bytes)) {
+        queue_reply(replies, outbox, caller, reply);
         return;
     }
     if (outbox->count > 0 && outbox->bytes + bytes > bytes_max) {
@@ -190,11 +217,46 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
     outbox->bytes += bytes;
 }
 
+void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
+                 const char *message, const ProtobufCMessage *response)
+{
+    struct outbox *outbox = outbox_of(replies, caller.peer);
+    size_t response_bytes = response != NULL ? protobuf_c_message_get_packed_size(response) : 0;
+    if (caller.response_bytes_max != 0 && response_bytes > caller.response_bytes_max) {
+        withhold_response(replies, caller, NK_RESPONSE_FULL, response_bytes);
+        return;
+    }
+    if (!make_backlog_space(replies, outbox, caller, response_bytes)) {
+        if (caller.response_bytes_max != 0) {
+            withhold_response(replies, caller, NK_BUSY, response_bytes);
+            return;
+        }
+        nk_counter_add(&replies->metrics->dropped_replies, 1);
+        err = NK_TIMEOUT;
+        message = "the shardhost had no memory for the response; the write may have been applied";
+        response = NULL;
+    }
+    if (replies->arena.used_bytes >= ARENA_BYTES_SOFT) {
+        recycle_arena(replies);
+    }
+    Norikv__Internal__V1__ShardReply *reply = nk_arena_alloc(&replies->arena, sizeof *reply);
+    norikv__internal__v1__shard_reply__init(reply);
+    reply->id = caller.id;
+    reply->err = (uint32_t)err;
+    if (message != NULL) {
+        reply->message = copy_text(&replies->arena, message);
+    }
+    if (response != NULL) {
+        reply->response.len = response_bytes;
+        reply->response.data = nk_arena_alloc(&replies->arena, reply->response.len);
+        (void)protobuf_c_message_pack(response, reply->response.data);
+    }
+    add_reply(replies, outbox, caller, reply);
+}
+
 void replies_withhold(struct replies *replies, struct caller caller, size_t bytes)
 {
-    replies_add(replies, caller, NK_RESPONSE_FULL, NULL, NULL);
-    const struct outbox *outbox = outbox_of(replies, caller.peer);
-    withhold_response(replies, outbox->replies[outbox->count - 1], NK_RESPONSE_FULL, bytes);
+    withhold_response(replies, caller, NK_RESPONSE_FULL, bytes);
 }
 
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node)
@@ -226,7 +288,9 @@ static struct outbox *outbox_of(struct replies *replies, nk_peer peer)
         outbox = nk_alloc_zero(1, sizeof *outbox);
         outbox->peer = peer;
         nk_frame_window_init(&outbox->window, NK_FRAME_WINDOW_RPC);
-        nk_list_init(&outbox->backlog);
+        nk_send_queue_init(&outbox->backlog, SHARED_QUEUE_LINK_REPLIES);
+        nk_map_init(&outbox->backlog_by_id);
+        nk_map_init(&outbox->shares);
         nk_list_init(&outbox->unflushed);
         (void)nk_map_put(&replies->outboxes, nk_map_key_u64(&peer), outbox);
     }
@@ -266,10 +330,10 @@ void replies_echo_probe(struct replies *replies, nk_peer sender, uint64_t probe)
     Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     message.incarnation = replies->context->incarnation;
     message.probe = probe;
-    nk_buf_recycle(&replies->frame);
     nk_frame_pack(&replies->frame, NK_FRAME_SHARD_REPLIES, &message.base);
     const struct nk_net *net = &replies->context->env->net;
     (void)net->ops->send(net->ctx, sender, nk_buf_bytes(&replies->frame));
+    nk_buf_recycle(&replies->frame);
 }
 
 bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
@@ -300,7 +364,8 @@ void replies_announce_leader(struct replies *replies, uint32_t shard, uint64_t t
     }
 }
 
-/* Adds the fields that every frame has to `message`, and sends it. */
+/* Adds the fields that every frame has to `message`, and sends it together with the packed replies
+ * that are already in `frame`. */
 static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
                                  Norikv__Internal__V1__ShardReplies *message, size_t payload_bytes)
 {
@@ -319,115 +384,144 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
         uint64_t now_us = nk_mono_us(&replies->context->env->clock);
         message->acknowledgment_requested =
             nk_frame_window_needs_acknowledgment(&outbox->window, payload_bytes, now_us);
-        nk_frame_window_add(&outbox->window, outbox->number, payload_bytes,
-                            message->fragment.len > 0, now_us);
+        nk_frame_window_add(&outbox->window, outbox->number, payload_bytes, now_us);
     }
     if (outbox->number == 1 || replies->terms_changed) {
         add_leader_changes(replies, outbox->number == 1, message);
     }
-    nk_buf_recycle(&replies->frame);
-    nk_frame_pack(&replies->frame, NK_FRAME_SHARD_REPLIES, &message->base);
+    nk_frame_add(&replies->frame, &message->base);
+    nk_frame_seal(&replies->frame, NK_FRAME_SHARD_REPLIES);
     const struct nk_net *net = &replies->context->env->net;
-    return net->ops->send(net->ctx, outbox->peer, nk_buf_bytes(&replies->frame));
+    enum nk_err err = net->ops->send(net->ctx, outbox->peer, nk_buf_bytes(&replies->frame));
+    nk_buf_recycle(&replies->frame);
+    return err;
 }
 
-static void free_queued_message(struct replies *replies, struct outbox *outbox,
-                                struct queued_message *queued)
+static void queue_reply(struct replies *replies, struct outbox *outbox, struct caller caller,
+                        Norikv__Internal__V1__ShardReply *reply)
 {
-    replies->backlog_bytes -= queued->packed.size;
-    outbox->backlog_bytes -= queued->packed.size;
-    nk_list_remove(&queued->link);
-    nk_buf_deinit(&queued->packed);
-    nk_free(queued->ids);
+    Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    message.replies = &reply;
+    message.n_replies = 1;
+    size_t bytes = protobuf_c_message_get_packed_size(&message.base);
+    struct queued_reply *queued = nk_alloc(sizeof *queued + bytes);
+    *queued = (struct queued_reply){.item = {.tenant = caller.tenant, .bytes = bytes},
+                                    .caller = caller,
+                                    .response_bytes = reply->response.len};
+    (void)protobuf_c_message_pack(&message.base, queued->packed);
+    nk_send_queue_push(&outbox->backlog, &queued->item);
+    (void)nk_map_put(&outbox->backlog_by_id, nk_map_key_u64(&caller.id), queued);
+    struct backlog_share *share = nk_map_get(&outbox->shares, nk_map_key_u64(&caller.tenant));
+    if (share == NULL) {
+        share = nk_alloc_zero(1, sizeof *share);
+        nk_list_init(&share->replies);
+        (void)nk_map_put(&outbox->shares, nk_map_key_u64(&caller.tenant), share);
+    }
+    nk_list_append(&share->replies, &queued->share_link);
+    share->bytes += bytes;
+    outbox->backlog_bytes += bytes;
+    replies->backlog_bytes += bytes;
+}
+
+static void free_queued_reply(struct replies *replies, struct outbox *outbox,
+                              struct queued_reply *queued)
+{
+    struct nk_bytes tenant = nk_map_key_u64(&queued->caller.tenant);
+    struct backlog_share *share = nk_map_get(&outbox->shares, tenant);
+    nk_list_remove(&queued->item.node);
+    nk_list_remove(&queued->share_link);
+    share->bytes -= queued->item.bytes;
+    outbox->backlog_bytes -= queued->item.bytes;
+    replies->backlog_bytes -= queued->item.bytes;
+    if (share->bytes == 0) {
+        nk_free(nk_map_remove(&outbox->shares, tenant));
+    }
+    if (queued == outbox->outgoing) {
+        outbox->outgoing = NULL;
+        outbox->outgoing_offset = 0;
+    }
+    (void)nk_map_remove(&outbox->backlog_by_id, nk_map_key_u64(&queued->caller.id));
     nk_free(queued);
 }
 
 void replies_cancel(struct replies *replies, struct caller caller)
 {
     struct outbox *outbox = outbox_of(replies, caller.peer);
-    NK_LIST_FOR_EACH (struct queued_message, queued, &outbox->backlog, link) {
-        for (size_t i = 0; i < queued->reply_count; i++) {
-            if (queued->ids[i] != caller.id) {
-                continue;
-            }
-            queued->ids[i] = queued->ids[--queued->reply_count];
+    struct queued_reply *queued = nk_map_get(&outbox->backlog_by_id, nk_map_key_u64(&caller.id));
 
-            /* A partly sent message is completed, because the gateway is reassembling it. */
-            if (queued->reply_count == 0 && queued->offset == 0) {
-                free_queued_message(replies, outbox, queued);
-            }
-            return;
-        }
+    /* A partly sent reply is completed, because the gateway is reassembling it. */
+    if (queued != NULL && queued != outbox->outgoing) {
+        free_queued_reply(replies, outbox, queued);
     }
+}
+
+static struct queued_reply *pop_reply(struct outbox *outbox, enum nk_send_lane lane)
+{
+    struct nk_send_item *item = nk_send_queue_pop(&outbox->backlog, lane);
+    return item != NULL ? NK_CONTAINER_OF(item, struct queued_reply, item) : NULL;
 }
 
 static void drop_backlog(struct replies *replies, struct outbox *outbox)
 {
-    NK_LIST_FOR_EACH_SAFE (struct queued_message, queued, &outbox->backlog, link) {
-        nk_counter_add(&replies->metrics->dropped_replies, queued->reply_count);
-        free_queued_message(replies, outbox, queued);
-    }
-}
-
-/* Sends fragments while the window is open. After an error, the gateway sees a gap and treats all
- * outstanding replies as lost, so the backlog is dropped. */
-static void send_backlog(struct replies *replies, struct outbox *outbox)
-{
-    while (!nk_list_empty(&outbox->backlog) && nk_frame_window_is_open(&outbox->window)) {
-        struct queued_message *queued =
-            NK_CONTAINER_OF(outbox->backlog.next, struct queued_message, link);
-        /* The analyzer does not see that a message is unlinked before it is freed. */
-        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc) */
-        size_t size = queued->packed.size;
-        Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-        message.fragment.data = queued->packed.data + queued->offset;
-        size_t bytes_max = size <= NK_FRAME_WINDOW_FRAME_BYTES
-                               ? size
-                               : nk_frame_window_next_fragment_bytes(&outbox->window);
-        message.fragment.len = nk_min_size(size - queued->offset, bytes_max);
-        queued->offset += message.fragment.len;
-        message.more_fragments = queued->offset < size;
-        if (send_numbered(replies, outbox, &message, message.fragment.len) != NK_OK) {
-            drop_backlog(replies, outbox);
-        } else if (!message.more_fragments) {
-            free_queued_message(replies, outbox, queued);
+    struct queued_reply *queued = outbox->outgoing;
+    for (enum nk_send_lane lane = 0; lane < NK_SEND_NONE; lane++) {
+        while (queued != NULL || (queued = pop_reply(outbox, lane)) != NULL) {
+            nk_counter_add(&replies->metrics->dropped_replies, 1);
+            free_queued_reply(replies, outbox, queued);
+            queued = NULL;
         }
     }
 }
 
-/* Returns the link of the first message of which no fragment has been sent, or the list's head. */
-static struct nk_list *first_unsent_link(struct outbox *outbox)
+static enum nk_err send_fragment(struct replies *replies, struct outbox *outbox)
 {
-    const struct queued_message *first =
-        NK_LIST_FIRST(struct queued_message, &outbox->backlog, link);
-    return first != NULL && first->offset > 0 ? first->link.next : outbox->backlog.next;
+    if (outbox->outgoing == NULL) {
+        outbox->outgoing = pop_reply(outbox, NK_SEND_FRAGMENTED);
+    }
+    size_t remaining = outbox->outgoing->item.bytes - outbox->outgoing_offset;
+    size_t bytes = nk_min_size(remaining, nk_frame_window_next_fragment_bytes(&outbox->window));
+    Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    message.fragment =
+        (ProtobufCBinaryData){bytes, outbox->outgoing->packed + outbox->outgoing_offset};
+    message.more_fragments = bytes < remaining;
+    outbox->outgoing_offset += bytes;
+    nk_send_queue_count_fragment(&outbox->backlog, bytes);
+    enum nk_err err = send_numbered(replies, outbox, &message, bytes);
+    if (err == NK_OK && !message.more_fragments) {
+        free_queued_reply(replies, outbox, outbox->outgoing);
+    }
+    return err;
 }
 
-/* Adds a reply to the backlog. Replies that fit into one frame share a message, because the
- * concatenation of packed messages decodes as one message with all of their replies. */
-static void queue_reply(struct replies *replies, struct outbox *outbox,
-                        Norikv__Internal__V1__ShardReply *reply, bool is_urgent)
+/* Sends replies while the window is open. Whole replies share a frame, because the concatenation of
+ * packed messages decodes as one message with all of their replies. After an error, the gateway sees
+ * a gap and treats all outstanding replies as lost, so the backlog is dropped. */
+static void send_backlog(struct replies *replies, struct outbox *outbox)
 {
-    Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-    message.replies = &reply;
-    message.n_replies = 1;
-    size_t bytes = protobuf_c_message_get_packed_size(&message.base);
-    bool empty = nk_list_empty(&outbox->backlog);
-    struct queued_message *queued =
-        empty ? NULL : NK_CONTAINER_OF(outbox->backlog.prev, struct queued_message, link);
-    if (empty || is_urgent ||
-        queued->packed.size + bytes > nk_frame_window_fragment_bytes(&outbox->window)) {
-        queued = nk_alloc_zero(1, sizeof *queued);
-        nk_list_init(&queued->link);
-        nk_list_insert_before(is_urgent ? first_unsent_link(outbox) : &outbox->backlog,
-                              &queued->link);
+    size_t framed_bytes = 0;
+    while (outbox->backlog.is_active || framed_bytes > 0) {
+        enum nk_send_lane lane = nk_send_queue_next(&outbox->backlog, &outbox->window, framed_bytes,
+                                                    outbox->outgoing != NULL);
+        enum nk_err err = NK_OK;
+        if ((lane == NK_SEND_SMALL || lane == NK_SEND_WHOLE) &&
+            framed_bytes < nk_frame_window_fragment_bytes(&outbox->window)) {
+            struct queued_reply *queued = pop_reply(outbox, lane);
+            nk_frame_add_bytes(&replies->frame, nk_bytes_of(queued->packed, queued->item.bytes));
+            framed_bytes += queued->item.bytes;
+            free_queued_reply(replies, outbox, queued);
+        } else if (framed_bytes > 0) {
+            Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+            err = send_numbered(replies, outbox, &message, framed_bytes);
+            framed_bytes = 0;
+        } else if (lane == NK_SEND_FRAGMENTED) {
+            err = send_fragment(replies, outbox);
+        } else {
+            return;
+        }
+        if (err != NK_OK) {
+            drop_backlog(replies, outbox);
+        }
     }
-    (void)protobuf_c_message_pack(&message.base, nk_buf_extend(&queued->packed, bytes));
-    queued->ids =
-        nk_grow(queued->ids, queued->reply_count, &queued->id_capacity, sizeof *queued->ids);
-    queued->ids[queued->reply_count++] = reply->id;
-    outbox->backlog_bytes += bytes;
-    replies->backlog_bytes += bytes;
 }
 
 static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox)
@@ -497,7 +591,7 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
             continue;
         }
         send_backlog(replies, outbox);
-        if (nk_list_empty(&outbox->backlog)) {
+        if (!outbox->backlog.is_active) {
             nk_list_remove(&outbox->unflushed);
         }
     }
@@ -551,6 +645,9 @@ static void free_outbox(struct replies *replies, struct outbox *outbox)
     nk_list_remove(&outbox->unflushed);
     nk_buf_deinit(&outbox->fragments);
     drop_backlog(replies, outbox);
+    nk_send_queue_deinit(&outbox->backlog);
+    nk_map_deinit(&outbox->backlog_by_id);
+    nk_map_deinit(&outbox->shares);
     nk_free(outbox->replies);
     nk_free(outbox);
 }

@@ -5,13 +5,13 @@
  * All output for a gateway is batched into one frame per tick, unless the responses reach
  * NK_FRAME_BYTES_SOFT earlier. Frames are numbered, so that a gateway can detect losses.
  *
- * Large replies to a remote gateway wait in a backlog until the send window has space
- * (frame_window.h), while small replies bypass the backlog. The backlogs of all gateways share
- * memory.reply_bytes. A local gateway needs no backlog, because it limits the responses that it
- * requests.
+ * Replies to a remote gateway wait in a backlog while the send window is full, and the tenants share
+ * that window (send_queue.h). The backlogs of all gateways share memory.reply_bytes. A local gateway
+ * needs no backlog, because it limits the responses that it requests.
  *
  * All functions must be called on the event loop thread. */
 
+#include "common/base/send_queue.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/shardhost/metrics/metrics.h"
 
@@ -29,8 +29,8 @@ struct caller {
      * that the gateway can repeat has a limit. */
     uint32_t response_bytes_max;
 
-    /* Set if the reply overtakes the backlog. A gateway has at most one such request at a time. */
-    bool is_urgent;
+    /* The tenant in whose queue the reply waits for the send window. */
+    uint64_t tenant;
 };
 
 struct replies;
@@ -40,9 +40,10 @@ void replies_open(const struct nk_service_context *context, struct metrics *metr
 void replies_close(struct replies **replies);
 
 /* Queues a response. `response` is packed immediately and `message` is copied. Both may be NULL. A
- * response that exceeds the caller's limit is replaced with NK_RESPONSE_FULL. If the caller
- * has a limit and the backlog has no space, the response is replaced with NK_BUSY. In both cases,
- * the reply reports the size of the response, and the response's data is not accessed. */
+ * response that exceeds the caller's limit is replaced with NK_RESPONSE_FULL. If the backlog is full
+ * and the caller's tenant holds the most of it, the response is replaced with NK_BUSY if the caller
+ * has a limit. In both cases, the reply reports the size of the response, and the response's data is
+ * not accessed. Any other large response is replaced with NK_TIMEOUT, but only as a last resort. */
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response);
 

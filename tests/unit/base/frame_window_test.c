@@ -24,7 +24,7 @@ static size_t send_round(struct sender *sender, uint64_t bytes_per_s)
     size_t sent = 0;
     while (nk_frame_window_is_open(&sender->window)) {
         size_t bytes = nk_frame_window_next_fragment_bytes(&sender->window);
-        nk_frame_window_add(&sender->window, ++sender->number, bytes, true, sender->now_us);
+        nk_frame_window_add(&sender->window, ++sender->number, bytes, sender->now_us);
         sent += bytes;
     }
     sender->now_us += 200 + sent * NK_US_PER_SEC / bytes_per_s;
@@ -65,26 +65,10 @@ Test(base_frame_window, acknowledging_the_requested_frames_always_opens_the_wind
         if (nk_frame_window_needs_acknowledgment(&sender.window, 3000, sender.now_us)) {
             requested = number;
         }
-        nk_frame_window_add(&sender.window, number, 3000, true, sender.now_us);
+        nk_frame_window_add(&sender.window, number, 3000, sender.now_us);
     }
     cr_expect_not(nk_frame_window_is_open(&sender.window));
     nk_frame_window_acknowledge(&sender.window, requested, sender.now_us + NK_US_PER_SEC);
-    cr_expect(nk_frame_window_is_open(&sender.window));
-}
-
-Test(base_frame_window, small_frames_do_not_starve_large_ones)
-{
-    struct sender sender = open_sender();
-    for (uint64_t number = 1; number <= 100; number++) {
-        nk_frame_window_add(&sender.window, number, 3000, false, sender.now_us);
-    }
-    cr_expect(nk_frame_window_is_open(&sender.window));
-    nk_frame_window_add(&sender.window, 101, 5000, true, sender.now_us);
-    cr_expect_not(nk_frame_window_is_open(&sender.window));
-    for (uint64_t number = 102; number <= 200; number++) {
-        nk_frame_window_add(&sender.window, number, 3000, false, sender.now_us);
-    }
-    nk_frame_window_acknowledge(&sender.window, 101, sender.now_us + NK_US_PER_SEC);
     cr_expect(nk_frame_window_is_open(&sender.window));
 }
 
@@ -92,7 +76,7 @@ Test(base_frame_window, an_acknowledgment_releases_exactly_the_frames_that_it_co
 {
     struct sender sender = open_sender();
     for (uint64_t number = 1; number <= 1000; number++) {
-        nk_frame_window_add(&sender.window, number, 10, false, sender.now_us);
+        nk_frame_window_add(&sender.window, number, 10, sender.now_us);
     }
     nk_frame_window_acknowledge(&sender.window, 7, sender.now_us);
     cr_expect_eq(sender.window.in_flight, 9930);
@@ -106,7 +90,7 @@ Test(base_frame_window, frames_on_an_old_path_do_not_grow_the_window)
     size_t initial_bytes = sender.window.limit.bytes;
     (void)send_round(&sender, NK_GIB);
     cr_assert_gt(sender.window.limit.bytes, initial_bytes);
-    nk_frame_window_add(&sender.window, ++sender.number, 64 * NK_KIB, true, sender.now_us);
+    nk_frame_window_add(&sender.window, ++sender.number, 64 * NK_KIB, sender.now_us);
     nk_frame_window_reset_limit(&sender.window);
     cr_expect_not(nk_frame_window_is_open(&sender.window));
     nk_frame_window_acknowledge(&sender.window, sender.number, sender.now_us + 100);

@@ -493,7 +493,7 @@ Test(rpc_link, acknowledged_fragments_keep_a_slow_link_alive)
     nk_free(bytes);
 }
 
-Test(rpc_link, small_requests_bypass_the_send_window)
+Test(rpc_link, a_small_request_does_not_wait_for_a_full_window)
 {
     struct fixture fixture;
     open_distant_link(&fixture, 0);
@@ -526,6 +526,74 @@ Test(rpc_link, small_requests_bypass_the_send_window)
     cr_expect_not(sent_batch(&fixture)->more_fragments);
     close_client(&fixture);
     nk_free(bytes);
+}
+
+/* Acknowledges all frames after a long round trip, which keeps the window small, and returns the
+ * size of the frames that the link then sends. */
+static size_t send_round(struct fixture *fixture)
+{
+    fake_env_clear_sent(&fixture->fake);
+    fixture->fake.now_us += fixture->link->window.limit.idle.measured ? 200 * NK_US_PER_MS : 1;
+    (void)receive_next_frame(fixture, fixture->link->sent_batch, (struct nk_bytes){0});
+    flush(fixture);
+    size_t bytes = 0;
+    for (size_t i = 0; i < fixture->fake.frame_count; i++) {
+        bytes += fixture->fake.frames[i].bytes.size;
+    }
+    return bytes;
+}
+
+Test(rpc_link, tenants_share_the_send_window_by_bytes)
+{
+    static const size_t sizes[] = {1000, 8000, 60000, 300000};
+    static uint8_t bytes[300000];
+    for (size_t i = 0; i < NK_COUNT_OF(sizes) * NK_COUNT_OF(sizes); i++) {
+        size_t busy_bytes = sizes[i / NK_COUNT_OF(sizes)];
+        size_t quiet_bytes = sizes[i % NK_COUNT_OF(sizes)];
+        struct fixture fixture;
+        open_distant_link(&fixture, 0);
+        size_t count = 4 * NK_MIB / busy_bytes;
+        struct nk_rpc_request *busy = nk_alloc_zero(count, sizeof *busy);
+        for (size_t j = 0; j < count; j++) {
+            busy[j] = (struct nk_rpc_request){.message = {bytes, busy_bytes}, .item.tenant = 2};
+            enqueue(&fixture, &busy[j], UINT64_MAX);
+        }
+        (void)send_round(&fixture);
+        cr_expect_eq(busy[count / 2].state, NK_RPC_QUEUED);
+
+        struct nk_rpc_request quiet = {.message = {bytes, quiet_bytes}, .item.tenant = 3};
+        enqueue(&fixture, &quiet, UINT64_MAX);
+        size_t overtaking_bytes = 0;
+        while (quiet.state == NK_RPC_QUEUED) {
+            size_t round_bytes = send_round(&fixture);
+            overtaking_bytes += quiet.state == NK_RPC_QUEUED ? round_bytes : 0;
+        }
+
+        /* Only a fragmented request waits for another one that has been started. */
+        cr_expect_leq(overtaking_bytes, quiet_bytes > NK_FRAME_WINDOW_FRAME_BYTES ? busy_bytes : 0,
+                      "%zu beside %zu", quiet_bytes, busy_bytes);
+        close_client(&fixture);
+        nk_free(busy);
+    }
+}
+
+Test(rpc_link, small_requests_do_not_starve_a_fragmented_one)
+{
+    static uint8_t bytes[300000];
+    static struct nk_rpc_request small[2000];
+    struct fixture fixture;
+    open_distant_link(&fixture, 0);
+    for (size_t i = 0; i < NK_COUNT_OF(small); i++) {
+        small[i].message = nk_bytes_of(bytes, 1000);
+        enqueue(&fixture, &small[i], UINT64_MAX);
+    }
+    struct nk_rpc_request large = {.message = {bytes, sizeof bytes}};
+    enqueue(&fixture, &large, UINT64_MAX);
+    while (large.state == NK_RPC_QUEUED || fixture.link->outgoing.size > 0) {
+        (void)send_round(&fixture);
+    }
+    cr_expect(small[250].state == NK_RPC_SENT && small[600].state == NK_RPC_QUEUED);
+    close_client(&fixture);
 }
 
 Test(rpc_link, discards_a_partly_sent_batch_after_a_restart)

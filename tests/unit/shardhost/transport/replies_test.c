@@ -25,11 +25,11 @@ Test(shardhost_replies, queued_reply_to_a_canceled_request_is_not_sent)
     Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
     response.value = (ProtobufCBinaryData){sizeof value, value};
     for (uint64_t id = 1; id <= 3; id++) {
-        replies_add(replies, (struct caller){.peer = gateway, .id = id, .is_client = true}, NK_OK,
-                    NULL, &response.base);
+        struct caller caller = {.peer = gateway, .id = id, .tenant = NK_SEND_TENANT_NATIVE};
+        replies_add(replies, caller, NK_OK, NULL, &response.base);
     }
     fake_env_clear_sent(&node.fake);
-    replies_cancel(replies, (struct caller){.peer = gateway, .id = 2, .is_client = true});
+    replies_cancel(replies, (struct caller){.peer = gateway, .id = 2});
     batch.acknowledged = UINT64_MAX;
     for (size_t round = 0; round < 5; round++) {
         (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
@@ -104,14 +104,15 @@ Test(shardhost_replies, a_full_backlog_withholds_new_reads_and_drops_nothing)
     Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
     response.value = (ProtobufCBinaryData){sizeof value, value};
 
-    /* The first gateway may use half of the memory, and the second one half of the rest. */
-    static const uint64_t withheld[] = {10 - 4, 20 - 4 - 2};
+    /* The first gateway may use half of the memory, and the second one half of the rest. The
+     * send window of each gateway admits one more response. */
+    static const uint64_t withheld[] = {10 - 1 - 4, 20 - 2 - 4 - 2};
     for (size_t i = 0; i < NK_COUNT_OF(gateways); i++) {
         replies_accept_batch(host->replies, gateways[i], &batch);
         for (uint64_t id = 1; id <= 10; id++) {
             struct caller caller = {.peer = gateways[i],
                                     .id = id,
-                                    .is_client = true,
+                                    .tenant = NK_SEND_TENANT_NATIVE,
                                     .response_bytes_max = 2 * VALUE_BYTES};
             replies_add(host->replies, caller, NK_OK, NULL, &response.base);
         }
@@ -121,45 +122,126 @@ Test(shardhost_replies, a_full_backlog_withholds_new_reads_and_drops_nothing)
     test_host_close(&node);
 }
 
-Test(shardhost_replies, an_urgent_reply_follows_the_message_that_is_partly_sent)
-{
-    static uint8_t value[NK_MIB];
+/* A remote gateway, and the replies that it has received. */
+struct remote {
     struct test_host node;
-    test_host_open_leading(&node);
-    struct replies *replies = ((struct host *)node.role)->replies;
-    nk_peer gateway = fake_env_inbound_peer(&node.fake);
+    struct replies *replies;
+    nk_peer peer;
+    uint64_t last_id;
+
+    /* The position of each ID among the responses, from 1, and its error. */
+    size_t positions[512];
+    enum nk_err errors[512];
+    size_t response_count;
+};
+
+static void acknowledge_frames(struct remote *remote)
+{
     Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     batch.accepts_fragments = true;
-    replies_accept_batch(replies, gateway, &batch);
-    Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
-    response.value = (ProtobufCBinaryData){sizeof value, value};
-    fake_env_clear_sent(&node.fake);
-    for (uint64_t id = 1; id <= 3; id++) {
-        struct caller caller = {.peer = gateway, .id = id, .is_urgent = id == 3};
-        replies_add(replies, caller, NK_OK, NULL, &response.base);
-        (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
-    }
     batch.acknowledged = UINT64_MAX;
-    for (size_t round = 0; round < 1000; round++) {
-        replies_accept_batch(replies, gateway, &batch);
-        (void)replies_flush(replies, node.fake.now_us, UINT64_MAX);
-    }
+    replies_accept_batch(remote->replies, remote->peer, &batch);
+}
 
-    /* The concatenated fragments decode as one message with all replies. */
+static void open_remote(struct remote *remote)
+{
+    *remote = (struct remote){0};
+    test_host_open_leading(&remote->node);
+    remote->replies = ((struct host *)remote->node.role)->replies;
+    remote->peer = fake_env_inbound_peer(&remote->node.fake);
+    acknowledge_frames(remote);
+    fake_env_clear_sent(&remote->node.fake);
+}
+
+/* Adds `count` responses of `bytes`, and returns the ID of the last one. */
+static uint64_t add_responses(struct remote *remote, uint64_t tenant, size_t count, size_t bytes,
+                              bool is_read)
+{
+    static uint8_t value[NK_MIB];
+    Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
+    response.value = (ProtobufCBinaryData){bytes, value};
+    for (size_t i = 0; i < count; i++) {
+        struct caller caller = {.peer = remote->peer,
+                                .id = ++remote->last_id,
+                                .response_bytes_max = is_read ? 2 * NK_MIB : 0,
+                                .tenant = tenant};
+        replies_add(remote->replies, caller, NK_OK, NULL, &response.base);
+    }
+    (void)replies_flush(remote->replies, remote->node.fake.now_us, UINT64_MAX);
+    return remote->last_id;
+}
+
+static void record_replies(struct remote *remote, const Norikv__Internal__V1__ShardReplies *message)
+{
+    for (size_t i = 0; i < message->n_replies; i++) {
+        const Norikv__Internal__V1__ShardReply *reply = message->replies[i];
+        remote->errors[reply->id] = (enum nk_err)reply->err;
+        remote->positions[reply->id] = reply->err == NK_OK ? ++remote->response_count : 0;
+    }
+}
+
+/* Receives all replies, and closes the host. */
+static void drain_remote(struct remote *remote)
+{
+    struct fake_env *fake = &remote->node.fake;
     struct nk_buf packed = {0};
-    for (size_t i = 0; i < node.fake.frame_count; i++) {
-        if (node.fake.frames[i].to == gateway) {
+    while (fake->frame_count > 0) {
+        for (size_t i = 0; i < fake->frame_count; i++) {
+            if (fake->frames[i].to != remote->peer) {
+                continue;
+            }
             const Norikv__Internal__V1__ShardReplies *frame =
-                (const Norikv__Internal__V1__ShardReplies *)fake_env_message(&node.fake,
-                                                                             &node.fake.frames[i]);
+                (const void *)fake_env_message(fake, &fake->frames[i]);
+            record_replies(remote, frame);
             nk_buf_append(&packed, nk_bytes_of(frame->fragment.data, frame->fragment.len));
+            if (frame->fragment.len > 0 && !frame->more_fragments) {
+                Norikv__Internal__V1__ShardReplies *whole =
+                    norikv__internal__v1__shard_replies__unpack(NULL, packed.size, packed.data);
+                record_replies(remote, whole);
+                norikv__internal__v1__shard_replies__free_unpacked(whole, NULL);
+                nk_buf_deinit(&packed);
+            }
+        }
+        fake_env_clear_sent(fake);
+        acknowledge_frames(remote);
+        (void)replies_flush(remote->replies, fake->now_us, UINT64_MAX);
+    }
+    test_host_close(&remote->node);
+}
+
+Test(shardhost_replies, tenants_share_the_send_window)
+{
+    static const struct {
+        size_t busy_bytes;
+        size_t quiet_bytes;
+        size_t position_max;
+    } cases[] = {{300000, 8000, 1}, {300000, 300000, 2}, {8000, 8000, 5}, {3000, 3000, 30}};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct remote remote;
+        open_remote(&remote);
+        (void)add_responses(&remote, 2, 60, cases[i].busy_bytes, true);
+        uint64_t quiet = add_responses(&remote, 3, 1, cases[i].quiet_bytes, true);
+        drain_remote(&remote);
+        cr_expect_eq(remote.response_count, 61);
+        cr_expect_leq(remote.positions[quiet], cases[i].position_max, "case %zu", i);
+    }
+}
+
+Test(shardhost_replies, a_full_backlog_rejects_only_the_tenant_that_holds_the_most)
+{
+    for (size_t is_read = 0; is_read <= 1; is_read++) {
+        struct remote remote;
+        open_remote(&remote);
+        remote.node.fake.config.memory.reply_bytes = 4 * NK_MIB;
+        uint64_t busy = add_responses(&remote, 2, 100, 100000, is_read);
+        uint64_t quiet = add_responses(&remote, 3, 5, 100000, true);
+        struct host *host = remote.node.role;
+        cr_expect_leq(nk_gauge_get(&host->metrics.reply_bytes),
+                      (int64_t)(is_read ? 2 * NK_MIB + 100000 : 5 * NK_MIB));
+        drain_remote(&remote);
+        cr_expect_eq(remote.errors[busy], is_read ? NK_BUSY : NK_TIMEOUT);
+        for (uint64_t id = busy + 1; id <= quiet; id++) {
+            cr_expect_gt(remote.positions[id], 0);
         }
     }
-    Norikv__Internal__V1__ShardReplies *all =
-        norikv__internal__v1__shard_replies__unpack(NULL, packed.size, packed.data);
-    cr_assert(all != NULL && all->n_replies == 3);
-    cr_expect(all->replies[0]->id == 1 && all->replies[1]->id == 3);
-    norikv__internal__v1__shard_replies__free_unpacked(all, NULL);
-    nk_buf_deinit(&packed);
-    test_host_close(&node);
 }
