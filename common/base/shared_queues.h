@@ -32,6 +32,10 @@
       "tests/unit/gateway/watch/key_watches_test.c")                                               \
                                                                                                    \
     /* ---- The HTTP thread and the links ---- */                                                  \
+    X(HTTP_THREAD, "tenant", "time", "common/http/turns.c",                                        \
+      "tests/unit/http/turns_test.c")                                                              \
+    X(PEER_WINDOW, "shard", "bytes", "services/shardhost/transport/peer_stream.c",                 \
+      "tests/unit/shardhost/replica/replication_test.c")                                           \
     X(LINK_REQUESTS, "tenant", "bytes", "common/rpc/rpc_link.c",                                   \
       "tests/unit/rpc/rpc_link_test.c")                                                            \
     X(LINK_REPLIES, "tenant", "bytes", "services/shardhost/transport/replies.c",                   \

@@ -13,6 +13,8 @@
 
 #include "services/shardhost/api/peer_messages.h"
 
+#include <stdlib.h>
+
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "common/bus/bus.h"
@@ -34,6 +36,7 @@
 #include "services/shardhost/repair/release_check.h"
 #include "services/shardhost/repair/set_aside.h"
 #include "services/shardhost/replica/warming.h"
+#include "services/shardhost/transport/peer_stream.h"
 
 /* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */
 #define ID_LIMIT     ((raft_id)1 << 60)
@@ -307,6 +310,8 @@ static void step_unconfirmed_leaders(struct host *host, uint64_t store)
  * heartbeat response to that peer. */
 static void send_commit_indexes(struct host *host, enum work_queue queue, uint64_t store)
 {
+    /* The entries for a contended stream wait for their turn in peer_messages_flush. */
+    bool must_wait = queue == WORK_SEND && peers_contended_stream(host->peers, store) != NULL;
     struct work_batch batch;
     work_queue_take_all(host, queue, &batch);
     struct replica *replica;
@@ -314,7 +319,7 @@ static void send_commit_indexes(struct host *host, enum work_queue queue, uint64
         work_queue_add(replica, queue);
         for (size_t i = 0; i < replica->last_step.pending_append_count; i++) {
             if (replica->last_step.pending_appends[i].store == store) {
-                bool withheld = disk_pressure_withholds_entries(replica, store);
+                bool withheld = must_wait || disk_pressure_withholds_entries(replica, store);
                 send_appends(replica, store,
                              withheld ? 0 : peers_available_window(replica->host->peers, store));
                 break;
@@ -372,9 +377,64 @@ static bool send_urgent_appends(struct replica *replica)
     return any_reachable;
 }
 
+/* The appends of a replica that wait for a contended stream. */
+struct append_turn {
+    struct peer_stream_turn rank;
+    struct peer_stream *stream;
+    struct replica *replica;
+    uint64_t store;
+};
+
+static int compare_append_turns(const void *left, const void *right)
+{
+    const struct append_turn *a = left;
+    const struct append_turn *b = right;
+    return a->store != b->store ? (a->store < b->store ? -1 : 1)
+                                : peer_stream_compare_turns(&a->rank, &b->rank);
+}
+
+/* Divides the free part of each contended window among the shards by bytes. */
+static void send_appends_in_turns(struct host *host)
+{
+    struct nk_buf waiting = {0};
+    WORK_QUEUE_FOR_EACH (replica, host, WORK_SEND) {
+        for (size_t i = 0; i < replica->last_step.pending_append_count; i++) {
+            uint64_t store = replica->last_step.pending_appends[i].store;
+            struct peer_stream *stream = peers_contended_stream(host->peers, store);
+            if (stream != NULL && peer_stream_available_window(stream) > 0 &&
+                replica->last_step.pending_appends[i].now &&
+                !disk_pressure_withholds_entries(replica, store)) {
+                struct append_turn turn = {
+                    peer_stream_turn_of(stream, replica->shard_id, replica->log.entry_bytes),
+                    stream, replica, store};
+                nk_buf_append(&waiting, nk_bytes_of(&turn, sizeof turn));
+            }
+        }
+    }
+    struct append_turn *turns = (struct append_turn *)(void *)waiting.data;
+    size_t count = waiting.size / sizeof *turns;
+    if (count > 1) {
+        qsort(turns, count, sizeof *turns, compare_append_turns);
+    }
+    for (size_t i = 0; i < count; i++) {
+        const struct append_turn *turn = &turns[i];
+        size_t window_bytes = peers_available_window(host->peers, turn->store);
+        if (window_bytes > 0 && work_queue_contains(turn->replica, WORK_SEND)) {
+            size_t before = peer_stream_queued_bytes(turn->stream);
+            send_appends(turn->replica, turn->store, window_bytes);
+            peer_stream_charge(turn->stream, &turn->rank,
+                               nk_subtract_or_zero(peer_stream_queued_bytes(turn->stream), before));
+        }
+    }
+    nk_buf_deinit(&waiting);
+}
+
 uint64_t peer_messages_flush(struct host *host)
 {
     entry_cache_trim(host);
+    if (!work_queue_is_empty(host, WORK_SEND) && peers_are_contended(host->peers)) {
+        send_appends_in_turns(host);
+    }
     struct work_batch batch;
     work_queue_take_all(host, WORK_SEND, &batch);
     struct replica *replica;

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
+#include "common/base/fair_queue.h"
 #include "common/base/frame_window.h"
 #include "common/base/limits.h"
 #include "proto/frame.h"
@@ -37,6 +38,13 @@ struct peer_stream {
     struct nk_buf queue;
     size_t queue_sent;
 
+    /* Whether the window was full at the last flush, and the bytes that each shard and each class of
+     * shards has queued while it was. The shards wait in the host's work queue, so these queues have
+     * no items. */
+    bool is_contended;
+    struct fair_queue shards;
+    struct fair_queue classes;
+
     /* When the current congestion was first observed, or 0. */
     uint64_t congested_since_us;
     struct recent_delay send_delay;
@@ -56,12 +64,16 @@ struct peer_stream *peer_stream_new(void)
 {
     struct peer_stream *stream = nk_alloc_zero(1, sizeof *stream);
     nk_frame_window_init(&stream->window, NK_FRAME_WINDOW_REPLICATION);
+    fair_queue_init(&stream->shards, SHARED_QUEUE_PEER_WINDOW);
+    fair_queue_init(&stream->classes, SHARED_QUEUE_PEER_WINDOW);
     return stream;
 }
 
 void peer_stream_free(struct peer_stream **stream)
 {
     if (*stream != NULL) {
+        fair_queue_deinit(&(*stream)->shards);
+        fair_queue_deinit(&(*stream)->classes);
         nk_buf_deinit(&(*stream)->queue);
         nk_buf_deinit(&(*stream)->received);
         nk_free(*stream);
@@ -133,6 +145,49 @@ void peer_stream_add(struct peer_stream *stream, const Norikv__Internal__V1__Pee
     part.messages = (Norikv__Internal__V1__PeerMessage **)&message;
     part.n_messages = 1;
     nk_pack(&part.base, &stream->queue);
+}
+
+bool peer_stream_is_contended(const struct peer_stream *stream)
+{
+    return stream->is_contended;
+}
+
+struct peer_stream_turn peer_stream_turn_of(const struct peer_stream *stream, uint32_t shard,
+                                            size_t unapplied_bytes)
+{
+    bool is_light = unapplied_bytes <= NK_FRAME_BYTES_SOFT;
+    return (struct peer_stream_turn){
+        .class_debt = fair_queue_debt(&stream->classes, nk_bytes_of(&is_light, sizeof is_light)),
+        .shard_debt = fair_queue_debt(&stream->shards, nk_bytes_of(&shard, sizeof shard)),
+        .shard = shard,
+        .is_light = is_light};
+}
+
+int peer_stream_compare_turns(const struct peer_stream_turn *a, const struct peer_stream_turn *b)
+{
+    if (a->class_debt != b->class_debt) {
+        return a->class_debt < b->class_debt ? -1 : 1;
+    }
+    if (a->is_light != b->is_light) {
+        return a->is_light ? -1 : 1;
+    }
+    if (a->shard_debt != b->shard_debt) {
+        return a->shard_debt < b->shard_debt ? -1 : 1;
+    }
+    return (a->shard > b->shard) - (a->shard < b->shard);
+}
+
+static void charge_turn(struct fair_queue *queue, struct nk_bytes key, size_t bytes)
+{
+    fair_queue_begin_turn(queue, key);
+    fair_queue_charge(queue, key, bytes);
+}
+
+void peer_stream_charge(struct peer_stream *stream, const struct peer_stream_turn *turn,
+                        size_t bytes)
+{
+    charge_turn(&stream->classes, nk_bytes_of(&turn->is_light, sizeof turn->is_light), bytes);
+    charge_turn(&stream->shards, nk_bytes_of(&turn->shard, sizeof turn->shard), bytes);
 }
 
 void peer_stream_add_group(struct peer_stream *stream, struct nk_bytes group)
@@ -207,6 +262,7 @@ static void take_fragment(struct peer_stream *stream, struct nk_buf *frame)
 
 bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
 {
+    stream->is_contended = peer_stream_available_window(stream) == 0;
     size_t queued = peer_stream_queued_bytes(stream);
     if (queued == 0) {
         return false;

@@ -35,6 +35,31 @@ void peer_stream_add(struct peer_stream *stream, const Norikv__Internal__V1__Pee
 /* Queues a copy of an encoded PeerGroupMessage. This is a faster equivalent of peer_stream_add. */
 void peer_stream_add_group(struct peer_stream *stream, struct nk_bytes group);
 
+/* Returns whether the window was full at the last peer_stream_take, so that the shards have to take
+ * turns. */
+bool peer_stream_is_contended(const struct peer_stream *stream);
+
+/* The rank of a shard that has entries for a contended stream. The shards with few unapplied bytes
+ * and the other shards form two classes, which share the window equally, and the shards share their
+ * class equally. Without the classes, a small entry would wait for one large entry of every shard,
+ * and one client of the native API can write to all of them. The fields are private. */
+struct peer_stream_turn {
+    uint64_t class_debt;
+    uint64_t shard_debt;
+    uint32_t shard;
+    bool is_light;
+};
+
+struct peer_stream_turn peer_stream_turn_of(const struct peer_stream *stream, uint32_t shard,
+                                            size_t unapplied_bytes);
+
+/* Returns a negative number if `a` comes first, a positive one if `b` does, and otherwise 0. */
+int peer_stream_compare_turns(const struct peer_stream_turn *a, const struct peer_stream_turn *b);
+
+/* Records that a shard has queued `bytes` in its turn. */
+void peer_stream_charge(struct peer_stream *stream, const struct peer_stream_turn *turn,
+                        size_t bytes);
+
 /* Returns the number of bytes that are queued and not yet sent. */
 size_t peer_stream_queued_bytes(const struct peer_stream *stream);
 

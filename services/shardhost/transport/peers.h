@@ -307,6 +307,12 @@ size_t peers_unreachable_count(const struct peers *peers);
  * link, and frees up as the peer acknowledges frames. Returns 0 if the peer is unreachable. */
 size_t peers_available_window(const struct peers *peers, uint64_t store);
 
+/* Returns the stream to the peer if the shards are competing for its window, and otherwise NULL. */
+struct peer_stream *peers_contended_stream(const struct peers *peers, uint64_t store);
+
+/* Returns whether the result of peers_contended_stream is not NULL for any peer. */
+bool peers_are_contended(const struct peers *peers);
+
 /* Returns the result of peer_stream_delay_us, or 0 if the store is not a peer. */
 uint64_t peers_link_delay_us(const struct peers *peers, uint64_t store);
 

@@ -122,6 +122,22 @@ size_t peers_available_window(const struct peers *peers, uint64_t store)
     return peer_stream_available_window(peer->stream);
 }
 
+struct peer_stream *peers_contended_stream(const struct peers *peers, uint64_t store)
+{
+    const struct peer *peer = peers_find(peers, store);
+    return peer != NULL && peer_stream_is_contended(peer->stream) ? peer->stream : NULL;
+}
+
+bool peers_are_contended(const struct peers *peers)
+{
+    for (size_t i = 0; i < peers->count; i++) {
+        if (peer_stream_is_contended(peers->list[i]->stream)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 uint64_t peers_link_delay_us(const struct peers *peers, uint64_t store)
 {
     const struct peer *peer = peers_find(peers, store);

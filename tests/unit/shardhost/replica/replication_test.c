@@ -88,6 +88,43 @@ Test(shardhost_replication, replaces_a_new_leader_whose_first_append_is_delayed)
     test_cluster_close(&cluster);
 }
 
+Test(shardhost_replication, a_small_entry_waits_for_one_large_entry_of_other_shards)
+{
+    struct test_cluster cluster;
+    test_cluster_open_bootstrapped(&cluster);
+    struct test_host *node = &cluster.hosts[0];
+    const struct host *host = node->role;
+    for (uint32_t id = 0; id < host->total_shards; id++) {
+        for (size_t at = 1; at < TEST_CLUSTER_HOSTS; at++) {
+            struct replica *other = ((struct host *)cluster.hosts[at].role)->by_shard[id];
+            if (other->is_leader) {
+                (void)replica_transfer_leadership(other, host->by_shard[id]->replica_id);
+            }
+        }
+    }
+    test_cluster_run(&cluster, 50);
+
+    /* At 200 Mbit/s, the two copies of a large value take 84 ms. */
+    cluster.bytes_per_ms[0] = 25000;
+    for (node->shard = 1; node->shard < host->total_shards; node->shard++) {
+        cr_assert(host->by_shard[node->shard]->is_leader);
+        for (size_t i = 0; i < 2; i++) {
+            (void)test_host_send_put(node, "large", test_host_large_value());
+        }
+    }
+    node->shard = 0;
+    for (size_t round = 0; round < 5; round++) {
+        uint64_t put = test_host_send_put(node, "small", "1");
+        size_t ms = 0;
+        for (; ms < 2000 && test_host_reply(node, put) == NULL; ms++) {
+            test_cluster_run(&cluster, 1);
+        }
+        cr_expect_leq(ms, 300, "round %zu took %zu simulated ms", round, ms);
+        cr_expect_eq(test_host_err(node, put), NK_OK);
+    }
+    test_cluster_close(&cluster);
+}
+
 Test(shardhost_replication, fails_over_and_the_old_leader_catches_up)
 {
     struct test_cluster cluster;
