@@ -100,7 +100,7 @@ static struct nk_http_stream *respond_stream(struct nk_http_exchange *base,
     NK_ASSERT(exchange->stage == EXCHANGE_SERVED);
     struct nk_http_stream *stream = NULL;
     struct MHD_Response *response =
-        stream_create_response(exchange->link, &exchange->all->poller, source, &stream);
+        stream_create_response(exchange->link, exchange->all, source, &stream);
     exchange->is_endless = !source->is_finite;
     send_reply(exchange, reply, response);
     return stream;
@@ -259,6 +259,9 @@ void exchange_cancel(struct exchange *exchange)
     if (cancel != NULL) {
         cancel(&exchange->base);
     }
+
+    /* The memory is no longer charged, but a suspended connection cannot be freed. */
+    turns_expedite(&exchange->all->turns, &exchange->link->turn);
 }
 
 bool exchange_has_response(const struct exchange *exchange)

@@ -22,6 +22,7 @@
 #include "common/env/http.h"
 
 #include "head.h"
+#include "turns.h"
 
 struct link;
 
@@ -56,6 +57,9 @@ struct exchanges {
     /* The poller of the HTTP thread, and the queue for the charges of the exchanges. */
     struct nk_poller poller;
     struct nk_reclaim_queue reclaimed;
+
+    /* Only the HTTP thread accesses this field. */
+    struct turns turns;
 };
 
 struct exchange {
@@ -75,6 +79,9 @@ struct exchange {
 
     /* Set if the handler cannot authorize the request yet, so wait() replaces request(). */
     bool must_wait;
+
+    /* Set if the server renders the response itself, in the turn of the request. */
+    bool is_server_route;
 
     /* The Content-Length, or UINT64_MAX for a chunked body. */
     uint64_t content_length;

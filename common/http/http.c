@@ -121,6 +121,7 @@ static void free_server(struct http_server *http)
     nk_listener_close(&http->listener);
     nk_bridge_free(http->bridge);
     nk_poller_deinit(&http->exchanges.poller);
+    turns_deinit(&http->exchanges.turns);
     nk_free(http);
 }
 
@@ -148,6 +149,7 @@ enum nk_err http_server_open(const struct http_server_options *options,
     nk_list_init(&http->open_exchanges);
     nk_list_init(&http->starting);
     nk_list_init(&http->ended);
+    turns_init(&http->exchanges.turns, options->clock);
     struct nk_poller *poller = &http->exchanges.poller;
     bool is_ready = nk_poller_init(poller) == NK_OK;
     nk_reclaim_queue_init(&http->exchanges.reclaimed, options->budget, nk_poller_waker(poller));
@@ -258,6 +260,9 @@ static void run_daemon(struct http_server *http)
         exchange_cancel(NK_CONTAINER_OF(charge, struct exchange, charge));
     }
     (void)MHD_run(http->daemon);
+    if (turns_run_slice(&http->exchanges.turns)) {
+        nk_poller_wake(&http->exchanges.poller);
+    }
     NK_LIST_FOR_EACH (struct link, link, &http->ended, node) {
         link_repeat_eof(link);
     }
@@ -349,6 +354,8 @@ static void *run_http_thread(void *ctx)
     while (!nk_list_empty(&http->open_exchanges) && nk_mono_us(clock) < deadline_us) {
         run_iteration(http);
     }
+    while (turns_run_slice(&http->exchanges.turns)) {
+    }
     nk_poller_remove(&http->exchanges.poller, &http->daemon_socket);
     MHD_stop_daemon(http->daemon);
     http->daemon = NULL;
@@ -383,6 +390,7 @@ static void attach_client(void *ctx, struct nk_connection *client, int fd)
                           .peer = client->peer,
                           .certificate = client->certificate};
     nk_list_init(&link->node);
+    nk_list_init(&link->turn.link);
     nk_list_prepend(&http->starting, &link->node);
     client->state = link;
     client->need = NK_CONNECTION_NEEDS_INPUT;
@@ -605,11 +613,18 @@ static void route_request(struct http_server *http, struct exchange *exchange)
                                "HTTP/1; use the HTTP port");
         return;
     }
-    if (!access_check(&http->options, exchange)) {
+    bool is_allowed = access_check(&http->options, exchange);
+    exchange->link->turn.tenant =
+        base->charge != NULL ? nk_account_user(base->account) : NK_USER_ID_UNKNOWN;
+    if (!is_allowed) {
         exchange->must_wait = !exchange_has_response(exchange);
         return;
     }
-    if (routes_serve(exchange, &http->options)) {
+    if (routes_match(exchange, &http->options)) {
+        exchange->is_server_route = routes_classify(exchange) != ROUTE_PROBE;
+        if (!exchange->is_server_route) {
+            routes_serve(exchange, &http->options);
+        }
         return;
     }
     if (http->options.handler == NULL ||
@@ -633,13 +648,14 @@ static bool should_defer_response(const struct exchange *exchange)
                                        MHD_HTTP_HEADER_EXPECT) == NULL;
 }
 
-/* Buffers a chunk of the body, or discards it if a response already exists. Returns false if too
+/* Buffers a chunk of the body, or discards it if the response does not depend on it. Returns false if too
  * much data has been discarded. */
 static bool consume_body(struct exchange *exchange, struct nk_bytes chunk)
 {
     /* route_request has admitted a body of known length, unless the request must wait. */
     bool is_admitted = exchange->content_length != UINT64_MAX && !exchange->must_wait;
-    if (!exchange_has_response(exchange) && (is_admitted || admit_body(exchange, chunk.size))) {
+    if (!exchange_has_response(exchange) && !exchange->is_server_route &&
+        (is_admitted || admit_body(exchange, chunk.size))) {
         nk_buf_append(&exchange->body, chunk);
         return true;
     }
@@ -672,20 +688,44 @@ static bool admit_body(struct exchange *exchange, uint64_t more)
     return more == 0 || exchange_charge(exchange, (size_t)more * (1 + exchange->base.body_copies));
 }
 
-/* Passes a complete request to the handler. The connection must be suspended in the same call,
- * because libmicrohttpd frees the exchange if a connection fails while it is not suspended. */
+static void serve_request(struct turn *turn)
+{
+    struct link *link = NK_CONTAINER_OF(turn, struct link, turn);
+    struct exchange *exchange = link->exchange;
+    const struct nk_http_handler *handler = &link->http->handler;
+    if (nk_list_linked(&turn->link) && !exchange_charge(exchange, 0)) {
+        return;
+    }
+    if (exchange->must_wait) {
+        handler->wait(handler->ctx, &exchange->base);
+    } else if (exchange->is_server_route) {
+        routes_serve(exchange, &link->http->options);
+    } else {
+        handler->request(handler->ctx, &exchange->base);
+    }
+}
+
+/* Passes a complete request to the handler in its turn. The connection must be suspended in the
+ * same call, because libmicrohttpd frees the exchange if a connection fails while it is not
+ * suspended. */
 static enum MHD_Result dispatch_request(struct http_server *http, struct exchange *exchange)
 {
     exchange->stage = EXCHANGE_SERVED;
     exchange->base.body = nk_buf_bytes(&exchange->body);
     atomic_fetch_add_explicit(&http->exchanges.pending_count, 1, memory_order_relaxed);
-    if (exchange->must_wait) {
-        http->handler.wait(http->handler.ctx, &exchange->base);
-    } else {
-        http->handler.request(http->handler.ctx, &exchange->base);
-    }
+    (void)turns_take(&http->exchanges.turns, &exchange->link->turn, serve_request);
     return exchange_has_response(exchange) ? continue_exchange(http, exchange)
                                            : await_response(http, exchange);
+}
+
+static void build_response(struct turn *turn)
+{
+    struct exchange *exchange = NK_CONTAINER_OF(turn, struct link, turn)->exchange;
+    exchange_build_response(exchange);
+    if (nk_list_linked(&turn->link)) {
+        MHD_resume_connection(exchange->connection);
+        nk_poller_wake(&exchange->all->poller);
+    }
 }
 
 /* Suspends the connection until the handler has responded. */
@@ -705,9 +745,10 @@ static enum MHD_Result await_response(struct http_server *http, struct exchange 
 /* Sends the handler's response, or routes the request again if the handler called retry(). */
 static enum MHD_Result continue_exchange(struct http_server *http, struct exchange *exchange)
 {
-    if (exchange->build != NULL) {
-        exchange_build_response(exchange);
-        return queue_response(exchange);
+    if (exchange->build != NULL &&
+        !turns_take(&http->exchanges.turns, &exchange->link->turn, build_response)) {
+        MHD_suspend_connection(exchange->connection);
+        return MHD_YES;
     }
     if (exchange->response == NULL) {
         exchange->stage = EXCHANGE_BODY;

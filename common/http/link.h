@@ -6,6 +6,8 @@
 
 #include "common/bridge/bridge.h"
 
+#include "turns.h"
+
 struct exchange;
 struct MHD_Connection;
 
@@ -30,6 +32,9 @@ struct link {
     /* The current exchange and its open stream, or NULL. */
     struct exchange *exchange;
     struct nk_http_stream *stream;
+
+    /* The current turn of the exchange or the stream. */
+    struct turn turn;
 
     /* Whether the client has ended its input or has been disconnected, and whether
      * link_repeat_eof has notified libmicrohttpd of that. */

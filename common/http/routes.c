@@ -109,21 +109,23 @@ enum route_kind routes_classify(const struct exchange *exchange)
     return route != NULL ? route->kind : ROUTE_OTHER;
 }
 
-bool routes_serve(struct exchange *exchange, const struct http_server_options *options)
+bool routes_match(const struct exchange *exchange, const struct http_server_options *options)
 {
     const struct route *route = route_of(exchange);
-    if (route == NULL || route->render == NULL ||
-        (route->render == render_metrics && options->metrics == NULL) ||
-        (route->render == render_settings && options->settings.size == 0)) {
-        return false;
-    }
+    return route != NULL && route->render != NULL &&
+           (route->render != render_metrics || options->metrics != NULL) &&
+           (route->render != render_settings || options->settings.size > 0);
+}
+
+void routes_serve(struct exchange *exchange, const struct http_server_options *options)
+{
     const char *method = exchange->base.method;
     if (strcmp(method, "GET") != 0 && strcmp(method, "HEAD") != 0) {
         const struct nk_http_field allow = {"Allow", "GET, HEAD"};
         exchange->base.ops->respond_error(&exchange->base, MHD_HTTP_METHOD_NOT_ALLOWED,
                                           "UNIMPLEMENTED", "only GET and HEAD are allowed", &allow,
                                           1);
-        return true;
+        return;
     }
     struct page page = {
         .health = options->health,
@@ -134,8 +136,7 @@ bool routes_serve(struct exchange *exchange, const struct http_server_options *o
         .ok = true,
         .content_type = "text/plain; charset=utf-8",
     };
-    route->render(&page);
+    route_of(exchange)->render(&page);
     exchange_respond_owned(exchange, page.ok ? MHD_HTTP_OK : MHD_HTTP_SERVICE_UNAVAILABLE,
                            page.content_type, &page.body);
-    return true;
 }

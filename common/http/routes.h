@@ -5,8 +5,11 @@
 #include "exchange.h"
 #include "http.h"
 
-/* Responds to the request and returns true if its path is one of these routes. */
-bool routes_serve(struct exchange *exchange, const struct http_server_options *options);
+/* Returns whether the path of the request is one of these routes. */
+bool routes_match(const struct exchange *exchange, const struct http_server_options *options);
+
+/* Responds to a request that routes_match has accepted. */
+void routes_serve(struct exchange *exchange, const struct http_server_options *options);
 
 /* Determines the credentials that a route requires (see access.h). */
 enum route_kind {

@@ -23,7 +23,7 @@ struct stream {
     struct nk_http_stream base;
     struct nk_http_stream_source source;
     struct MHD_Connection *connection;
-    struct nk_poller *poller;
+    struct exchanges *all;
     _Atomic int ref_count;
     _Atomic int state;
 
@@ -33,6 +33,9 @@ struct stream {
     struct nk_buf chunk;
     size_t offset;
     bool is_complete;
+
+    /* Set from the turn that has read `chunk` until read_body has seen the result. */
+    bool has_read;
 };
 
 static void unref_stream(struct stream *stream)
@@ -45,7 +48,7 @@ static void unref_stream(struct stream *stream)
 static void resume_stream(const struct stream *stream)
 {
     MHD_resume_connection(stream->connection);
-    nk_poller_wake(stream->poller);
+    nk_poller_wake(&stream->all->poller);
 }
 
 static void wake_stream(struct nk_http_stream *base)
@@ -73,6 +76,21 @@ static void suspend_until_woken(struct stream *stream)
     }
 }
 
+static void read_chunk(struct turn *turn)
+{
+    struct link *link = NK_CONTAINER_OF(turn, struct link, turn);
+    struct stream *stream = (struct stream *)link->stream;
+    if (link->client != NULL) {
+        (void)atomic_exchange(&stream->state, STREAM_READING);
+        stream->is_complete = !stream->source.read(stream->source.ctx, &stream->chunk);
+        link->client->output_bytes = stream->chunk.capacity;
+    }
+    stream->has_read = true;
+    if (nk_list_linked(&turn->link)) {
+        resume_stream(stream);
+    }
+}
+
 static ssize_t read_body(void *ctx, uint64_t, char *out, size_t capacity)
 {
     struct stream *stream = ctx;
@@ -81,11 +99,12 @@ static ssize_t read_body(void *ctx, uint64_t, char *out, size_t capacity)
         return MHD_CONTENT_READER_END_WITH_ERROR;
     }
     link->stream = &stream->base;
-    if (stream->chunk.size == 0 && !stream->is_complete) {
-        (void)atomic_exchange(&stream->state, STREAM_READING);
-        stream->is_complete = !stream->source.read(stream->source.ctx, &stream->chunk);
-        link->client->output_bytes = stream->chunk.capacity;
+    if (stream->chunk.size == 0 && !stream->is_complete && !stream->has_read &&
+        !turns_take(&stream->all->turns, &link->turn, read_chunk)) {
+        MHD_suspend_connection(stream->connection);
+        return 0;
     }
+    stream->has_read = false;
     if (stream->chunk.size > 0) {
         size_t size = nk_min_size(stream->chunk.size - stream->offset, capacity);
         memcpy(out, stream->chunk.data + stream->offset, size);
@@ -112,7 +131,7 @@ static void close_body(void *ctx)
     unref_stream(stream);
 }
 
-struct MHD_Response *stream_create_response(struct link *link, struct nk_poller *poller,
+struct MHD_Response *stream_create_response(struct link *link, struct exchanges *all,
                                             const struct nk_http_stream_source *source,
                                             struct nk_http_stream **out_stream)
 {
@@ -120,7 +139,7 @@ struct MHD_Response *stream_create_response(struct link *link, struct nk_poller 
     stream->base = (struct nk_http_stream){.wake = wake_stream, .release = release_stream};
     stream->source = *source;
     stream->connection = link->connection;
-    stream->poller = poller;
+    stream->all = all;
     stream->link = link;
     atomic_init(&stream->ref_count, 2);
     struct MHD_Response *response = MHD_create_response_from_callback(

@@ -13,10 +13,11 @@
 
 #include "common/env/http.h"
 
+#include "exchange.h"
 #include "link.h"
 
 /* Returns a response that reads its body from `source`, and sets *out_stream to the handler's
- * reference. `poller` is that of the HTTP thread. May be called on any thread. */
-struct MHD_Response *stream_create_response(struct link *link, struct nk_poller *poller,
+ * reference. May be called on any thread. */
+struct MHD_Response *stream_create_response(struct link *link, struct exchanges *all,
                                             const struct nk_http_stream_source *source,
                                             struct nk_http_stream **out_stream);

@@ -49,6 +49,11 @@ static void respond_with_metrics(struct nk_http_exchange *exchange, const Norikv
 static void encode_response(struct nk_http_exchange *exchange)
 {
     struct json_call *call = exchange->state;
+    if (!nk_charge_grow(exchange->charge, 0)) {
+        nk_buf_deinit(&call->message);
+        http_call_respond_error(exchange, NK_BUSY, "OVERLOADED: " GATEWAY_RECLAIMED_TEXT);
+        return;
+    }
     struct nk_arena arena;
 
     /* The usage has many small messages, but the gateway itself has built it within its budget. */

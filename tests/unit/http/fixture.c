@@ -92,6 +92,9 @@ static void handle_request(void *ctx, struct nk_http_exchange *exchange)
     struct fixture *fixture = ctx;
     atomic_fetch_add(&fixture->request_count, 1);
     if (strcmp(exchange->path, "/echo") == 0) {
+        if (fixture->before_echo != NULL) {
+            fixture->before_echo(exchange);
+        }
         echo(exchange);
         return;
     }

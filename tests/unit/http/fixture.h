@@ -36,6 +36,9 @@ struct fixture {
     _Atomic unsigned request_count;
     _Atomic unsigned cancel_count;
 
+    /* If set, request() calls this function for /echo. */
+    void (*_Atomic before_echo)(struct nk_http_exchange *exchange);
+
     /* Protects the fields below. */
     pthread_mutex_t lock;
     struct nk_http_exchange *held;
