@@ -76,6 +76,7 @@ static void charge_owner(struct fair_queue *queue, struct owner *owner, uint64_t
 {
     nk_heap_remove(&queue->by_usage, &owner->node);
     owner->node.order = nk_max_u64(owner->node.order, queue->virtual_time) + cost;
+    queue->highest_usage = nk_max_u64(queue->highest_usage, owner->node.order);
     nk_heap_push(&queue->by_usage, &owner->node);
 }
 
@@ -141,6 +142,13 @@ uint64_t fair_queue_debt(const struct fair_queue *queue, struct nk_bytes key)
 {
     const struct owner *owner = nk_map_get(&queue->by_key, key);
     return owner != NULL ? nk_subtract_or_zero(owner->node.order, queue->virtual_time) : 0;
+}
+
+bool fair_queue_may_overtake(const struct fair_queue *queue, struct nk_bytes key, uint64_t cost)
+{
+    size_t count = queue->by_key.count + (nk_map_get(&queue->by_key, key) == NULL);
+    return fair_queue_debt(queue, key) + cost <
+           nk_subtract_or_zero(queue->highest_usage, queue->virtual_time) / count;
 }
 
 size_t fair_queue_owner_count(const struct fair_queue *queue)

@@ -24,6 +24,7 @@ struct fair_queue {
     struct nk_map by_key;
     struct nk_heap by_usage;
     uint64_t virtual_time;
+    uint64_t highest_usage;
 };
 
 void fair_queue_init(struct fair_queue *queue, enum shared_queue id);
@@ -57,6 +58,10 @@ void fair_queue_charge(struct fair_queue *queue, struct nk_bytes key, uint64_t c
 
 /* Returns by how much the usage of an owner exceeds the virtual time. */
 uint64_t fair_queue_debt(const struct fair_queue *queue, struct nk_bytes key);
+
+/* Returns whether an owner could be charged `cost` and still owe no more than an equal share of the
+ * largest debt. Such an item need not wait while the resource is working off that debt. */
+bool fair_queue_may_overtake(const struct fair_queue *queue, struct nk_bytes key, uint64_t cost);
 
 /* Returns an upper bound on the number of owners that have items. */
 size_t fair_queue_owner_count(const struct fair_queue *queue);

@@ -45,7 +45,19 @@
                                                                                                    \
     /* ---- The shardhost ---- */                                                                  \
     X(SHARDHOST_LOOP, "tenant", "time", "services/shardhost/replica/scheduler.c",                  \
-      "tests/system/security/hostile_tenant_test.py")
+      "tests/unit/shardhost/replica/scheduler_test.c")                                             \
+    X(SHARDHOST_LOG, "tenant", "bytes", "services/shardhost/replica/scheduler.c",                  \
+      "tests/unit/shardhost/replica/scheduler_test.c")                                             \
+    X(READ_WORKERS, "tenant", "time", "services/shardhost/replica/scheduler.c",                    \
+      "tests/unit/shardhost/replica/scheduler_test.c")                                             \
+    X(QUERY_SLOTS, "tenant", "slots", "services/shardhost/replica/scheduler.c",                    \
+      "tests/unit/shardhost/replica/scheduler_test.c")                                             \
+    X(WAITING_REQUESTS, "tenant", "bytes", "services/shardhost/replica/scheduler.c",               \
+      "tests/unit/shardhost/replica/scheduler_test.c")                                             \
+    X(LEASE_TABLES, "tenant", "bytes", "services/shardhost/maintenance/lease_table.c",             \
+      "tests/unit/shardhost/api/leases_test.c")                                                    \
+    X(DISK_SPACE, "tenant", "bytes", "services/shardhost/maintenance/tenant_space.c",              \
+      "tests/unit/shardhost/maintenance/tenant_space_test.c")
 /* clang-format on */
 
 #define SHARED_QUEUE_MEMBER(name, owner, unit, source, test) SHARED_QUEUE_##name,

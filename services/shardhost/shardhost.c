@@ -206,12 +206,11 @@ static uint64_t run_snapshots(struct host *host)
     return UINT64_MAX;
 }
 
-/* Returns whether any waiting request was served. The queues of the tenants come first, because
- * they leave the capacity for writes to a native backlog that has used less. */
+/* Returns whether any waiting request was served. */
 static bool resume_requests(struct host *host)
 {
-    bool resumed = dispatch_resume_tenants(host);
-    return write_resume(host, operation_serve) || resumed;
+    bool resumed = write_resume(host, operation_serve);
+    return dispatch_resume_tenants(host) || resumed;
 }
 
 /* Processes the results of the last group commit, and starts the next one with the records that are

@@ -18,7 +18,6 @@
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 #include "services/shardhost/api/keyspace.h"
-#include "services/shardhost/api/leases.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/operations.h"
 #include "services/shardhost/api/watch_poll.h"
@@ -180,13 +179,11 @@ static void reject_fenced(struct host *host, struct caller caller, uint32_t shar
     }
 }
 
-/* Renewals have a limit of their own, so that other requests cannot cost a client its lease. They
- * are small, and most of them never wait. */
-static bool is_overloaded(const struct host *host, const struct request *request)
+static bool is_overloaded(struct host *host, const struct request *request)
 {
     return (host->pending.count >= NK_SHARDHOST_REQUESTS_MAX ||
             host_bytes(host) >= host->config->memory.pending_bytes) &&
-           (!leases_is_renewal(request) || host->pending.count >= 2 * NK_SHARDHOST_REQUESTS_MAX);
+           !scheduler_is_within_share(host, request);
 }
 
 /* Returns whether an attempt of an administrative call may be executed, and otherwise responds with
@@ -248,8 +245,11 @@ static void dispatch_request(struct host *host, struct caller caller,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
         .replica = host->by_shard[shard],
     };
+    if (request_is_for_keyspace(&accepted)) {
+        keyspace_outline_parse(accepted.bytes, request_is_write(&accepted), &accepted.outline);
+    }
     if (caller.is_client || request_is_for_keyspace(&accepted)) {
-        accepted.caller.tenant = nk_send_tenant_of(scheduler_keyspace_of(&accepted));
+        accepted.caller.tenant = nk_send_tenant_of(request_tenant(&accepted));
     }
     if (is_overloaded(host, &accepted)) {
         replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many pending requests", NULL);
@@ -307,12 +307,10 @@ static void dispatch_to_replica(const struct request *request)
     }
 }
 
-/* The requests of operators and of other processes belong to no tenant, and do not wait. Neither do
- * renewals, so that a busy tenant keeps its own leases. */
+/* The requests of operators and of other processes belong to no tenant, and do not wait. */
 static void schedule_request(const struct request *request)
 {
-    if ((request->caller.is_client || request_is_for_keyspace(request)) &&
-        !leases_is_renewal(request)) {
+    if (request->caller.is_client || request_is_for_keyspace(request)) {
         scheduler_serve(request, dispatch_to_replica);
     } else {
         dispatch_to_replica(request);
@@ -353,23 +351,14 @@ void dispatch_resume(struct host *host)
 
 bool dispatch_resume_tenants(struct host *host)
 {
-    /* The steps of deletions wait in no queue, but take turns with the requests that do. */
     bool resumed = false;
-    struct nk_buf packed = {0};
-    struct request step;
-    while (keyspace_api_next_step(host, &packed, &step)) {
-        resumed |= scheduler_resume(host, scheduler_tenant_of(&step), write_can_proceed,
-                                    dispatch_to_replica);
-        if (!write_propose_step(&step)) {
-            break;
-        }
+    while (scheduler_resume(host, write_select_check(host), dispatch_to_replica)) {
         resumed = true;
     }
-    nk_buf_deinit(&packed);
-    return scheduler_resume(host, NULL, write_can_proceed, dispatch_to_replica) || resumed;
+    return keyspace_api_propose_steps(host) || resumed;
 }
 
 uint64_t dispatch_next_us(const struct host *host)
 {
-    return scheduler_has_work(host, write_can_proceed) ? 0 : UINT64_MAX;
+    return scheduler_has_work(host, write_last_check(host)) ? 0 : UINT64_MAX;
 }

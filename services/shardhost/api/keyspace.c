@@ -21,9 +21,6 @@
 #include "services/shardhost/replica/scheduler.h"
 #include "services/shardhost/replica/table_read.h"
 
-typedef Norikv__Internal__V1__KeyspaceWrite write_message;
-typedef Norikv__Internal__V1__KeyspaceRead read_message;
-
 struct keyspace_api {
     /* No held poll has to be resumed before this monotonic time. */
     uint64_t resume_us;
@@ -95,7 +92,7 @@ static bool is_above_quota(const struct request *write)
 {
     struct replica *replica = write->replica;
     return replica_applied(replica).term == replica->term &&
-           kv_txn_exceeds_quota(replica->kv, write->bytes);
+           kv_txn_exceeds_quota(replica->kv, &write->outline);
 }
 
 static void serve_admitted_write(const struct request *write)
@@ -164,39 +161,33 @@ static struct request build_step(struct replica *replica, const struct lease_key
     nk_pack(&step.base, packed);
 
     /* The step goes ahead of the writes that wait for the deletion. */
-    return (struct request){.replica = replica,
-                            .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE,
-                            .bytes = nk_buf_bytes(packed),
-                            .awaited_resources = 1u << SCHEDULER_LOG};
+    struct request request = {.replica = replica,
+                              .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE,
+                              .bytes = nk_buf_bytes(packed),
+                              .awaited_resources = 1u << SCHEDULER_LOG};
+    keyspace_outline_parse(request.bytes, true, &request.outline);
+    return request;
 }
 
-bool keyspace_api_next_step(struct host *host, struct nk_buf *packed, struct request *out_step)
+/* A step waits in no lane. Under backpressure, it overtakes like a write whenever its tenant's debt
+ * has been worked off. */
+bool keyspace_api_propose_steps(struct host *host)
 {
-    struct replica *best_replica = NULL;
-    const struct lease_keyspace *best = NULL;
-    const struct tenant *best_tenant = NULL;
+    bool has_proposed = false;
+    struct nk_buf packed = {0};
     WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
         work_queue_set(replica, WORK_DELETIONS, replica->state == REPLICA_RUNNING);
         const struct lease_keyspace *keyspace;
         for (size_t at = 0;
              may_propose_steps(replica) && (keyspace = lease_table_next(replica, &at)) != NULL;) {
-            if (keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING) {
-                continue;
-            }
-            struct request step = build_step(replica, keyspace, packed);
-            const struct tenant *tenant = scheduler_tenant_of(&step);
-            if ((best == NULL || !tenant_precedes(best_tenant, tenant)) &&
-                write_admits_step(&step)) {
-                best_replica = replica;
-                best = keyspace;
-                best_tenant = tenant;
+            if (keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING) {
+                struct request step = build_step(replica, keyspace, &packed);
+                has_proposed |= write_propose_step(&step);
             }
         }
     }
-    if (best != NULL) {
-        *out_step = build_step(best_replica, best, packed);
-    }
-    return best != NULL;
+    nk_buf_deinit(&packed);
+    return has_proposed;
 }
 
 /* ---- Polls ---- */

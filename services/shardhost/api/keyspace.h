@@ -18,9 +18,9 @@ void keyspace_api_serve_read(const struct request *read);
  * called whenever the replica has applied entries. */
 void keyspace_api_observe(struct replica *replica);
 
-/* Finds the deletion whose step could be proposed now and whose tenant has used the least. Returns
- * false if there is none. `packed` provides the storage for the bytes of the step. */
-bool keyspace_api_next_step(struct host *host, struct nk_buf *packed, struct request *out_step);
+/* Proposes the next step of each deletion that backpressure admits. Returns whether there was
+ * any. */
+bool keyspace_api_propose_steps(struct host *host);
 
 /* Resumes the polls that have waited long enough, and all polls during a shutdown. */
 uint64_t keyspace_api_tick(struct host *host);

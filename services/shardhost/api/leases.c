@@ -7,60 +7,14 @@
 
 #include <stdlib.h>
 
-#include "proto/binary.h"
-#include "proto/wire.h"
 #include "services/shardhost/api/read.h"
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/replica/write_response.h"
 
-#define COMMAND(name)  NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_##name
-#define QUERY(name)    NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_##name
-
-/* Field numbers of KeyspaceWrite. That of a command is its case in the oneof. */
-#define KEYSPACE_FIELD 1
-#define INSTANCE_FIELD 23
-
-typedef Norikv__Internal__V1__KeyspaceResponse response_message;
-
-/* The fields of a KeyspaceWrite that grants or renews a lease. */
-struct lease_write {
-    struct nk_bytes keyspace;
-    uint64_t instance;
-    bool is_grant;
-    bool is_renewal;
-    int64_t renewed_id;
-};
-
-/* Reads the fields without decoding the message, which may be a large transaction. */
-static struct lease_write parse_write(const struct request *write)
-{
-    struct lease_write parsed = {0};
-    struct wire_field field;
-    for (size_t position = 0; wire_next(write->bytes, &position, &field) == NK_OK;) {
-        if (field.number == KEYSPACE_FIELD && field.type == WIRE_BYTES) {
-            parsed.keyspace = field.bytes;
-        } else if (field.number == INSTANCE_FIELD) {
-            parsed.instance = field.value;
-        } else if (field.number == COMMAND(RENEW_LEASE) && field.type == WIRE_VARINT) {
-            parsed.is_renewal = true;
-            parsed.renewed_id = (int64_t)field.value;
-        }
-        parsed.is_grant |= field.number == COMMAND(GRANT_LEASE);
-    }
-    return parsed;
-}
-
-bool leases_is_renewal(const struct request *request)
-{
-    return request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE &&
-           parse_write(request).is_renewal;
-}
-
 /* Finds the keyspace of a request, or sets *out_keyspace to NULL if it does not exist. Returns
  * false if the request has been rejected, or waits for the table. */
-static bool find_keyspace(const struct request *request, struct nk_bytes name,
-                          const struct lease_keyspace **out_keyspace)
+static bool find_keyspace(const struct request *request, const struct lease_keyspace **out_keyspace)
 {
     struct replica *replica = request->replica;
     *out_keyspace = NULL;
@@ -71,7 +25,7 @@ static bool find_keyspace(const struct request *request, struct nk_bytes name,
     if (!read_ensure_open(request)) {
         return false;
     }
-    if (lease_table_find(replica, name, out_keyspace) == NK_WOULD_BLOCK) {
+    if (lease_table_find(replica, request_tenant(request), out_keyspace) == NK_WOULD_BLOCK) {
         replica_await_leader(request);
         return false;
     }
@@ -99,7 +53,7 @@ static void respond_to_renewal(const struct request *renewal, const struct lease
     replies_add(renewal->replica->host->replies, renewal->caller, NK_OK, NULL, &response.base);
 }
 
-static void serve_renewal(struct request renewal, const struct lease_write *parsed)
+static void serve_renewal(struct request renewal)
 {
     struct replica *replica = renewal.replica;
     renewal.is_memory_renewal = true;
@@ -107,16 +61,17 @@ static void serve_renewal(struct request renewal, const struct lease_write *pars
                         READ_WAIT_READ_INDEX;
     const struct lease_keyspace *keyspace;
     if ((needs_quorum && !read_ensure_consistent(&renewal, NK_CONSISTENCY_LEASE)) ||
-        !find_keyspace(&renewal, parsed->keyspace, &keyspace)) {
+        !find_keyspace(&renewal, &keyspace)) {
         return;
     }
-    keyspace = keyspace != NULL && keyspace->state.instance == parsed->instance ? keyspace : NULL;
+    keyspace =
+        keyspace != NULL && keyspace->state.instance == renewal.outline.instance ? keyspace : NULL;
     struct lease *lease =
-        keyspace != NULL ? lease_table_find_lease(keyspace, parsed->renewed_id) : NULL;
+        keyspace != NULL ? lease_table_find_lease(keyspace, renewal.outline.renewed_lease) : NULL;
     raft_index applied = replica_applied(replica).index;
     if (lease != NULL && keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING &&
         (lease->state == KV_LEASE_EXPIRED || lease->id == keyspace->state.revoked_lease)) {
-        /* Renewals are charged to no tenant, so they must not be served again after each step. */
+        /* The renewal is not served again after each step of the deletion. */
         (void)replica_await_deletion(&renewal, keyspace->state.keyspace_id);
         return;
     }
@@ -142,18 +97,17 @@ static void serve_renewal(struct request renewal, const struct lease_write *pars
 
 bool leases_intercept_write(const struct request *write)
 {
-    struct lease_write parsed = parse_write(write);
     const struct lease_keyspace *keyspace;
-    if (parsed.is_renewal) {
-        serve_renewal(*write, &parsed);
-    } else if (parsed.is_grant &&
-               lease_table_find(write->replica, parsed.keyspace, &keyspace) == NK_OK &&
+    if (request_is_renewal(write)) {
+        serve_renewal(*write);
+    } else if (write->outline.command == KEYSPACE_COMMAND(GRANT_LEASE) &&
+               lease_table_find(write->replica, request_tenant(write), &keyspace) == NK_OK &&
                lease_table_is_full(write->replica->host, keyspace)) {
         read_reject(write, NK_BUSY,
                     "OVERLOADED: the node has too many leases; raise memory.limit_bytes");
         return true;
     }
-    return parsed.is_renewal;
+    return request_is_renewal(write);
 }
 
 /* ---- Queries ---- */
@@ -194,8 +148,8 @@ void leases_respond_to_query(const struct request *read, struct kv_query *query)
     const Norikv__Internal__V1__KeyspaceRead *request = kv_query_request(query);
     response_message *response = kv_query_response(query);
     const struct lease_keyspace *keyspace = NULL;
-    if ((response->lease != NULL || request->query_case == QUERY(LIST_LEASES)) &&
-        !find_keyspace(read, nk_bytes_of_binary(request->keyspace), &keyspace)) {
+    if ((response->lease != NULL || request->query_case == KEYSPACE_QUERY(LIST_LEASES)) &&
+        !find_keyspace(read, &keyspace)) {
         return;
     }
     struct nk_buf ids = {0};

@@ -5,9 +5,6 @@
 
 #include "services/shardhost/replica/replica.h"
 
-/* Returns whether a request of any type renews a lease. */
-bool leases_is_renewal(const struct request *request);
-
 /* Serves a KeyspaceWrite if it is a renewal, or rejects it if it grants a lease for which there is
  * no memory. Returns false, and has no effect, for any other write. */
 bool leases_intercept_write(const struct request *write);

@@ -41,13 +41,14 @@
 #define COMMIT_ROUND_TRIPS 16
 
 struct write {
-    /* Whether writes are waiting for the log or the LSM engine, so that new writes wait too. */
+    /* Whether the host accepted no writes when the waiting ones were last resumed. New writes then
+     * take their turns too. */
     bool backlogged;
 
     /* Whether the LSM rate limit has deferred a write, and has not accepted one since. */
     bool throttled;
 
-    /* The size of the new writes that may still overtake the deferred ones. */
+    /* The size of the new native writes that may still overtake the deferred ones. */
     size_t overtaking_bytes;
 
     /* The time at which the LSM trees accept the next write. It is in the past if it is unknown. */
@@ -58,80 +59,96 @@ struct write {
 static enum nk_err check_write_admission(const struct request *write, const char **out_message);
 static bool host_accepts_write(struct host *host);
 static bool shard_accepts_write(const struct replica *replica);
-static void defer_write(const struct request *write, size_t divisor,
-                        void (*enqueue)(const struct request *write));
 static void reject_deferred_writes(struct host *host);
 static bool resume_writes_with_space(struct host *host, void (*serve)(const struct request *write));
 static void propose_write(const struct request *write);
 static void prefetch_blocks(const struct request *write, struct nk_bytes keys);
 
-/* Returns whether a new write may overtake the deferred writes. Each resumed write lets new writes
- * of half its size do so, so that small writes, such as lock renewals, do not wait for the many
- * large values of a bulk load. */
-static bool overtake_backlog(const struct request *write)
+/* Returns whether a new native write may overtake the deferred writes of its own tenant. Each
+ * resumed write lets new writes of half its size do so, so that small writes, such as lock
+ * renewals, do not wait for the many large values of a bulk load. */
+static bool overtake_native_backlog(const struct request *write)
 {
     struct write *state = write->replica->host->write;
-    if (!state->backlogged || write->bytes.size > state->overtaking_bytes) {
+    if (request_is_for_keyspace(write) || write->bytes.size > state->overtaking_bytes ||
+        !shard_accepts_write(write->replica)) {
         return false;
     }
     state->overtaking_bytes -= write->bytes.size;
     return true;
 }
 
-/* Returns whether a write need not wait for the host. The deferred writes are those of the native
- * tenant, so a keyspace that has used less goes ahead of them. */
-static bool host_admits_write(const struct request *write)
+enum admission { WRITE_WAITS, WRITE_HAS_TURN, WRITE_OVERTAKES };
+
+/* Applies backpressure. The limits on the rate of writes do not delay a tenant that has written
+ * much less than the tenant that has reached them. */
+static enum admission check_backpressure(const struct request *write)
 {
-    struct host *host = write->replica->host;
-    bool is_next =
-        (!host->write->backlogged && nk_list_empty(&write->replica->requests.deferred)) ||
-        (request_is_for_keyspace(write) &&
-         tenant_precedes(scheduler_tenant_of(write), scheduler_tenant(host, (struct nk_bytes){0})));
-    return is_next && host_accepts_write(host);
+    struct replica *replica = write->replica;
+    if (!shard_accepts_write(replica) || !scheduler_admits(write, SCHEDULER_LOG)) {
+        return WRITE_WAITS;
+    }
+    if (replica->log.entry_bytes < replica->log.window.bytes && !replica->host->write->backlogged &&
+        host_accepts_write(replica->host)) {
+        return WRITE_HAS_TURN;
+    }
+    return scheduler_write_may_overtake(write) ? WRITE_OVERTAKES : WRITE_WAITS;
 }
 
-static bool shard_admits_write(const struct request *write)
+/* Returns whether a write may be proposed now, and begins its turn. */
+static bool pass_backpressure(const struct request *write)
 {
-    return shard_accepts_write(write->replica) &&
-           (!request_is_for_keyspace(write) || scheduler_admits(write, SCHEDULER_LOG));
+    enum admission admission = check_backpressure(write);
+    if (admission == WRITE_HAS_TURN) {
+        scheduler_begin_write_turn(write);
+    }
+    return admission != WRITE_WAITS;
 }
 
-/* Returns whether a write must wait, because its keyspace may have a deletion in progress. */
+/* Returns whether a write must wait, because its keyspace may have a deletion in progress, or
+ * because the leader's own commands have waited for one. */
 static bool awaits_deletion(const struct request *write)
 {
-    if (!request_is_for_keyspace(write) || kv_deletion_count(write->replica->kv) == 0) {
-        return false;
-    }
     const struct lease_keyspace *keyspace;
-    enum nk_err err = lease_table_find(write->replica, scheduler_keyspace_of(write), &keyspace);
-    return err == NK_OK ? keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING
-                        : err == NK_WOULD_BLOCK;
+    enum nk_err err = request_is_for_keyspace(write)
+                          ? lease_table_find(write->replica, request_tenant(write), &keyspace)
+                          : NK_NOT_FOUND;
+    return err == NK_OK
+               ? keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING || keyspace->holds_writes
+               : err == NK_WOULD_BLOCK && kv_deletion_count(write->replica->kv) > 0;
 }
 
-bool write_can_proceed(const struct request *write)
+static bool can_proceed(const struct request *write)
 {
     const char *message;
     return check_write_admission(write, &message) != NK_OK ||
-           (!awaits_deletion(write) && shard_admits_write(write) && host_admits_write(write));
+           (!awaits_deletion(write) && check_backpressure(write) != WRITE_WAITS);
 }
 
-bool write_admits_step(const struct request *step)
+scheduler_write_check *write_last_check(const struct host *host)
 {
     const char *message;
-    return step->replica->state == REPLICA_RUNNING &&
-           check_write_admission(step, &message) == NK_OK && shard_admits_write(step) &&
-           host_admits_write(step);
+    bool may_reject = host->stopping || disk_pressure_is_restricted(host) ||
+                      tenant_margin_is_active(host) ||
+                      group_commit_check_writable(host->group_commit, &message) != NK_OK;
+    return !host->write->backlogged || may_reject ? can_proceed : NULL;
+}
+
+scheduler_write_check *write_select_check(struct host *host)
+{
+    host->write->backlogged = !host_accepts_write(host);
+    return write_last_check(host);
 }
 
 bool write_propose_step(const struct request *step)
 {
     struct host *host = step->replica->host;
     raft_index index;
-    if (!write_admits_step(step) ||
+    const char *message;
+    if (check_write_admission(step, &message) != NK_OK || !pass_backpressure(step) ||
         replica_propose_internal(step->replica, KV_OP_KEYSPACE, step->bytes, &index) != NK_OK) {
         return false;
     }
-    lsm_engine_admit_write(host->engine, host->config->limits.step_keys * KV_DELETED_KEY_BYTES);
     scheduler_add_entry(step, index, NK_KEYSPACE_READ_KEYS_MAX);
     nk_counter_add(&host->metrics.deletion_steps, 1);
     return true;
@@ -150,13 +167,14 @@ void write_serve(const struct request *write)
         write_await_space(write);
     } else if (err != NK_OK) {
         reject_write(write, err, message);
-    } else if (!awaits_deletion(write) && shard_admits_write(write) &&
-               (host_admits_write(write) || overtake_backlog(write))) {
+    } else if (!awaits_deletion(write) &&
+               (pass_backpressure(write) || overtake_native_backlog(write))) {
+        if (!request_is_for_keyspace(write) && request_has_awaited(write, SCHEDULER_LOG)) {
+            write->replica->host->write->overtaking_bytes = write->bytes.size / 2;
+        }
         propose_write(write);
-    } else if (request_is_for_keyspace(write)) {
-        scheduler_enqueue(write, SCHEDULER_LOG);
     } else {
-        defer_write(write, 1, replica_defer_write);
+        scheduler_enqueue(write, SCHEDULER_LOG);
     }
 }
 
@@ -173,39 +191,23 @@ void write_await_space(const struct request *write)
     uncounted.total = NULL;
 
     /* A tenant that waits alone leaves half of that limit to the others. */
+    struct host *host = write->replica->host;
     const char *message;
-    bool waits_alone = disk_pressure_check_write(write->replica, true, &message) == NK_OK;
-    defer_write(&uncounted, waits_alone ? 2 : 1, replica_await_space);
+    size_t divisor = disk_pressure_check_write(write->replica, true, &message) == NK_OK ? 2 : 1;
+    const struct pending_total *queued = scheduler_backlog(host);
+    if (host->pending.count - queued->count >= NK_DEFER_REQUESTS_MAX / divisor ||
+        host_bytes(host) - queued->bytes >=
+            host->config->memory.pending_bytes / NK_DEFER_DIVISOR / divisor) {
+        reject_write(write, NK_BUSY, "OVERLOADED: too many pending writes");
+    } else {
+        replica_await_space(&uncounted);
+    }
 }
 
 bool write_resume(struct host *host, void (*serve)(const struct request *write))
 {
     reject_deferred_writes(host);
-    bool resumed = resume_writes_with_space(host, serve);
-
-    /* The replicas up to and including `blocked` cannot accept writes now. */
-    const struct replica *blocked = NULL;
-    struct replica *replica;
-    while ((replica = work_queue_next(host, WORK_PROPOSE, blocked)) != NULL &&
-           host_accepts_write(host)) {
-        struct pending *pending = pending_first(&replica->requests.deferred);
-        if (pending != NULL && !shard_accepts_write(replica)) {
-            blocked = replica;
-            continue;
-        }
-        work_queue_remove(replica, WORK_PROPOSE);
-        if (pending != NULL) {
-            /* Move the shard to the end of the list for fairness. */
-            work_queue_add(replica, WORK_PROPOSE);
-            host->write->overtaking_bytes = pending->request.bytes.size / 2;
-            pending_resume(pending);
-            propose_write(&pending->request);
-            pending_free(&host->pending, &pending);
-            resumed = true;
-        }
-    }
-    host->write->backlogged = replica != NULL;
-    return resumed;
+    return resume_writes_with_space(host, serve);
 }
 
 uint64_t write_next_us(const struct host *host)
@@ -344,23 +346,6 @@ static bool shard_accepts_write(const struct replica *replica)
 
 /* ---- Deferred writes ---- */
 
-/* Rejects the write instead if the limits, divided by `divisor`, have been reached. */
-static void defer_write(const struct request *write, size_t divisor,
-                        void (*enqueue)(const struct request *write))
-{
-    struct host *host = write->replica->host;
-
-    /* The queues of the tenants have their own limit. */
-    struct scheduler_backlog queued = scheduler_backlog(host);
-    if (host->pending.count - queued.count >= NK_DEFER_REQUESTS_MAX / divisor ||
-        host_bytes(host) - queued.bytes >=
-            host->config->memory.pending_bytes / NK_DEFER_DIVISOR / divisor) {
-        reject_write(write, NK_BUSY, "OVERLOADED: too many pending writes");
-    } else {
-        enqueue(write);
-    }
-}
-
 /* Removes a write from its queue, and passes it to `serve`. Its copy no longer counts as pending
  * during that call, so that the write cannot be rejected for the memory that it occupies itself. */
 static void serve_again(struct pending *pending, void (*serve)(const struct request *write))
@@ -396,31 +381,9 @@ static bool resume_writes_with_space(struct host *host, void (*serve)(const stru
     return resumed;
 }
 
-static void reject_inadmissible_writes(struct replica *replica)
-{
-    struct host *host = replica->host;
-    NK_LIST_FOR_EACH_SAFE (struct pending, pending, &replica->requests.deferred, link) {
-        const char *message;
-        enum nk_err err = check_write_admission(&pending->request, &message);
-        if (err == NK_WOULD_BLOCK) {
-            serve_again(pending, write_await_space);
-        } else if (err != NK_OK) {
-            reject_write(&pending->request, err, message);
-            pending_free(&host->pending, &pending);
-        }
-    }
-}
-
 /* Rejects the deferred writes and the queued requests that can no longer succeed in time. */
 static void reject_deferred_writes(struct host *host)
 {
-    const char *message;
-    if (host->stopping || disk_pressure_is_restricted(host) || tenant_margin_is_active(host) ||
-        group_commit_check_writable(host->group_commit, &message) != NK_OK) {
-        WORK_QUEUE_FOR_EACH (replica, host, WORK_PROPOSE) {
-            reject_inadmissible_writes(replica);
-        }
-    }
     struct nk_heap_node *first;
     while ((first = nk_heap_peek(&host->pending.deferred)) != NULL &&
            first->order <= host_now_us(host)) {
@@ -432,7 +395,7 @@ static void reject_deferred_writes(struct host *host)
         } else {
             reject_write(&pending->request, NK_BUSY,
                          pending->awaits_space ? DISK_PRESSURE_WAITING_TEXT
-                         : pending->queue != NULL
+                         : !request_is_write(&pending->request) || !host->write->backlogged
                              ? "OVERLOADED: the shardhost cannot keep up with this tenant"
                              : "OVERLOADED: the disk cannot keep up with the write rate");
         }

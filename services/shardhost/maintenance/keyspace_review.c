@@ -129,10 +129,11 @@ static bool follow_review(struct replica *replica, const struct kv_keyspace_revi
     state->history_due_ms = nk_min_u64(state->history_due_ms, review->history_due_ms);
     size_t count = pace_commands(replica, review);
     for (size_t i = 0; i < count; i++) {
-        if (!expiration_may_propose(replica) ||
-            replica_propose_internal(replica, KV_OP_KEYSPACE,
-                                     nk_buf_bytes(&review->commands[i].request),
-                                     &state->proposed_index) != NK_OK) {
+        struct nk_bytes command = nk_buf_bytes(&review->commands[i].request);
+        if (!lease_table_postpone(replica, command) &&
+            (!expiration_may_propose(replica) ||
+             replica_propose_internal(replica, KV_OP_KEYSPACE, command, &state->proposed_index) !=
+                 NK_OK)) {
             return false;
         }
     }

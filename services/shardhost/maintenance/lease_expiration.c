@@ -85,6 +85,28 @@ static void expire_leases(struct replica *replica, struct lease_keyspace *keyspa
     }
 }
 
+/* Proposes the commands that are due. The keyspace's writes continue to wait only while an
+ * expiration is in progress that another one is to follow. */
+static void check_keyspace(struct replica *replica, struct lease_keyspace *keyspace,
+                           bool is_available, uint64_t now_us)
+{
+    if (keyspace->due_us > now_us && !keyspace->holds_writes) {
+        keyspace->is_overdue = false;
+        return;
+    }
+    bool may_propose = is_available && keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING &&
+                       expiration_may_propose(replica);
+    if (may_propose && keyspace->postponed.size > 0) {
+        (void)replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&keyspace->postponed),
+                                       NULL);
+        nk_buf_deinit(&keyspace->postponed);
+    }
+    raft_index applied = replica_applied(replica).index;
+    expire_leases(replica, keyspace, may_propose && applied >= keyspace->expiration_index, now_us);
+    keyspace->is_overdue = keyspace->due_us <= now_us;
+    keyspace->holds_writes &= keyspace->has_backlog && applied < keyspace->expiration_index;
+}
+
 /* Does the work that is due, and adds the table to the totals. Returns whether the table needs
  * further checks. Each keyspace has one expiration in progress, so it cannot delay the others. */
 static bool check_table(struct replica *replica, struct lease_table *table)
@@ -101,15 +123,9 @@ static bool check_table(struct replica *replica, struct lease_table *table)
         if (ends_outage) {
             lease_restart_ttls(keyspace, now_us);
         }
-        if (keyspace->due_us <= now_us) {
-            bool may_revoke = is_available &&
-                              keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING &&
-                              expiration_may_propose(replica) &&
-                              replica_applied(replica).index >= keyspace->expiration_index;
-            expire_leases(replica, keyspace, may_revoke, now_us);
-        }
+        check_keyspace(replica, keyspace, is_available, now_us);
         is_loaded &= keyspace->is_loaded;
-        has_leases |= lease_count(keyspace) > 0;
+        has_leases |= lease_count(keyspace) > 0 || keyspace->holds_writes;
         tables->bytes += sizeof *keyspace + keyspace->leases.capacity;
         tables->keyspace_count++;
     }

@@ -93,6 +93,9 @@ struct lease_keyspace *lease_add_report(struct nk_map *keyspaces, bool is_comple
     if (keyspace->state.keyspace_id != report->keyspace_id) {
         nk_buf_deinit(&keyspace->leases);
     }
+    keyspace->holds_writes |= keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING &&
+                              report->deletion_phase == KEYSPACE_NOT_DELETING &&
+                              (keyspace->is_overdue || keyspace->postponed.size > 0);
     keyspace->state = *report;
     keyspace->is_loaded &= !report->is_replaced;
     if (keyspace->is_loaded && report->id != 0) {
@@ -106,6 +109,7 @@ void lease_free_keyspaces(struct nk_map *keyspaces)
     struct lease_keyspace *keyspace;
     for (size_t at = 0; (keyspace = lease_next_keyspace(keyspaces, &at)) != NULL;) {
         nk_buf_deinit(&keyspace->leases);
+        nk_buf_deinit(&keyspace->postponed);
         nk_free(keyspace);
     }
     nk_map_deinit(keyspaces);
@@ -175,7 +179,7 @@ void lease_table_observe(void *ctx, const struct kv_lease_report *report)
     uint64_t now_us = report->id != 0 ? host_now_us(replica->host) : 0;
     struct lease_keyspace *keyspace =
         lease_add_report(&table->keyspaces, table->is_loaded, report, now_us);
-    if (report->is_replaced ||
+    if (report->is_replaced || keyspace->holds_writes ||
         (report->id != 0 &&
          (tables->due_us == UINT64_MAX ||
           (keyspace->has_backlog && report->index == keyspace->expiration_index)))) {
@@ -196,6 +200,23 @@ enum nk_err lease_table_find(const struct replica *replica, struct nk_bytes name
     }
     *out_keyspace = keyspace;
     return NK_OK;
+}
+
+bool lease_table_postpone(struct replica *replica, struct nk_bytes command)
+{
+    struct keyspace_outline outline;
+    keyspace_outline_parse(command, true, &outline);
+    const struct lease_table *table = lease_table_current(replica);
+    struct lease_keyspace *keyspace =
+        table != NULL ? nk_map_get(&table->keyspaces, keyspace_outline_name(&outline)) : NULL;
+    if (keyspace == NULL || keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING ||
+        (outline.command != KEYSPACE_COMMAND(COLLECT) &&
+         outline.command != KEYSPACE_COMMAND(COMPACT))) {
+        return false;
+    }
+    nk_buf_clear(&keyspace->postponed);
+    nk_buf_append(&keyspace->postponed, command);
+    return true;
 }
 
 const struct lease_keyspace *lease_table_next(const struct replica *replica, size_t *position)

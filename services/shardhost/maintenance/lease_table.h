@@ -42,6 +42,9 @@ struct lease_keyspace {
     /* No lease has to be revoked or removed from the array before this monotonic time. */
     uint64_t due_us;
 
+    /* Whether the last check has left a lease that had expired. */
+    bool is_overdue;
+
     /* The index and the log time of the last expiration that was proposed, and whether another one
      * should follow as soon as it has taken effect. */
     raft_index expiration_index;
@@ -51,6 +54,12 @@ struct lease_keyspace {
     /* No lease may be renewed until this entry has been applied, because it is an expiration that
      * could revoke a lease that was written after the decision. */
     raft_index barrier_index;
+
+    /* The leader's own commands have no effect during a deletion. If any is due when a deletion
+     * ends, the keyspace's writes wait until it has been proposed, because they could start another
+     * deletion. `postponed` is such a command for the history, or is empty. */
+    bool holds_writes;
+    struct nk_buf postponed;
 };
 
 void lease_tables_open(struct host *host);
@@ -76,6 +85,10 @@ void lease_table_forget(struct replica *replica);
  * requests that await a leader. The result is valid until the next tick or applied entry. */
 enum nk_err lease_table_find(const struct replica *replica, struct nk_bytes name,
                              const struct lease_keyspace **out_keyspace);
+
+/* Keeps a packed compaction or collection until the deletion in its keyspace has ended, in place of
+ * any earlier one. Returns false, and has no effect, for another command or without a deletion. */
+bool lease_table_postpone(struct replica *replica, struct nk_bytes command);
 
 /* Iterates like nk_map_next over the keyspaces of a leader, as far as they are known. */
 const struct lease_keyspace *lease_table_next(const struct replica *replica, size_t *position);

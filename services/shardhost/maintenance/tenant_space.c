@@ -2,14 +2,10 @@
 
 #include "common/service/schema.h"
 #include "proto/frame.h"
-#include "proto/wire.h"
 #include "services/shardhost/maintenance/tenant_margin.h"
 #include "services/shardhost/maintenance/tenant_sizes.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/replica/disk_pressure.h"
-#include "services/shardhost/replica/scheduler.h"
-
-#define COMMAND(name)    NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_##name
 
 /* A step of deletions may use the spare space divided by this value. Several steps can follow each
  * other before compactions have reclaimed the space of the first. */
@@ -146,23 +142,10 @@ static void log_rejection(struct host *host, struct nk_bytes name, const struct 
 
 /* ---- Puts ---- */
 
-/* Returns whether a write has the command, whose case in the oneof is its field number. */
-static bool has_command(const struct request *write, uint32_t command)
-{
-    struct wire_field field;
-    for (size_t position = 0;
-         request_is_for_keyspace(write) && wire_next(write->bytes, &position, &field) == NK_OK;) {
-        if (field.number == command) {
-            return true;
-        }
-    }
-    return false;
-}
-
 static bool is_import(const struct request *write)
 {
     return write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE ||
-           has_command(write, COMMAND(CHUNK));
+           write->outline.command == KEYSPACE_COMMAND(CHUNK);
 }
 
 static bool is_restricted_shard(const struct replica *replica)
@@ -178,7 +161,7 @@ enum nk_err tenant_space_check_put(const struct request *write, const char **out
     if (err != NK_OK || !is_restricted_shard(replica)) {
         return err;
     }
-    struct nk_bytes name = scheduler_keyspace_of(write);
+    struct nk_bytes name = request_tenant(write);
     uint64_t proposed_bytes = tenant_sizes_get(replica->host, name)->proposed_bytes;
     if (find_limiting_disk(replica, name, proposed_bytes).available_bytes >= 0 ||
         is_import(write)) {
@@ -199,7 +182,7 @@ enum nk_err tenant_space_check_put(const struct request *write, const char **out
 void tenant_space_charge(const struct request *write)
 {
     if (is_restricted_shard(write->replica)) {
-        tenant_sizes_get(write->replica->host, scheduler_keyspace_of(write))->proposed_bytes +=
+        tenant_sizes_get(write->replica->host, request_tenant(write))->proposed_bytes +=
             write->bytes.size;
     }
 }
@@ -211,7 +194,7 @@ bool tenant_space_margin_is_below(const struct request *write, uint64_t divisor)
     if (!is_restricted_shard(replica)) {
         return false;
     }
-    struct tenant_disk disk = find_limiting_disk(replica, scheduler_keyspace_of(write), 0);
+    struct tenant_disk disk = find_limiting_disk(replica, request_tenant(write), 0);
     return disk.available_bytes < 0 && disk.margin.spare_bytes >= 0 &&
            (uint64_t)disk.margin.spare_bytes <
                disk.margin.bytes / divisor + replica->host->totals.entry_bytes;
@@ -293,8 +276,8 @@ bool tenant_space_may_expire(struct replica *replica, const struct lease_keyspac
 
 static bool has_deletion(const Norikv__Internal__V1__KeyspaceWrite *request)
 {
-    if (request->command_case != COMMAND(TXN)) {
-        return request->command_case == COMMAND(REVOKE_LEASE);
+    if (request->command_case != KEYSPACE_COMMAND(TXN)) {
+        return request->command_case == KEYSPACE_COMMAND(REVOKE_LEASE);
     }
     for (size_t i = 0; i < request->txn->n_ops; i++) {
         if (request->txn->ops[i]->op_case == NORIKV__INTERNAL__V1__KEYSPACE_OP__OP_DELETE_RANGE) {
@@ -316,7 +299,7 @@ bool tenant_space_admit_deletions(const struct request *write, struct nk_buf *ou
     if (request == NULL || !has_deletion(request)) {
         return true;
     }
-    struct nk_bytes name = scheduler_keyspace_of(write);
+    struct nk_bytes name = request_tenant(write);
     const struct lease_keyspace *keyspace;
     if (lease_table_find(replica, name, &keyspace) != NK_OK || may_delete(replica, keyspace)) {
         uint64_t limit_bytes = tenant_space_deletion_limit_bytes(replica, name);

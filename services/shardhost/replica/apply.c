@@ -166,6 +166,7 @@ static void apply_batch(struct replica *replica)
     nk_histogram_observe(&host->metrics.apply, host_now_us(host) - started_us);
     log_clock_set_applied(&replica->clock, kv_time(replica->kv));
     if (done > 0) {
+        replica_measure_window(replica, entries[done - 1].index, batch.now_us);
         struct raft_event applied = {.type = RAFT_EVENT_APPLIED,
                                      .u.applied = entries[done - 1].index};
         (void)replica_step(replica, &applied, NULL);

@@ -18,6 +18,7 @@ struct replica *replica_new(struct host *host, uint32_t shard)
     replica->host = host;
     replica->shard_id = shard;
     replica_init_requests(replica);
+    replica_reset_window(replica);
     nk_list_init(&replica->scan_snapshots.list);
     nk_list_init(&replica->scan_snapshots.unmeasured_link);
     work_queues_attach(replica);
@@ -63,7 +64,7 @@ void replica_free(struct replica *replica)
     struct host *host = replica->host;
     host->hooks->replica_closing(replica);
     NK_ASSERT(replica->compaction.running_count == 0 && replica->readers.count == 0);
-    scheduler_take_requests(replica, &replica->requests.deferred);
+    scheduler_take_requests(replica, &replica->requests.awaiting_leader);
     replica_expire_requests(replica, UINT64_MAX);
     work_queues_detach(replica);
     metrics_shard_close(&replica->metrics);

@@ -6,6 +6,7 @@
  * this header, which are listed in the section titles below. All functions must be called on the
  * event loop thread. */
 
+#include "common/base/send_window.h"
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/engine/kv/kv.h"
 #include "services/shardhost/replica/log_clock.h"
@@ -29,8 +30,8 @@ enum replica_state {
 /* The wait lists of the pending requests. Only the functions in this header add requests. A request
  * is removed from its list when it is resumed or freed (pending.h). */
 struct replica_requests {
-    /* Writes that have not been proposed yet. */
-    struct nk_list deferred;
+    /* Native writes that have not been proposed yet. scheduler.c adds them. */
+    struct pending_lane native_writes;
 
     /* Writes that store values and wait for disk space. Deletes and renewals do not queue behind
      * them. */
@@ -96,6 +97,16 @@ struct replica_log {
 
     /* The time of the oldest uncommitted proposal, or 0. */
     uint64_t proposed_at_us;
+
+    /* Limits `entry_bytes` on a leader to the entries that the shard commits and applies within
+     * about NK_SEND_WINDOW_DELAY_US, because a later entry must wait for all of them. */
+    struct nk_send_window window;
+
+    /* The entry whose latency is being measured for the window, or 0, and the time and the value of
+     * `entry_bytes` when it was proposed. */
+    raft_index timed_index;
+    uint64_t timed_since_us;
+    size_t timed_bytes;
 };
 
 /* The values that were last reported to gossip and in the metrics. */
@@ -744,13 +755,16 @@ void replica_maintain_log_time(struct replica *replica, uint64_t now_us, uint64_
 /* Records that the entry at `index` was applied, which may complete the CLOCK command. */
 void replica_record_applied(struct replica *replica, raft_index index);
 
+/* Adjusts the window of a leader that has applied the entries up to `index`. */
+void replica_measure_window(struct replica *replica, raft_index index, uint64_t now_us);
+
+/* Subjects later writes to the backpressure for `bytes` that a leader adds to its tree. */
+void replica_charge_tree(struct replica *replica, size_t bytes);
+
 /* ---- Waiting requests (requests.c) ---- */
 
-/* Queues a copy of a write that cannot be proposed yet, and adds the replica to WORK_PROPOSE. The
- * write is to be rejected if it waits too long (pending_set_reject_time). */
-void replica_defer_write(const struct request *write);
-
-/* Queues a write like replica_defer_write, but in `awaiting_space` and WORK_SPACE. */
+/* Queues a copy of a write that needs disk space, and adds the replica to WORK_SPACE. The write is
+ * to be rejected if it waits too long (pending_set_reject_time). */
 void replica_await_space(const struct request *write);
 
 /* Queues a copy of the request until the current or imminent election, or the current leader

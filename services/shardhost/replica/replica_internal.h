@@ -25,6 +25,9 @@ void replica_redirect_pending(struct replica *replica, struct pending *pending);
  * proposed. */
 void replica_reject_deferred_writes(struct replica *replica);
 
+/* Restarts the window of a replica whose role or term has changed. */
+void replica_reset_window(struct replica *replica);
+
 /* Rejects the gets that are waiting for an entry, because the next leader may truncate it. */
 void replica_reject_waiting_gets(struct replica *replica);
 

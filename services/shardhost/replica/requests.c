@@ -9,7 +9,7 @@ static void fail_requests(struct replica *replica, struct nk_list *list);
 
 void replica_init_requests(struct replica *replica)
 {
-    nk_list_init(&replica->requests.deferred);
+    pending_lane_init(&replica->requests.native_writes);
     nk_list_init(&replica->requests.awaiting_space);
     nk_list_init(&replica->requests.awaiting_leader);
     nk_list_init(&replica->requests.awaiting_apply);
@@ -20,19 +20,6 @@ void replica_init_requests(struct replica *replica)
 }
 
 /* ---- Waiting ---- */
-
-void replica_defer_write(const struct request *write)
-{
-    struct replica *replica = write->replica;
-    struct pending_table *table = &replica->host->pending;
-    struct nk_list *deferred = &replica->requests.deferred;
-    struct pending *pending = pending_new(table, write);
-
-    /* A write that returns from prefetching has already waited, so it goes to the front. */
-    pending_wait(table, write->blocks_prefetched ? deferred->next : deferred, pending);
-    pending_set_reject_time(table, pending);
-    work_queue_add(replica, WORK_PROPOSE);
-}
 
 void replica_await_space(const struct request *write)
 {
@@ -136,8 +123,8 @@ void replica_redirect_pending(struct replica *replica, struct pending *pending)
 void replica_reject_deferred_writes(struct replica *replica)
 {
     struct pending *pending;
-    while ((pending = pending_first(&replica->requests.deferred)) != NULL ||
-           (pending = pending_first(&replica->requests.awaiting_space)) != NULL) {
+    scheduler_take_writes(replica, &replica->requests.awaiting_space);
+    while ((pending = pending_first(&replica->requests.awaiting_space)) != NULL) {
         replica_redirect_pending(replica, pending);
     }
 }
@@ -174,8 +161,7 @@ void replica_reject_request(const struct replica *replica, struct caller caller)
 
 void replica_fail_requests(struct replica *replica)
 {
-    scheduler_take_requests(replica, &replica->requests.deferred);
-    fail_requests(replica, &replica->requests.deferred);
+    scheduler_take_requests(replica, &replica->requests.awaiting_leader);
     fail_requests(replica, &replica->requests.awaiting_space);
     fail_requests(replica, &replica->requests.awaiting_leader);
     fail_requests(replica, &replica->requests.awaiting_read_index.list);
@@ -221,10 +207,10 @@ void replica_fail_requests_in_snapshot(struct replica *replica, raft_index index
 void replica_expire_requests(struct replica *replica, uint64_t now_us)
 {
     struct nk_list *lists[] = {
-        &replica->requests.deferred,        &replica->requests.awaiting_leader,
-        &replica->requests.awaiting_apply,  &replica->requests.awaiting_read_index.list,
-        &replica->requests.awaiting_tables, &replica->requests.awaiting_events,
-        &replica->requests.awaiting_space,  &replica->requests.awaiting_deletion};
+        &replica->requests.awaiting_leader,          &replica->requests.awaiting_apply,
+        &replica->requests.awaiting_read_index.list, &replica->requests.awaiting_tables,
+        &replica->requests.awaiting_events,          &replica->requests.awaiting_space,
+        &replica->requests.awaiting_deletion};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);
     }

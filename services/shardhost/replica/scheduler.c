@@ -2,51 +2,43 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/fair_queue.h"
 #include "common/base/keyspace_instance.h"
 #include "common/base/map.h"
-#include "proto/wire.h"
 #include "services/shardhost/replica/keyspace_usage.h"
 
-/* The numbers of the fields `purge`, `drop` and `instance` of a KeyspaceWrite, and of the field
- * `instance` of a KeyspaceRead. */
-#define PURGE_FIELD          14
-#define DROP_FIELD           15
-#define WRITE_INSTANCE_FIELD 23
-#define READ_INSTANCE_FIELD  9
-
-/* The usage of all tenants is halved at this interval. A tenant that has been idle can therefore
- * overtake a busy tenant for about this long. */
-#define USAGE_HALF_LIFE_US   (100 * NK_US_PER_MS)
+/* The recent usage of all tenants is halved at this interval. */
+#define USAGE_HALF_LIFE_US  (100 * NK_US_PER_MS)
 
 /* A log entry is charged one microsecond for each of these units. The charge stands for the work
  * that is not measured, which is the entry's replication, its flush and its compactions. */
-#define LOG_UNIT_BYTES       ((size_t)64)
+#define LOG_UNIT_BYTES      ((size_t)64)
 
 /* A window holds the work of this many time slices, according to the recent measurements. */
-#define WINDOW_SLICES        10
+#define WINDOW_SLICES       10
 
 /* A window also holds at most this many records, which take about as long to apply. A lookup on
  * disk counts as several records, and so does a large entry. */
-#define WINDOW_RECORDS       ((size_t)16384)
-#define RECORDS_PER_LOOKUP   ((size_t)16)
-#define RECORD_BYTES         ((size_t)256)
+#define WINDOW_RECORDS      ((size_t)16384)
+#define RECORDS_PER_LOOKUP  ((size_t)16)
+#define RECORD_BYTES        ((size_t)256)
 
 /* Once the other tenants have started more than one part in COMPETITION_DIVISOR of the recent
  * records of a resource, a window holds only SHARED_RECORDS. */
-#define COMPETITION_DIVISOR  16
-#define SHARED_RECORDS       (WINDOW_RECORDS / 8)
+#define COMPETITION_DIVISOR 16
+#define SHARED_RECORDS      (WINDOW_RECORDS / 8)
 
 /* The latest measurement has a weight of one in this number in a window's average. */
-#define AVERAGE_DIVISOR      8
+#define AVERAGE_DIVISOR     8
 
 /* There are as many slots as can have SLOT_BYTES each, but at least SLOTS_MIN. */
-#define SLOT_BYTES           ((size_t)(16 * NK_MIB))
-#define SLOTS_MIN            ((size_t)4)
+#define SLOT_BYTES          ((size_t)(16 * NK_MIB))
+#define SLOTS_MIN           ((size_t)4)
 
 /* The queues of all tenants, and the started requests of one keyspace, may use these fractions of
  * memory.pending_bytes. */
-#define QUEUE_DIVISOR        4
-#define STARTED_DIVISOR      8
+#define QUEUE_DIVISOR       4
+#define STARTED_DIVISOR     8
 
 /* The work that a tenant has started and that cannot be canceled. The work of other tenants may
  * have to wait for all of it. */
@@ -69,6 +61,11 @@ struct proposed_entry {
 };
 
 struct tenant {
+    struct scheduler *scheduler;
+
+    struct nk_bytes name;
+
+    /* The recent usage, by which a busy tenant is logged and an idle tenant is forgotten. */
     uint64_t usage_us;
 
     /* The time that has not been added to the keyspace's counters (keyspace_usage.h), and the
@@ -76,15 +73,16 @@ struct tenant {
     uint64_t uncounted_us;
     uint64_t instance;
 
-    /* The tenant is linked into scheduler->waiting at least while any of its queues has a request.
-     * The queues take turns, starting with `next_resource`. */
+    /* The tenant is linked into scheduler->waiting at least while any of its lanes has a request.
+     * The native tenant's lanes for SCHEDULER_LOG are part of the replicas instead. */
     struct nk_list link;
-    struct pending_queue queues[SCHEDULER_RESOURCE_COUNT];
-    unsigned next_resource;
+    struct pending_lane lanes[SCHEDULER_RESOURCE_COUNT];
+    struct pending_total queued;
 
-    /* The requests of a keyspace that wait outside of its queues, for example for an election, for
-     * an entry to be applied or for a worker. */
+    /* The requests and the renewals that wait outside of the lanes, for example for an election,
+     * for an entry to be applied or for a worker. */
     struct pending_total started;
+    struct pending_total started_renewals;
 
     /* The entries that this host has proposed for a keyspace in `shard` and `term`. `entries` is an
      * array of struct proposed_entry, whose last log.item_count elements may be unapplied. */
@@ -106,6 +104,11 @@ struct scheduler {
     struct nk_map keyspaces;
     struct tenant native;
     struct nk_list waiting;
+    struct pending_total queued;
+
+    /* The lanes for SCHEDULER_LOG, and all other lanes. */
+    struct fair_queue by_bytes;
+    struct fair_queue by_time;
 
     /* The sums of window.recent_count. */
     uint64_t recent_log_total;
@@ -126,20 +129,29 @@ struct scheduler {
 
 static void init_tenant(struct scheduler *scheduler, struct tenant *tenant)
 {
+    tenant->scheduler = scheduler;
+    tenant->queued.parent = &scheduler->queued;
     tenant->log.recent_total = &scheduler->recent_log_total;
     tenant->jobs.recent_total = &scheduler->recent_jobs_total;
     nk_list_init(&tenant->link);
     for (size_t i = 0; i < SCHEDULER_RESOURCE_COUNT; i++) {
-        pending_queue_init(&tenant->queues[i]);
+        pending_lane_init(&tenant->lanes[i]);
     }
 }
 
-static void free_tenant(struct tenant *tenant)
+static bool holds_requests(const struct tenant *tenant)
 {
-    NK_ASSERT(tenant->started.count == 0);
+    return tenant->queued.count + tenant->started.count + tenant->started_renewals.count > 0;
+}
+
+static void deinit_tenant(struct tenant *tenant)
+{
+    NK_ASSERT(!holds_requests(tenant));
     nk_list_remove(&tenant->link);
+    for (size_t i = 0; i < SCHEDULER_RESOURCE_COUNT; i++) {
+        nk_list_remove(&tenant->lanes[i].turn);
+    }
     nk_buf_deinit(&tenant->entries);
-    nk_free(tenant);
 }
 
 struct tenant *scheduler_tenant(struct host *host, struct nk_bytes name)
@@ -150,34 +162,22 @@ struct tenant *scheduler_tenant(struct host *host, struct nk_bytes name)
     }
     struct tenant *tenant = nk_map_get(&scheduler->keyspaces, name);
     if (tenant == NULL) {
-        tenant = nk_alloc_zero(1, sizeof *tenant);
+        tenant = nk_alloc_zero(1, sizeof *tenant + name.size);
+        tenant->name = nk_bytes_of(memcpy(tenant + 1, name.data, name.size), name.size);
         init_tenant(scheduler, tenant);
         (void)nk_map_put(&scheduler->keyspaces, name, tenant);
     }
     return tenant;
 }
 
-/* The name is the first field of every request to a keyspace. A request without a valid name is
- * rejected later, or lists the keyspaces for an operator. */
-struct nk_bytes scheduler_keyspace_of(const struct request *request)
-{
-    struct wire_field name;
-    bool has_name = request_is_for_keyspace(request) &&
-                    wire_next(request->bytes, &(size_t){0}, &name) == NK_OK && name.number == 1 &&
-                    name.type == WIRE_BYTES && name.bytes.size <= NK_KEYSPACE_NAME_BYTES_MAX;
-    return has_name ? name.bytes : (struct nk_bytes){0};
-}
-
 struct tenant *scheduler_tenant_of(const struct request *request)
 {
-    return request->total != NULL
-               ? NK_CONTAINER_OF(request->total, struct tenant, started)
-               : scheduler_tenant(request->replica->host, scheduler_keyspace_of(request));
+    return scheduler_tenant(request->replica->host, request_tenant(request));
 }
 
-bool tenant_precedes(const struct tenant *tenant, const struct tenant *other)
+static bool is_native(const struct tenant *tenant)
 {
-    return tenant->usage_us <= other->usage_us;
+    return tenant->name.size == 0;
 }
 
 /* Returns the cost of a step. It is never 0, so that tenants also alternate in the simulator, whose
@@ -196,48 +196,29 @@ static void add_usage(struct tenant *tenant, uint64_t usage_us)
 void tenant_charge(struct tenant *tenant, uint64_t duration_us)
 {
     add_usage(tenant, cost_us(duration_us));
+    fair_queue_charge(&tenant->scheduler->by_time, tenant->name, cost_us(duration_us));
 }
 
 /* ---- Counters ---- */
 
-/* The keyspace that pays for a request. */
-struct payer {
-    /* NK_KEYSPACE_DELETED if the request removes the data of a deleted keyspace. */
-    uint64_t instance;
-    bool is_drop;
-};
-
-/* Reads a packed KeyspaceWrite or KeyspaceRead without decoding it. */
-static struct payer parse_payer(struct nk_bytes message, bool is_write)
-{
-    struct payer payer = {0};
-    bool is_purge = false;
-    struct wire_field field;
-    for (size_t position = 0; wire_next(message, &position, &field) == NK_OK;) {
-        if (field.number == (is_write ? WRITE_INSTANCE_FIELD : READ_INSTANCE_FIELD)) {
-            payer.instance = field.value;
-        }
-        is_purge |= is_write && field.number == PURGE_FIELD;
-        payer.is_drop |= is_write && field.number == DROP_FIELD;
-    }
-    payer.instance = is_purge || payer.is_drop ? NK_KEYSPACE_DELETED : payer.instance;
-    return payer;
-}
-
-static void count_time(struct host *host, struct tenant *tenant, struct nk_bytes name)
+static void count_time(struct host *host, struct tenant *tenant)
 {
     if (tenant->uncounted_us > 0 && tenant->instance != NK_KEYSPACE_DELETED) {
-        keyspace_usage_add_time(host, name, tenant->instance, tenant->uncounted_us);
+        keyspace_usage_add_time(host, tenant->name, tenant->instance, tenant->uncounted_us);
     }
     tenant->uncounted_us = 0;
 }
 
-/* Assigns the following charges to an instance. All instances of a name share one tenant. */
-static void select_instance(struct host *host, struct tenant *tenant, struct nk_bytes name,
-                            uint64_t instance)
+/* Assigns the following charges to the instance of a request. All instances of a name share one
+ * tenant, and no instance pays for removing the data of a deleted keyspace. */
+static void select_instance(struct host *host, struct tenant *tenant, uint64_t instance,
+                            uint32_t command)
 {
-    if (instance != tenant->instance) {
-        count_time(host, tenant, name);
+    if (command == KEYSPACE_COMMAND(PURGE) || command == KEYSPACE_COMMAND(DROP)) {
+        instance = NK_KEYSPACE_DELETED;
+    }
+    if (instance != tenant->instance && !is_native(tenant)) {
+        count_time(host, tenant);
         tenant->instance = instance;
     }
 }
@@ -246,18 +227,28 @@ void scheduler_observe_result(struct replica *replica, const struct kv_result *r
                               uint64_t duration_us)
 {
     struct host *host = replica->host;
-    struct nk_bytes name = result->keyspace_name;
-    if (name.size > 0 && (replica->is_leader || result->keyspace_id == 0)) {
-        struct payer payer = parse_payer(result->keyspace_request, true);
-        select_instance(host, scheduler_tenant(host, name), name, payer.instance);
 
-        /* A keyspace that still has data has rejected the deletion. */
-        if (payer.is_drop && result->keyspace_id == 0) {
-            keyspace_usage_forget(host, name);
-        }
+    /* A keyspace that still has data has rejected the deletion. */
+    bool is_dropped =
+        result->keyspace_command == KEYSPACE_COMMAND(DROP) && result->keyspace_id == 0;
+    if (!replica->is_leader && !is_dropped) {
+        return;
     }
-    if (replica->is_leader) {
-        tenant_charge_entry(scheduler_tenant(host, name), duration_us);
+    struct tenant *tenant = scheduler_tenant(host, result->keyspace_name);
+    select_instance(host, tenant, result->keyspace_instance, result->keyspace_command);
+    if (is_dropped) {
+        keyspace_usage_forget(host, tenant->name);
+    }
+    if (!replica->is_leader) {
+        return;
+    }
+    tenant_charge_entry(tenant, duration_us);
+
+    /* Only applying a command shows what it writes, such as the values that a put keeps. */
+    if (!is_native(tenant) && result->rewritten_bytes > result->keyspace_request.size) {
+        size_t bytes = result->rewritten_bytes - result->keyspace_request.size;
+        replica_charge_tree(replica, bytes);
+        fair_queue_charge(&host->scheduler->by_bytes, tenant->name, bytes);
     }
 }
 
@@ -314,18 +305,35 @@ static void release_entries(const struct host *host, struct tenant *tenant)
     }
 }
 
+static uint64_t write_cost(const struct request *write)
+{
+    return write->bytes.size + LOG_UNIT_BYTES;
+}
+
+bool scheduler_write_may_overtake(const struct request *write)
+{
+    return fair_queue_may_overtake(&write->replica->host->scheduler->by_bytes,
+                                   request_tenant(write), write_cost(write));
+}
+
+void scheduler_begin_write_turn(const struct request *write)
+{
+    fair_queue_begin_turn(&write->replica->host->scheduler->by_bytes, request_tenant(write));
+}
+
 void scheduler_add_entry(const struct request *write, raft_index index, size_t record_count)
 {
     struct replica *replica = write->replica;
     struct tenant *tenant = scheduler_tenant_of(write);
     add_usage(tenant, write->bytes.size / LOG_UNIT_BYTES);
+    fair_queue_charge(&tenant->scheduler->by_bytes, tenant->name, write_cost(write));
 
     /* With little memory, the entries of one keyspace must still leave space for other requests. */
     size_t window_bytes = replica->host->config->memory.pending_bytes / NK_GROUP_COMMIT_DIVISOR;
     size_t record_bytes = nk_min_size(RECORD_BYTES, window_bytes / WINDOW_RECORDS + 1);
     struct proposed_entry entry = {index, record_count + write->bytes.size / record_bytes};
     set_recent_count(&tenant->log, tenant->log.recent_count + entry.record_count);
-    if (!request_is_for_keyspace(write)) {
+    if (is_native(tenant)) {
         return;
     }
     release_entries(replica->host, tenant);
@@ -375,14 +383,16 @@ void scheduler_set_scan_waiting(struct host *host, bool is_waiting)
 
 static bool may_claim_slot(const struct tenant *waiting, const struct tenant *holder)
 {
-    return waiting != holder && waiting->slot_count == 0 && tenant_precedes(waiting, holder);
+    const struct fair_queue *turns = &waiting->scheduler->by_time;
+    return waiting != holder && waiting->slot_count == 0 &&
+           fair_queue_debt(turns, waiting->name) <= fair_queue_debt(turns, holder->name);
 }
 
 bool scheduler_slot_is_wanted(const struct host *host, const struct tenant *tenant)
 {
     const struct scheduler *scheduler = host->scheduler;
     NK_LIST_FOR_EACH (struct tenant, other, &scheduler->waiting, link) {
-        if (other->queues[SCHEDULER_SLOT].count > 0 && may_claim_slot(other, tenant)) {
+        if (other->lanes[SCHEDULER_SLOT].queue.count > 0 && may_claim_slot(other, tenant)) {
             return true;
         }
     }
@@ -417,12 +427,28 @@ static size_t weigh_requests(const struct host *host, size_t count, size_t bytes
     return bytes + count * (host->config->memory.pending_bytes / NK_SHARDHOST_REQUESTS_MAX);
 }
 
-static bool has_memory(const struct host *host, const struct tenant *tenant)
+static size_t weigh_total(const struct host *host, const struct pending_total *total)
 {
-    return weigh_requests(host, tenant->started.count, tenant->started.bytes) <
-           host->config->memory.pending_bytes / STARTED_DIVISOR;
+    return weigh_requests(host, total->count, total->bytes);
 }
 
+static bool has_memory(const struct host *host, const struct pending_total *started)
+{
+    return weigh_total(host, started) <= host->config->memory.pending_bytes / STARTED_DIVISOR;
+}
+
+bool scheduler_is_within_share(struct host *host, const struct request *request)
+{
+    const struct tenant *tenant = scheduler_tenant(host, request_tenant(request));
+    size_t held = request_is_renewal(request)
+                      ? weigh_total(host, &tenant->started_renewals)
+                      : weigh_total(host, &tenant->started) + weigh_total(host, &tenant->queued);
+    size_t other_count = host->scheduler->keyspaces.count;
+    return other_count > 0 &&
+           held <= host->config->memory.pending_bytes / STARTED_DIVISOR / other_count;
+}
+
+/* Ignores the time slice, which the caller checks. */
 static bool is_available(const struct host *host, struct tenant *tenant,
                          enum scheduler_resource resource)
 {
@@ -430,8 +456,10 @@ static bool is_available(const struct host *host, struct tenant *tenant,
     unsigned thread_count = host->env->worker.read_threads > 0 ? host->env->worker.read_threads : 1;
     switch (resource) {
     case SCHEDULER_LOOP:
-        return scheduler->served_us < host->config->limits.time_slice_us &&
-               has_memory(host, tenant);
+        /* One unavailable shard must not delay the native requests to all others. */
+        return is_native(tenant) || has_memory(host, &tenant->started);
+    case SCHEDULER_RENEWAL:
+        return has_memory(host, &tenant->started_renewals);
     case SCHEDULER_LOG:
         release_entries(host, tenant);
         return window_is_open(host, &tenant->log, 1);
@@ -445,10 +473,31 @@ static bool is_available(const struct host *host, struct tenant *tenant,
     }
 }
 
+static struct pending_lane *lane_of(const struct request *request, struct tenant *tenant,
+                                    enum scheduler_resource resource)
+{
+    return resource == SCHEDULER_LOG && is_native(tenant)
+               ? &request->replica->requests.native_writes
+               : &tenant->lanes[resource];
+}
+
+static struct pending_lane *lane_of_turn(struct nk_list *turn)
+{
+    return NK_CONTAINER_OF(turn, struct pending_lane, turn);
+}
+
+/* Returns whether a request has waited for a resource, or for a prefetch after it was admitted. */
+static bool has_had_turn(const struct request *request, enum scheduler_resource resource)
+{
+    return request_has_awaited(request, resource) ||
+           (resource == SCHEDULER_LOG && request->blocks_prefetched);
+}
+
 static bool may_start(const struct request *request, struct tenant *tenant,
                       enum scheduler_resource resource)
 {
-    return (tenant->queues[resource].count == 0 || request_has_awaited(request, resource)) &&
+    return (lane_of(request, tenant, resource)->queue.count == 0 ||
+            has_had_turn(request, resource)) &&
            is_available(request->replica->host, tenant, resource);
 }
 
@@ -457,88 +506,42 @@ bool scheduler_admits(const struct request *request, enum scheduler_resource res
     return may_start(request, scheduler_tenant_of(request), resource);
 }
 
-static void add_queues(const struct tenant *tenant, struct scheduler_backlog *backlog)
+const struct pending_total *scheduler_backlog(const struct host *host)
 {
-    for (size_t i = 0; i < SCHEDULER_RESOURCE_COUNT; i++) {
-        backlog->count += tenant->queues[i].count;
-        backlog->bytes += tenant->queues[i].bytes;
-    }
+    return &host->scheduler->queued;
 }
 
-static bool has_requests(const struct tenant *tenant)
+/* Returns the largest lane of the tenant that has queued the most. */
+static struct pending_queue *find_largest_lane(const struct host *host)
 {
-    struct scheduler_backlog backlog = {0};
-    add_queues(tenant, &backlog);
-    return backlog.count > 0;
-}
-
-struct scheduler_backlog scheduler_backlog(const struct host *host)
-{
-    struct scheduler_backlog backlog = {0};
-    NK_LIST_FOR_EACH (struct tenant, tenant, &host->scheduler->waiting, link) {
-        add_queues(tenant, &backlog);
-    }
-    return backlog;
-}
-
-static size_t queue_bytes(const struct host *host, const struct pending_queue *queue)
-{
-    return weigh_requests(host, queue->count, queue->bytes);
-}
-
-/* Returns the largest queue of the tenant with the largest queues, or NULL if the queues of all
- * tenants are within their limit. */
-static struct pending_queue *find_excess_queue(const struct host *host)
-{
-    struct pending_queue *excess = NULL;
-    size_t excess_bytes = 0;
-    size_t total_bytes = 0;
-    NK_LIST_FOR_EACH (struct tenant, tenant, &host->scheduler->waiting, link) {
-        struct pending_queue *largest = &tenant->queues[0];
-        size_t tenant_bytes = 0;
-        for (size_t i = 0; i < SCHEDULER_RESOURCE_COUNT; i++) {
-            size_t bytes = queue_bytes(host, &tenant->queues[i]);
-            largest = bytes > queue_bytes(host, largest) ? &tenant->queues[i] : largest;
-            tenant_bytes += bytes;
+    struct scheduler *scheduler = host->scheduler;
+    const struct tenant *largest = &scheduler->native;
+    NK_LIST_FOR_EACH (struct tenant, tenant, &scheduler->waiting, link) {
+        if (weigh_total(host, &tenant->queued) > weigh_total(host, &largest->queued)) {
+            largest = tenant;
         }
-        if (tenant_bytes > excess_bytes) {
-            excess = largest;
-            excess_bytes = tenant_bytes;
-        }
-        total_bytes += tenant_bytes;
     }
-    return total_bytes > host->config->memory.pending_bytes / QUEUE_DIVISOR ? excess : NULL;
+    struct fair_queue *queues[] = {&scheduler->by_bytes, &scheduler->by_time};
+    struct pending_queue *found = NULL;
+    size_t found_bytes = 0;
+    for (size_t i = 0; i < NK_COUNT_OF(queues); i++) {
+        struct nk_list *lanes = fair_queue_items(queues[i], largest->name);
+        NK_LIST_FOR_EACH (struct pending_lane, lane, lanes, turn) {
+            size_t bytes = weigh_requests(host, lane->queue.count, lane->queue.bytes);
+            found = bytes > found_bytes ? &lane->queue : found;
+            found_bytes = nk_max_size(bytes, found_bytes);
+        }
+    }
+    return found;
 }
 
-static void enqueue(const struct request *request, struct tenant *tenant,
-                    enum scheduler_resource resource)
+static void reject_excess_requests(struct host *host)
 {
-    struct host *host = request->replica->host;
-    struct request queued = *request;
-    queued.total = NULL;
-    struct pending *pending = pending_new(&host->pending, &queued);
-    pending->request.awaited_resources |= 1u << resource;
-
-    /* Only a read that has waited for its read index needs a worker. */
-    pending->request.read_index_applied |= resource != SCHEDULER_LOOP && !request_is_write(request);
-
-    /* A request does not wait twice in one queue, nor resume behind those that have not started. A
-     * watch does not wait for all the listings of its keyspace. */
-    bool is_first = request_has_awaited(request, resource) ||
-                    (resource == SCHEDULER_LOOP && request->total != NULL) ||
-                    (resource == SCHEDULER_SLOT &&
-                     request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_POLL);
-    (is_first ? pending_queue_prepend : pending_queue_append)(&host->pending,
-                                                              &tenant->queues[resource], pending);
-    pending_set_reject_time(&host->pending, pending);
-    if (!nk_list_linked(&tenant->link)) {
-        nk_list_append(&host->scheduler->waiting, &tenant->link);
-    }
-    nk_counter_add(&host->metrics.tenant_waits, 1);
-
-    struct pending_queue *excess;
-    while ((excess = find_excess_queue(host)) != NULL) {
-        struct pending *newest = NK_CONTAINER_OF(excess->list.prev, struct pending, link);
+    struct pending_queue *lane;
+    while (weigh_total(host, &host->scheduler->queued) >
+               host->config->memory.pending_bytes / QUEUE_DIVISOR &&
+           (lane = find_largest_lane(host)) != NULL) {
+        struct pending *newest = NK_CONTAINER_OF(lane->list.prev, struct pending, link);
         replies_add(host->replies, newest->request.caller, NK_BUSY,
                     "OVERLOADED: too many pending requests of this tenant", NULL);
         pending_free(&host->pending, &newest);
@@ -546,20 +549,79 @@ static void enqueue(const struct request *request, struct tenant *tenant,
     }
 }
 
+/* Puts a lane behind the other lanes of its tenant, except that renewals stay in front. */
+static void await_turn(struct tenant *tenant, struct pending_lane *lane, bool is_log)
+{
+    struct scheduler *scheduler = tenant->scheduler;
+    struct nk_list *lanes =
+        fair_queue_items(is_log ? &scheduler->by_bytes : &scheduler->by_time, tenant->name);
+    nk_list_remove(&lane->turn);
+    (lane == &tenant->lanes[SCHEDULER_RENEWAL] ? nk_list_prepend : nk_list_append)(lanes,
+                                                                                   &lane->turn);
+}
+
+static void enqueue(const struct request *request, struct tenant *tenant,
+                    enum scheduler_resource resource)
+{
+    struct host *host = request->replica->host;
+    struct request queued = *request;
+    queued.total = &tenant->queued;
+    struct pending *pending = pending_new(&host->pending, &queued);
+    pending->request.awaited_resources |= 1u << resource;
+
+    /* Only a read that has waited for its read index needs a worker. */
+    bool needs_loop = resource == SCHEDULER_LOOP || resource == SCHEDULER_RENEWAL;
+    pending->request.read_index_applied |= !needs_loop && !request_is_write(request);
+
+    /* A request does not wait twice in one lane, nor resume behind those that have not started. A
+     * watch does not wait for all the listings of its keyspace. */
+    bool is_first = has_had_turn(request, resource) || (needs_loop && request->total != NULL) ||
+                    (resource == SCHEDULER_SLOT &&
+                     request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_POLL);
+    struct pending_lane *lane = lane_of(request, tenant, resource);
+    (is_first ? pending_queue_prepend : pending_queue_append)(&host->pending, &lane->queue,
+                                                              pending);
+    pending_set_reject_time(&host->pending, pending);
+    if (!nk_list_linked(&lane->turn)) {
+        await_turn(tenant, lane, resource == SCHEDULER_LOG);
+    }
+    if (!nk_list_linked(&tenant->link)) {
+        nk_list_append(&host->scheduler->waiting, &tenant->link);
+    }
+    nk_counter_add(&host->metrics.tenant_waits, 1);
+    reject_excess_requests(host);
+}
+
 void scheduler_enqueue(const struct request *request, enum scheduler_resource resource)
 {
     enqueue(request, scheduler_tenant_of(request), resource);
 }
 
+static void take_from_lane(struct pending_lane *lane, const struct replica *replica,
+                           struct nk_list *out_requests)
+{
+    NK_LIST_FOR_EACH_SAFE (struct pending, pending, &lane->queue.list, link) {
+        if (pending->request.replica == replica) {
+            pending_move(pending, out_requests);
+        }
+    }
+}
+
+void scheduler_take_writes(struct replica *replica, struct nk_list *out_requests)
+{
+    take_from_lane(&replica->requests.native_writes, replica, out_requests);
+    nk_list_remove(&replica->requests.native_writes.turn);
+    NK_LIST_FOR_EACH (struct tenant, tenant, &replica->host->scheduler->waiting, link) {
+        take_from_lane(&tenant->lanes[SCHEDULER_LOG], replica, out_requests);
+    }
+}
+
 void scheduler_take_requests(struct replica *replica, struct nk_list *out_requests)
 {
+    scheduler_take_writes(replica, out_requests);
     NK_LIST_FOR_EACH (struct tenant, tenant, &replica->host->scheduler->waiting, link) {
         for (size_t i = 0; i < SCHEDULER_RESOURCE_COUNT; i++) {
-            NK_LIST_FOR_EACH_SAFE (struct pending, pending, &tenant->queues[i].list, link) {
-                if (pending->request.replica == replica) {
-                    pending_move(pending, out_requests);
-                }
-            }
+            take_from_lane(&tenant->lanes[i], replica, out_requests);
         }
     }
 }
@@ -571,86 +633,95 @@ static void run_step(const struct request *request, struct tenant *tenant,
 {
     struct host *host = request->replica->host;
     uint64_t started_us = host_now_us(host);
-
-    /* Native requests are not counted, because one unavailable shard would delay all others. */
     struct request started = *request;
-    started.total = tenant != &host->scheduler->native ? &tenant->started : NULL;
-    if (started.total != NULL) {
-        select_instance(host, tenant, scheduler_keyspace_of(request),
-                        parse_payer(request->bytes, request_is_write(request)).instance);
-    }
+    started.total = request_is_renewal(request) ? &tenant->started_renewals : &tenant->started;
+    select_instance(host, tenant, request->outline.instance, request->outline.command);
     serve(&started);
     uint64_t duration_us = host_now_us(host) - started_us;
     tenant_charge(tenant, duration_us);
     host->scheduler->served_us += cost_us(duration_us);
 }
 
+static bool has_time(const struct host *host)
+{
+    return host->scheduler->served_us < host->config->limits.time_slice_us;
+}
+
 void scheduler_serve(const struct request *request, void (*serve)(const struct request *request))
 {
     struct tenant *tenant = scheduler_tenant_of(request);
-    if (may_start(request, tenant, SCHEDULER_LOOP)) {
+    enum scheduler_resource resource =
+        request_is_renewal(request) ? SCHEDULER_RENEWAL : SCHEDULER_LOOP;
+    if (has_time(request->replica->host) && may_start(request, tenant, resource)) {
+        fair_queue_begin_turn(&tenant->scheduler->by_time, tenant->name);
         run_step(request, tenant, serve);
     } else {
-        enqueue(request, tenant, SCHEDULER_LOOP);
+        enqueue(request, tenant, resource);
     }
 }
 
-/* The queue whose first request is served next. `tenant` is NULL if there is none. */
-struct choice {
-    struct tenant *tenant;
-    enum scheduler_resource resource;
-};
-
-/* Ignores the time slice, which the caller checks. */
-static bool queue_is_ready(const struct host *host, struct choice queue,
-                           scheduler_write_check *can_proceed)
+/* Accepts a lane whose first request can be served, and an empty lane, which the caller unlinks.
+ * `context` points to the check for a lane of writes, and is NULL for the other lanes. */
+static bool lane_is_ready(struct nk_list *turn, void *context)
 {
-    const struct pending *first = pending_first(&queue.tenant->queues[queue.resource].list);
-    if (first == NULL || queue.resource == SCHEDULER_LOOP) {
-        return first != NULL && has_memory(host, queue.tenant);
+    const struct pending_lane *lane = lane_of_turn(turn);
+    const struct pending *first = pending_first(&lane->queue.list);
+    if (first == NULL || context != NULL) {
+        return first == NULL || (*(scheduler_write_check **)context)(&first->request);
     }
-    return queue.resource == SCHEDULER_LOG ? can_proceed(&first->request)
-                                           : is_available(host, queue.tenant, queue.resource);
+    struct tenant *tenant = NK_CONTAINER_OF(first->request.total, struct tenant, queued);
+    return is_available(first->request.replica->host, tenant,
+                        (enum scheduler_resource)(lane - tenant->lanes));
 }
 
-static struct choice choose_queue(const struct host *host, scheduler_write_check *can_proceed)
+/* Returns the next lane of writes if `can_proceed` is set, and otherwise the next other lane. */
+static struct pending_lane *find_lane(const struct host *host, scheduler_write_check *can_proceed)
 {
-    struct choice best = {0};
-    NK_LIST_FOR_EACH (struct tenant, tenant, &host->scheduler->waiting, link) {
-        for (unsigned i = 0; i < SCHEDULER_RESOURCE_COUNT &&
-                             (best.tenant == NULL || !tenant_precedes(best.tenant, tenant));
-             i++) {
-            struct choice queue = {tenant, (tenant->next_resource + i) % SCHEDULER_RESOURCE_COUNT};
-            best = queue_is_ready(host, queue, can_proceed) ? queue : best;
+    struct scheduler *scheduler = host->scheduler;
+    for (;;) {
+        struct nk_list *turn =
+            can_proceed != NULL
+                ? fair_queue_find(&scheduler->by_bytes, lane_is_ready, (void *)&can_proceed)
+                : fair_queue_find(&scheduler->by_time, lane_is_ready, NULL);
+        if (turn == NULL || lane_of_turn(turn)->queue.count > 0) {
+            return turn != NULL ? lane_of_turn(turn) : NULL;
         }
+        nk_list_remove(turn);
     }
-    return best;
 }
 
-bool scheduler_resume(struct host *host, const struct tenant *last,
-                      scheduler_write_check *can_proceed,
+static bool resume_request(struct host *host, scheduler_write_check *can_proceed,
+                           void (*serve)(const struct request *request))
+{
+    struct pending_lane *lane = has_time(host) ? find_lane(host, can_proceed) : NULL;
+    if (lane == NULL) {
+        return false;
+    }
+    struct pending *pending = pending_first(&lane->queue.list);
+    struct tenant *tenant = NK_CONTAINER_OF(pending->request.total, struct tenant, queued);
+    await_turn(tenant, lane, can_proceed != NULL);
+    if (can_proceed == NULL) {
+        fair_queue_begin_turn(&host->scheduler->by_time, tenant->name);
+    }
+    pending_resume(pending);
+    if (pending->request.deadline_us > host_now_us(host)) {
+        run_step(&pending->request, tenant, serve);
+    }
+    pending_free(&host->pending, &pending);
+    return true;
+}
+
+bool scheduler_resume(struct host *host, scheduler_write_check *can_proceed,
                       void (*serve)(const struct request *request))
 {
-    bool resumed = false;
-    struct choice choice;
-    while (host->scheduler->served_us < host->config->limits.time_slice_us &&
-           (choice = choose_queue(host, can_proceed)).tenant != NULL &&
-           (last == NULL || tenant_precedes(choice.tenant, last))) {
-        struct pending *pending = pending_first(&choice.tenant->queues[choice.resource].list);
-        choice.tenant->next_resource = choice.resource + 1;
-        pending_resume(pending);
-        if (pending->request.deadline_us > host_now_us(host)) {
-            run_step(&pending->request, choice.tenant, serve);
-        }
-        pending_free(&host->pending, &pending);
-        resumed = true;
-    }
-    return resumed;
+    bool has_resumed_write = can_proceed != NULL && resume_request(host, can_proceed, serve);
+    return resume_request(host, NULL, serve) || has_resumed_write;
 }
 
 bool scheduler_has_work(const struct host *host, scheduler_write_check *can_proceed)
 {
-    return choose_queue(host, can_proceed).tenant != NULL;
+    return (can_proceed != NULL && find_lane(host, can_proceed) != NULL) ||
+           find_lane(host, NULL) != NULL;
 }
 
 static void decay_tenant(struct tenant *tenant, uint64_t shift)
@@ -661,11 +732,12 @@ static void decay_tenant(struct tenant *tenant, uint64_t shift)
 }
 
 /* Logs a keyspace whose requests are waiting while it uses about half of a core or more. */
-static void report_busy_keyspace(struct host *host, struct tenant *tenant, struct nk_bytes name)
+static void report_busy_keyspace(struct host *host, struct tenant *tenant)
 {
-    if (!tenant->is_reported && tenant->usage_us >= USAGE_HALF_LIFE_US && has_requests(tenant)) {
+    if (!tenant->is_reported && tenant->usage_us >= USAGE_HALF_LIFE_US &&
+        tenant->queued.count > 0) {
         char text[NK_KEYSPACE_NAME_BYTES_MAX + 1] = {0};
-        memcpy(text, name.data, nk_min_size(name.size, NK_KEYSPACE_NAME_BYTES_MAX));
+        memcpy(text, tenant->name.data, nk_min_size(tenant->name.size, sizeof text - 1));
         nk_log_info(&host->env->log, "shardhost", "keyspace is using its whole share",
                     NK_LOG_TEXT("keyspace", text));
         tenant->is_reported = true;
@@ -682,16 +754,16 @@ static void decay_usage(struct host *host, uint64_t count)
     struct nk_map_entry *entry;
     for (size_t position = 0; (entry = nk_map_next(&scheduler->keyspaces, &position)) != NULL;) {
         struct tenant *tenant = entry->value;
-        struct nk_bytes name = nk_bytes_of(entry->key, entry->key_size);
-        count_time(host, tenant, name);
-        report_busy_keyspace(host, tenant, name);
+        count_time(host, tenant);
+        report_busy_keyspace(host, tenant);
         decay_tenant(tenant, shift);
         release_entries(host, tenant);
-        if (tenant->usage_us == 0 && !has_requests(tenant) && tenant->log.item_count == 0 &&
-            tenant->jobs.item_count == 0 && tenant->slot_count == 0 && tenant->started.count == 0) {
-            (void)nk_map_remove(&scheduler->keyspaces, name);
+        if (tenant->usage_us == 0 && !holds_requests(tenant) && tenant->log.item_count == 0 &&
+            tenant->jobs.item_count == 0 && tenant->slot_count == 0) {
+            (void)nk_map_remove(&scheduler->keyspaces, tenant->name);
             decay_tenant(tenant, 63);
-            free_tenant(tenant);
+            deinit_tenant(tenant);
+            nk_free(tenant);
         }
     }
 }
@@ -701,7 +773,7 @@ uint64_t scheduler_tick(struct host *host)
     struct scheduler *scheduler = host->scheduler;
     scheduler->served_us = 0;
     NK_LIST_FOR_EACH_SAFE (struct tenant, tenant, &scheduler->waiting, link) {
-        if (!has_requests(tenant)) {
+        if (tenant->queued.count == 0) {
             nk_list_remove(&tenant->link);
         }
     }
@@ -719,20 +791,24 @@ void scheduler_open(struct host *host)
     nk_map_init(&scheduler->keyspaces);
     init_tenant(scheduler, &scheduler->native);
     nk_list_init(&scheduler->waiting);
+    fair_queue_init(&scheduler->by_bytes, SHARED_QUEUE_SHARDHOST_LOG);
+    fair_queue_init(&scheduler->by_time, SHARED_QUEUE_SHARDHOST_LOOP);
     host->scheduler = scheduler;
 }
 
 void scheduler_close(struct host *host)
 {
     struct scheduler *scheduler = host->scheduler;
-    NK_ASSERT(scheduler_backlog(host).count == 0);
     NK_ASSERT(scheduler->used_slot_count == 0);
     struct nk_map_entry *entry;
     for (size_t position = 0; (entry = nk_map_next(&scheduler->keyspaces, &position)) != NULL;) {
-        free_tenant(entry->value);
+        deinit_tenant(entry->value);
+        nk_free(entry->value);
     }
     nk_map_deinit(&scheduler->keyspaces);
-    nk_buf_deinit(&scheduler->native.entries);
+    deinit_tenant(&scheduler->native);
+    fair_queue_deinit(&scheduler->by_bytes);
+    fair_queue_deinit(&scheduler->by_time);
     nk_free(scheduler);
     host->scheduler = NULL;
 }

@@ -4,10 +4,10 @@
  * together are one more.
  *
  * A request proceeds at once if the resource that it needs is available. Otherwise, a copy waits in
- * its tenant's queue for that resource. The next request to be served belongs to the tenant with
- * the lowest *usage*, which is the time that the tenant's recent requests have taken on the event
- * loop, on workers and in apply, plus a charge for their log entries. The section "Tenants" of
- * services/shardhost/README.md gives the reasons.
+ * a *lane*, which holds the requests of one tenant for that resource. The lanes take turns in two
+ * fair queues. The writes are ordered by the bytes that their tenants have added to the logs and the
+ * trees. The other requests are ordered by the time that their tenants have used on the event loop,
+ * on workers and in apply. The section "Tenants" of services/shardhost/README.md gives the reasons.
  *
  * All functions must be called on the event loop thread. */
 
@@ -18,8 +18,12 @@ enum scheduler_resource {
      * waits here while its started requests hold an eighth of memory.pending_bytes. */
     SCHEDULER_LOOP,
 
-    /* Space among the unapplied entries of a keyspace's shard. Native writes do not wait for it,
-     * because write.h limits them for each shard. */
+    /* The same for the renewals of leases, which precede the other requests of their keyspace and
+     * have an eighth of their own. */
+    SCHEDULER_RENEWAL,
+
+    /* Space among the unapplied entries of a shard. The native tenant has a lane for each shard, so
+     * that a slow shard does not delay the others. */
     SCHEDULER_LOG,
 
     /* A worker for a read of a fixed number of records. */
@@ -42,17 +46,15 @@ void scheduler_close(struct host *host);
 struct tenant *scheduler_tenant(struct host *host, struct nk_bytes name);
 struct tenant *scheduler_tenant_of(const struct request *request);
 
-/* Returns the name of the request's keyspace, which is empty for the native tenant. */
-struct nk_bytes scheduler_keyspace_of(const struct request *request);
-
-/* Returns whether `tenant` has used no more than `other`. */
-bool tenant_precedes(const struct tenant *tenant, const struct tenant *other);
-
 /* ---- Waiting ---- */
 
 /* Returns whether a request may use the resource now, which requires that no earlier request of its
  * tenant is waiting for it. */
 bool scheduler_admits(const struct request *request, enum scheduler_resource resource);
+
+/* Returns whether a tenant holds so few waiting requests that its request is accepted even if the
+ * host has reached its limit. */
+bool scheduler_is_within_share(struct host *host, const struct request *request);
 
 /* Queues a copy of a request that has had no effect. The copy is served again from the start, with
  * the bit of `resource` set in `awaited_resources`.
@@ -61,33 +63,38 @@ bool scheduler_admits(const struct request *request, enum scheduler_resource res
  * of the tenant with the largest queues are rejected with NK_BUSY, which may include this one. */
 void scheduler_enqueue(const struct request *request, enum scheduler_resource resource);
 
-/* Passes a request to `serve` and charges the time, or queues the request for SCHEDULER_LOOP. */
+/* Passes a request to `serve` and charges the time, or queues the request for the event loop. */
 void scheduler_serve(const struct request *request, void (*serve)(const struct request *request));
 
 /* Starts a new time slice. Must be called once in each tick, before scheduler_resume. */
 uint64_t scheduler_tick(struct host *host);
 
-/* Returns whether a write that waits for SCHEDULER_LOG would now be proposed or rejected. */
+/* Returns whether a write that waits for SCHEDULER_LOG would now be proposed or rejected. NULL
+ * stands for a check that no write passes. */
 typedef bool scheduler_write_check(const struct request *write);
 
-/* Passes waiting requests to `serve` until the time slice ends. Unless `last` is NULL, only the
- * tenants that precede it are served. Returns whether there were any such requests. */
-bool scheduler_resume(struct host *host, const struct tenant *last,
-                      scheduler_write_check *can_proceed,
+/* Passes up to one waiting write and one other request to `serve`, unless the time slice has ended.
+ * Returns whether there was any such request. */
+bool scheduler_resume(struct host *host, scheduler_write_check *can_proceed,
                       void (*serve)(const struct request *request));
 
 /* Returns whether a waiting request could be served now. */
 bool scheduler_has_work(const struct host *host, scheduler_write_check *can_proceed);
 
-/* Returns the number of waiting requests, and their size. */
-struct scheduler_backlog {
-    size_t count;
-    size_t bytes;
-};
-struct scheduler_backlog scheduler_backlog(const struct host *host);
+/* Returns the number of requests in all lanes, and their size. */
+const struct pending_total *scheduler_backlog(const struct host *host);
 
-/* Moves the waiting requests for a replica to the wait list `out_requests` (pending_move). */
+/* These functions move the requests for a replica from the lanes to the wait list `out_requests`
+ * (pending_move). The second one moves only those that wait for SCHEDULER_LOG. */
 void scheduler_take_requests(struct replica *replica, struct nk_list *out_requests);
+void scheduler_take_writes(struct replica *replica, struct nk_list *out_requests);
+
+/* Returns whether a write is so small, compared with what another tenant has written out of turn,
+ * that it need not wait for the backpressure which that tenant has caused. */
+bool scheduler_write_may_overtake(const struct request *write);
+
+/* Records that a write has been admitted without overtaking. */
+void scheduler_begin_write_turn(const struct request *write);
 
 /* ---- Accounting ---- */
 

@@ -107,6 +107,7 @@ static void handle_leader_change(struct replica *replica, bool is_leader, raft_t
     replica->reported.caught_up_learner = 0;
     replica->reported.previous_write_index = 0;
     replica->log.proposed_at_us = 0;
+    replica_reset_window(replica);
     host->hooks->leadership_changed(replica, new_term);
     if (is_leader) {
         nk_counter_add(&host->metrics.elections, 1);

@@ -12,9 +12,6 @@
 /* Each queue is in FIFO order and contains a replica at most once. The comments name the code that
  * consumes each queue. */
 enum work_queue {
-    /* Replicas with writes that have not been proposed yet (write_resume). */
-    WORK_PROPOSE,
-
     /* Leaders with writes that are waiting for disk space (write_resume). */
     WORK_SPACE,
 

@@ -20,6 +20,18 @@ void pending_close(struct pending_table *table)
     nk_heap_deinit(&table->deferred);
 }
 
+/* Negative amounts wrap around. */
+static void add_to_totals(struct pending_table *table, const struct request *request, size_t count,
+                          size_t bytes)
+{
+    table->count += count;
+    table->bytes += bytes;
+    for (struct pending_total *total = request->total; total != NULL; total = total->parent) {
+        total->count += count;
+        total->bytes += bytes;
+    }
+}
+
 struct pending *pending_new(struct pending_table *table, const struct request *request)
 {
     size_t size = request->bytes.size;
@@ -32,12 +44,7 @@ struct pending *pending_new(struct pending_table *table, const struct request *r
         memcpy(pending->copy, request->bytes.data, size);
     }
     pending->request.bytes = nk_bytes_of(pending->copy, size);
-    table->count++;
-    table->bytes += size;
-    if (request->total != NULL) {
-        request->total->count++;
-        request->total->bytes += size;
-    }
+    add_to_totals(table, request, 1, size);
     return pending;
 }
 
@@ -45,10 +52,7 @@ void pending_keep_response(struct pending_table *table, struct pending *pending,
                            const ProtobufCMessage *response)
 {
     nk_pack(response, &pending->response);
-    table->bytes += pending->response.size;
-    if (pending->request.total != NULL) {
-        pending->request.total->bytes += pending->response.size;
-    }
+    add_to_totals(table, &pending->request, 0, pending->response.size);
 }
 
 void pending_free(struct pending_table *table, struct pending **pending)
@@ -60,12 +64,7 @@ void pending_free(struct pending_table *table, struct pending **pending)
     size_t size = freed->request.bytes.size + freed->response.size;
     NK_ASSERT(table->count > 0);
     NK_ASSERT(table->bytes >= size);
-    table->count--;
-    table->bytes -= size;
-    if (freed->request.total != NULL) {
-        freed->request.total->count--;
-        freed->request.total->bytes -= size;
-    }
+    add_to_totals(table, &freed->request, -(size_t)1, -size);
     pending_resume(freed);
     nk_heap_remove(&table->deferred, &freed->defer);
     if (freed->reference != NULL) {
@@ -94,6 +93,12 @@ void pending_queue_init(struct pending_queue *queue)
     nk_list_init(&queue->list);
     queue->count = 0;
     queue->bytes = 0;
+}
+
+void pending_lane_init(struct pending_lane *lane)
+{
+    pending_queue_init(&lane->queue);
+    nk_list_init(&lane->turn);
 }
 
 static void join_queue(struct pending_queue *queue, struct pending *pending)

@@ -5,6 +5,7 @@
 
 #include "common/base/heap.h"
 #include "common/base/list.h"
+#include "services/shardhost/engine/kv/keyspace/outline.h"
 #include "services/shardhost/engine/raft/raft.h"
 #include "services/shardhost/transport/replies.h"
 
@@ -14,6 +15,9 @@ struct replica;
 struct pending_total {
     size_t count;
     size_t bytes;
+
+    /* The total of a larger group that includes this one, or NULL. */
+    struct pending_total *parent;
 };
 
 /* A get, write or probe received from a gateway. */
@@ -42,7 +46,19 @@ struct request {
 
     /* The total to which a waiting copy of the request is added, or NULL. */
     struct pending_total *total;
+    struct keyspace_outline outline;
 };
+
+/* Returns the name of the request's tenant, which is empty for the native API. */
+static inline struct nk_bytes request_tenant(const struct request *request)
+{
+    return keyspace_outline_name(&request->outline);
+}
+
+static inline bool request_is_renewal(const struct request *request)
+{
+    return request->outline.command == KEYSPACE_COMMAND(RENEW_LEASE);
+}
 
 static inline bool request_has_awaited(const struct request *request, unsigned resource)
 {
@@ -75,6 +91,14 @@ struct pending_queue {
     struct nk_list list;
     size_t count;
     size_t bytes;
+};
+
+/* The requests of a tenant that wait for one resource (replica/scheduler.h). */
+struct pending_lane {
+    struct pending_queue queue;
+
+    /* The lane is linked into a fair queue at least while it has requests. */
+    struct nk_list turn;
 };
 
 /* A waiting request. It is in at most one wait list at a time, through `link`. The replica sets the
@@ -131,8 +155,8 @@ struct pending_table {
     size_t count;
     size_t bytes;
 
-    /* The deferred writes and the requests in the queues of the tenants, ordered by the time at
-     * which they will be rejected. */
+    /* The requests that wait for disk space or in the queues of the tenants, ordered by the time
+     * at which they will be rejected. */
     struct nk_heap deferred;
     struct nk_list buckets[PENDING_BUCKETS];
 };
@@ -156,6 +180,7 @@ void pending_wait(struct pending_table *table, struct nk_list *next, struct pend
 void pending_resume(struct pending *pending);
 
 void pending_queue_init(struct pending_queue *queue);
+void pending_lane_init(struct pending_lane *lane);
 
 /* These functions add a request to the queue and make it cancelable, like pending_wait. */
 void pending_queue_append(struct pending_table *table, struct pending_queue *queue,

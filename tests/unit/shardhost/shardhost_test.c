@@ -177,6 +177,7 @@ Test(shardhost_role, shutdown_times_out_on_an_unwritable_log)
         sim_fs_exhaust_descriptors(node.fake.fs, err == NK_BUSY);
 
         /* Write more than one 4 MiB log segment. */
+        test_host_open_windows(&node);
         for (size_t mib = 0; mib < 5; mib++) {
             (void)test_host_send_put(&node, "a", test_host_large_value());
         }

@@ -9,6 +9,7 @@
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/shardhost/control/bootstrap/bootstrap.h"
 #include "services/shardhost/shardhost.h"
+#include "services/shardhost/replica/replica.h"
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
 
@@ -186,6 +187,13 @@ void test_host_restart(struct test_host *node)
     sim_fs_kill(node->fake.fs);
     fake_env_restart(&node->fake);
     start_role(node);
+}
+
+void test_host_open_windows(struct test_host *node)
+{
+    NK_LIST_FOR_EACH (struct replica, replica, &((struct host *)node->role)->replicas, link) {
+        replica->log.window.bytes = replica->log.window.bytes_max;
+    }
 }
 
 uint64_t test_host_count_entries(const struct test_host *node)

@@ -122,6 +122,9 @@ size_t test_host_run_jobs_on_full_disk(struct test_host *node);
 /* Runs ticks and jobs until the host is idle. */
 void test_host_settle(struct test_host *node);
 
+/* Gives every replica the largest window, as if its shard had been busy and fast. */
+void test_host_open_windows(struct test_host *node);
+
 /* Returns the number of entries that the host's replicas have ever appended to their logs. */
 uint64_t test_host_count_entries(const struct test_host *node);
 

@@ -321,9 +321,11 @@ struct kv_result {
     /* The name of that command's keyspace, which is valid equally long. Otherwise empty. */
     struct nk_bytes keyspace_name;
 
-    /* That command's packed request, which is valid as long as the command, the ID of its keyspace,
-     * and what remains to be done. */
+    /* That command's packed request, which is valid as long as the command, two of its fields, the
+     * ID of its keyspace, and what remains to be done. */
     struct nk_bytes keyspace_request;
+    uint32_t keyspace_command;
+    uint64_t keyspace_instance;
     uint64_t keyspace_id;
     enum kv_keyspace_progress keyspace_progress;
 

@@ -426,7 +426,7 @@ Test(shardhost_keyspace, a_deletion_shares_a_throttled_engine_with_other_keyspac
     write_message *request = WRITE({.put = "a", .value = "1"});
     request->keyspace = test_host_key(&node, "neighbor");
     uint64_t put = test_host_send_message(&node, OP(WRITE), &request->base);
-    cr_assert_eq(host->pending.deferred.count, 1);
+    cr_assert_eq(host->pending.deferred.count, 0);
     while (test_host_reply(&node, put) == NULL) {
         run_one_tick(&node);
     }

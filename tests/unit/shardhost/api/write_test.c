@@ -300,6 +300,7 @@ static void open_other_shards(struct test_host *node)
 /* Fills a group commit with writes to the additional shards. */
 static void fill_group_commit(struct test_host *node)
 {
+    test_host_open_windows(node);
     for (size_t i = 0; i < NK_GROUP_COMMIT_BYTES_MAX / NK_MIB + 1; i++) {
         node->shard = TEST_HOST_SHARD + 1 + (uint32_t)i % OTHERS;
         (void)test_host_send_put(node, "large", test_host_large_value());
@@ -732,7 +733,7 @@ Test(shardhost_writes, touches_of_a_large_value_are_throttled_before_they_are_pr
     }
     bool was_deferred = false;
     for (size_t i = 0; i < 500; i++) {
-        was_deferred |= !nk_list_empty(&replica->requests.deferred);
+        was_deferred |= replica->requests.native_writes.queue.count > 0;
         test_host_tick(&node);
         (void)fake_env_run_jobs(&node.fake);
         fake_env_advance(&node.fake, 1);

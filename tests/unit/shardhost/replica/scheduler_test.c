@@ -4,6 +4,7 @@
 
 #include "proto/binary.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
+#include "services/shardhost/engine/lsm/db.h"
 #include "services/shardhost/replica/scheduler.h"
 #include "tests/unit/shardhost/test_host.h"
 #include "tests/unit/shardhost/test_keyspace.h"
@@ -115,7 +116,7 @@ Test(shardhost_scheduler, busy_tenants_get_equal_shares_whatever_their_backlogs)
     for (size_t i = 0; i < 7; i++) {
         test_host_tick(&node);
     }
-    cr_expect_eq(count_replies(&node, first, 50, NK_OK), 40);
+    cr_expect_eq(count_replies(&node, first, 50, NK_OK), 35);
     test_host_close(&node);
 }
 
@@ -304,13 +305,11 @@ Test(shardhost_scheduler, a_long_transaction_returns_its_slot_to_a_native_scan)
     test_host_close(&node);
 }
 
-Test(shardhost_scheduler, a_native_write_precedes_a_busier_keyspace_when_their_shard_has_space)
+Test(shardhost_scheduler, native_writes_and_keyspaces_take_turns_when_their_shard_has_space)
 {
     struct test_host node;
     test_host_open_leading(&node);
     (void)count_proposals(&node, 1, WRITE({.put = "a", .value = "1"}));
-    struct nk_bytes name = nk_bytes_of_binary(test_host_key(&node, "busy"));
-    tenant_charge(scheduler_tenant(node.role, name), NK_US_PER_SEC);
     struct replica *replica = ((struct host *)node.role)->by_shard[node.shard];
     raft_index applied = replica_applied(replica).index;
 
@@ -322,7 +321,158 @@ Test(shardhost_scheduler, a_native_write_precedes_a_busier_keyspace_when_their_s
     cr_expect_eq(count_replies(&node, first, 11, NK_OK), 11);
     uint64_t get = test_host_send_get(&node, "first", "");
     test_host_settle(&node);
-    cr_expect_eq(test_host_get_response(&node, get)->version->index, applied + 1);
+    cr_expect_eq(test_host_get_response(&node, get)->version->index, applied + 2);
+    test_host_close(&node);
+}
+
+static struct replica *replica_of(struct test_host *node)
+{
+    return ((struct host *)node->role)->by_shard[node->shard];
+}
+
+/* Every round of jobs takes `round_ms`, like a commit over a slow link. */
+static void run_rounds(struct test_host *node, size_t count, uint64_t round_ms)
+{
+    for (size_t i = 0; i < count; i++) {
+        test_host_tick(node);
+        fake_env_advance(&node->fake, round_ms);
+        (void)fake_env_run_jobs(&node->fake);
+    }
+    test_host_tick(node);
+}
+
+Test(shardhost_scheduler, slow_commits_shrink_the_window_and_small_writes_overtake_it)
+{
+    struct test_host node;
+    test_host_open(&node);
+    node.fake.config.lsm.memtable_bytes = 64 * NK_MIB;
+    test_host_restart(&node);
+    node.timeout_ms = 60000;
+    (void)send_writes(&node, "busy", 1, WRITE({.put = "a", .value = "1"}));
+    test_host_settle(&node);
+    test_host_open_windows(&node);
+    (void)send_writes(&node, "busy", 40, WRITE({.put = "a", .value = test_host_large_value()}));
+    run_rounds(&node, 8, 500);
+    cr_expect_lt(replica_of(&node)->log.entry_bytes, 2 * NK_MIB);
+    cr_assert_geq(replica_of(&node)->log.entry_bytes, replica_of(&node)->log.window.bytes);
+
+    uint64_t entry_count = test_host_count_entries(&node);
+    (void)send_writes(&node, "light", 3, WRITE({.put = "a", .value = test_host_long_value()}));
+    (void)send_writes(&node, "light", 1, WRITE({.put = "a", .value = test_host_large_value()}));
+    run_rounds(&node, 0, 0);
+    cr_expect_eq(test_host_count_entries(&node), entry_count + 3);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, kept_values_count_toward_the_rate_of_their_tenant)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.timeout_ms = 60000;
+    (void)count_proposals(&node, 1, WRITE({.put = "a", .value = test_host_large_value()}));
+
+    /* This debt allows about one large value every 100 ms. */
+    ((struct host *)node.role)->engine->debt_bytes += 8 * node.fake.config.lsm.memtable_bytes;
+    uint64_t first = send_writes(&node, "busy", 20, WRITE({.put = "a"}));
+    test_host_settle(&node);
+    size_t done = count_replies(&node, first, 20, NK_OK);
+    cr_expect_leq(done, 4);
+
+    uint64_t light = send_writes(&node, "light", 5, WRITE({.put = "a", .value = "1"}));
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, light, 5, NK_OK), 5);
+    cr_expect_eq(count_replies(&node, first, 20, NK_OK), done);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, waiting_renewals_leave_memory_to_other_tenants)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)send_writes(&node, "busy", 1, test_write_grant(1, 1));
+    test_host_settle(&node);
+
+    /* The renewals wait for the expiration, whose entry the disk does not complete. */
+    for (size_t i = 0; i < 30; i++) {
+        fake_env_advance(&node.fake, 50);
+        test_host_tick(&node);
+    }
+    node.fake.config.memory.pending_bytes = 16 * NK_KIB;
+    uint64_t first =
+        send_writes(&node, "busy", 2000, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1));
+    test_host_tick(&node);
+    cr_expect_gt(count_replies(&node, first, 2000, NK_BUSY), 0);
+    cr_expect_leq(((struct host *)node.role)->pending.bytes, 8 * NK_KIB);
+    uint64_t light = send_reads(&node, "light", 1, READ({.get = "a"}));
+    test_host_settle(&node);
+    cr_expect_eq(test_host_err(&node, light), NK_OK);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, a_full_host_rejects_only_the_tenants_that_hold_its_memory)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)send_reads(&node, "light", 1, READ({.get = "a"}));
+    test_host_settle(&node);
+    struct host *host = node.role;
+    node.fake.config.limits.time_slice_us = 0;
+    uint64_t busy =
+        send_writes(&node, "busy", 20, WRITE({.put = "a", .value = test_host_long_value()}));
+    node.fake.config.memory.pending_bytes = 4 * host->pending.bytes + 8 * NK_KIB;
+    host->totals.entry_bytes += node.fake.config.memory.pending_bytes;
+    uint64_t excess = send_reads(&node, "busy", 1, READ({.get = "a"}));
+    uint64_t light = send_reads(&node, "light", 1, READ({.get = "a"}));
+    host->totals.entry_bytes -= node.fake.config.memory.pending_bytes;
+    node.fake.config.limits.time_slice_us = 10;
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, busy, 20, NK_OK), 20);
+    cr_expect_eq(test_host_err(&node, excess), NK_BUSY);
+    cr_expect_eq(test_host_err(&node, light), NK_OK);
+    test_host_close(&node);
+}
+
+/* Each deletion takes several steps, because it visits the heads of the deleted keys. */
+static uint64_t send_endless_deletions(struct test_host *node, size_t count)
+{
+    node->timeout_ms = 600000;
+    fill_keyspace(node, "busy", 0);
+    (void)send_writes(node, "busy", 1, WRITE({.remove = "k", .end = "l"}));
+    test_host_settle(node);
+    node->fake.config.limits.step_keys = 16;
+    write_message *deletion = WRITE({.remove = "k", .end = "l"});
+    deletion->step_keys = 16;
+    return send_writes(node, "busy", count, deletion);
+}
+
+Test(shardhost_scheduler, an_expiration_precedes_the_deletions_of_its_keyspace)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)send_writes(&node, "busy", 1, test_write_grant(1, 2));
+    (void)send_writes(&node, "busy", 1, WRITE({.put = "a", .value = "1", .lease = 1}));
+    uint64_t first = send_endless_deletions(&node, 100);
+    run_rounds(&node, 150, 20);
+    uint64_t read = send_reads(&node, "busy", 1, READ({.get = "a"}));
+    run_rounds(&node, 5, 20);
+    cr_expect_eq(response_of(&node, read)->results[0]->page->count, 0);
+    cr_expect_lt(count_replies(&node, first, 100, NK_OK), 100);
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, first, 100, NK_OK), 100);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, a_compaction_precedes_the_deletions_of_its_keyspace)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.fake.config.etcd.history_ms = 1000;
+    uint64_t first = send_endless_deletions(&node, 100);
+    run_rounds(&node, 150, 20);
+    uint64_t read = send_reads(&node, "busy", 1, READ({.get = "a"}));
+    run_rounds(&node, 5, 20);
+    cr_expect_eq(response_of(&node, read)->compacted_revision, 3);
+    cr_expect_lt(count_replies(&node, first, 100, NK_OK), 100);
     test_host_close(&node);
 }
 

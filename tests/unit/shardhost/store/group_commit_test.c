@@ -17,9 +17,11 @@ static uint64_t send_large_put(struct test_host *node)
 
 static uint64_t pending_bytes(struct test_host *node)
 {
-    /* Let housekeeping update the gauge. */
-    fake_env_advance(&node->fake, 1000);
-    test_host_tick(node);
+    /* Let the waiting writes be rejected, and then let housekeeping update the gauge. */
+    for (size_t i = 0; i < 2; i++) {
+        fake_env_advance(&node->fake, 1000);
+        test_host_tick(node);
+    }
     return fake_env_metric(&node->fake, "shardhost_pending_bytes");
 }
 
@@ -36,6 +38,7 @@ Test(shardhost_group_commit, stalled_disk_buffers_at_most_two_group_commits)
 
     /* Start a group commit that never completes. */
     test_host_tick(&node);
+    test_host_open_windows(&node);
     uint64_t bytes[4];
     for (size_t i = 0; i < NK_COUNT_OF(bytes); i++) {
         for (size_t j = 0; j < 48; j++) {
@@ -93,6 +96,7 @@ Test(shardhost_group_commit, rejects_writes_beyond_the_memory_budget)
     test_host_open_leading(&node);
     (void)test_host_send_put(&node, "a", "1");
     test_host_tick(&node);
+    test_host_open_windows(&node);
     uint64_t puts[300];
     for (size_t i = 0; i < NK_COUNT_OF(puts); i++) {
         puts[i] = send_large_put(&node);
@@ -105,8 +109,8 @@ Test(shardhost_group_commit, rejects_writes_beyond_the_memory_budget)
             rejected++;
         }
     }
-    /* Each proposed entry is counted twice in the memory usage, because the log stages a copy. */
-    size_t accepted_max = (NK_DEFER_BYTES_MAX - NK_GROUP_COMMIT_BYTES_MAX) / NK_MIB;
+    /* The deferred writes may use a quarter of the memory. */
+    size_t accepted_max = (NK_SHARDHOST_BYTES_MAX / 4 + NK_GROUP_COMMIT_BYTES_MAX) / NK_MIB;
     cr_expect_geq(rejected, NK_COUNT_OF(puts) - accepted_max - 1);
     cr_expect_leq(rejected, NK_COUNT_OF(puts) - accepted_max + 4);
 

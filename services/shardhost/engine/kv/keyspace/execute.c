@@ -272,6 +272,8 @@ enum nk_err keyspace_execute(struct kv *kv, struct lsm_sequence version,
     result->keyspace = outcome;
     result->keyspace_name = nk_bytes_of_binary(request->keyspace);
     result->keyspace_request = packed;
+    result->keyspace_command = request->command_case;
+    result->keyspace_instance = request->instance;
     result->keyspace_id = outcome->meta.id;
     result->keyspace_progress = outcome->progress;
     result->rewritten_bytes = batch.size;

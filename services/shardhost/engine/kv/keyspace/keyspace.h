@@ -221,9 +221,10 @@ typedef void kv_lease_function(void *ctx, const struct kv_lease_report *report);
 enum nk_err kv_reader_report_leases(const struct kv_reader *reader, kv_lease_function *function,
                                     void *ctx);
 
-/* Returns whether a packed KeyspaceWrite is a transaction whose keyspace is above its quota.
+/* Returns whether a write is a transaction whose keyspace is above its quota.
  * Returns false if that cannot be determined without reading from disk. */
-bool kv_txn_exceeds_quota(struct kv *kv, struct nk_bytes request);
+struct keyspace_outline;
+bool kv_txn_exceeds_quota(struct kv *kv, const struct keyspace_outline *write);
 
 /* ---- Queries (query.c) ----
  *

@@ -6,6 +6,7 @@
 #include "proto/wire.h"
 #include "services/shardhost/engine/kv/command.h"
 
+#include "outline.h"
 #include "view.h"
 
 static void prefetch_head(struct kv *kv, uint64_t id, ProtobufCBinaryData key,
@@ -45,7 +46,7 @@ void keyspace_prefetch(struct kv *kv, const write_message *request, struct nk_bu
 }
 
 /* The field numbers of KeyspaceWrite, KeyspaceOp and PutRequest. */
-enum { NAME_FIELD = 1, QUOTA_FIELD = 2, TXN_FIELD = 4, PUT_FIELD = 4, KEY_FIELD = 1 };
+enum { TXN_FIELD = 4, PUT_FIELD = 4, KEY_FIELD = 1 };
 
 /* Returns the contents of a message's first field with a number, or nothing. */
 static struct nk_bytes find_field(struct nk_bytes message, uint32_t number)
@@ -95,26 +96,16 @@ void kv_warm_puts(const struct kv *kv, const struct nk_bytes *commands, size_t c
 
 /* ---- Quotas ---- */
 
-bool kv_txn_exceeds_quota(struct kv *kv, struct nk_bytes request)
+bool kv_txn_exceeds_quota(struct kv *kv, const struct keyspace_outline *write)
 {
-    struct nk_bytes name = {0};
-    uint64_t quota_bytes = 0;
-    bool is_txn = false;
-    struct wire_field field;
-    for (size_t position = 0; wire_next(request, &position, &field) == NK_OK;) {
-        name = field.number == NAME_FIELD && field.type == WIRE_BYTES ? field.bytes : name;
-        quota_bytes =
-            field.number == QUOTA_FIELD && field.type == WIRE_VARINT ? field.value : quota_bytes;
-        is_txn |= field.number == TXN_FIELD;
-    }
-    if (!is_txn || quota_bytes == 0) {
+    if (write->command != KEYSPACE_COMMAND(TXN) || write->quota_bytes == 0) {
         return false;
     }
     struct kv_reader reader;
     kv_reader_acquire(kv, &reader);
     struct keyspace_view view = {.reader = &reader, .reach = LSM_MEMORY};
-    bool exceeds = keyspace_view_select(&view, name) == NK_OK &&
-                   keyspace_exceeds_quota(&view.meta, quota_bytes);
+    bool exceeds = keyspace_view_select(&view, keyspace_outline_name(write)) == NK_OK &&
+                   keyspace_exceeds_quota(&view.meta, write->quota_bytes);
     keyspace_view_deinit(&view);
     kv_reader_release(&reader);
     return exceeds;

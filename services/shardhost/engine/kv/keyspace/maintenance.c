@@ -85,15 +85,6 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
                                   struct nk_bytes name)
 {
     const struct keyspace_meta *meta = &view->meta;
-    review->keyspace_count++;
-    review->keyspace_bytes += meta->bytes;
-    review->key_count += keyspace_published_key_count(meta);
-    if (keyspace_is_deleting(meta)) {
-        /* Any command would be postponed, so the review is repeated soon. */
-        review->history_due_ms =
-            nk_min_u64(review->history_due_ms, review->now_ms + KV_EARLY_COLLECTION_DELAY_MS);
-        return NK_OK;
-    }
     if (meta->collecting == meta->collected) {
         return review->history_ms != 0 ? review_compaction(review, view, name) : NK_OK;
     }
@@ -111,7 +102,9 @@ static enum nk_err review_history(struct kv_keyspace_review *review, struct keys
         /* A collection that has started gets several commands, because one for each review could
          * fall behind the writers of a long history. */
         add_commands(review, view, &command,
-                     meta->cursor.revision != 0 ? KV_REVIEW_COMMANDS_MAX / 2 : 1,
+                     meta->cursor.revision != 0 && !keyspace_is_deleting(meta)
+                         ? KV_REVIEW_COMMANDS_MAX / 2
+                         : 1,
                      nk_min_u64(meta->bytes, KEYSPACE_REMOVED_BYTES_MAX));
     }
     return NK_OK;
@@ -124,7 +117,16 @@ static enum nk_err review_keyspaces(struct kv_keyspace_review *review, struct ke
     struct nk_bytes name;
     enum nk_err err = NK_OK;
     while (err == NK_OK && (err = keyspace_select_next(&names, &name)) == NK_OK) {
+        review->keyspace_count++;
+        review->keyspace_bytes += view->meta.bytes;
+        review->key_count += keyspace_published_key_count(&view->meta);
+        uint64_t due_ms = review->history_due_ms;
         err = review_history(review, view, name);
+        if (keyspace_is_deleting(&view->meta)) {
+            /* A command must wait for the deletion, so no review has to follow it at once. */
+            review->history_due_ms =
+                nk_min_u64(due_ms, review->now_ms + KV_EARLY_COLLECTION_DELAY_MS);
+        }
     }
     return keyspace_cursor_finish(&names, err);
 }
