@@ -248,7 +248,7 @@ Test(shardhost_catchup, sends_evicted_entries_from_the_log_once)
 {
     struct test_cluster cluster;
     open_with_cold_keys(&cluster, NK_GIB);
-    cluster.hosts[0].fake.us_per_clock_read = 1;
+    cluster.hosts[0].fake.us_per_clock_read = 2;
     start_follower(&cluster);
     write_for(&cluster, "hot", HOT_KEYS, 300);
     expect_caught_up(&cluster);
