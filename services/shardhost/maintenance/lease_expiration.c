@@ -21,37 +21,62 @@ static bool accepts_renewals(struct replica *replica, uint64_t now_us)
     return status.lease_valid || (status.confirmed && status.applied >= status.commit);
 }
 
+static enum nk_err propose_command(struct replica *replica, const struct lease_keyspace *keyspace,
+                                   write_message *command, raft_index *out_index)
+{
+    command->keyspace = nk_binary_of(lease_keyspace_name(&keyspace->state));
+    command->instance = keyspace->state.instance;
+    struct nk_buf packed = {0};
+    nk_pack(&command->base, &packed);
+    enum nk_err err =
+        replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&packed), out_index);
+    nk_buf_deinit(&packed);
+    return err;
+}
+
+/* Compacts the history whose space an expiration is waiting for, unless only clients may compact.
+ * The keyspace's next step of deletions begins when that history has been collected. */
+static void compact_early(struct replica *replica, const struct lease_keyspace *keyspace)
+{
+    if (replica->host->config->etcd.history_ms != 0 &&
+        keyspace->state.compacted_revision < keyspace->state.revision) {
+        write_message command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
+        command.command_case = KEYSPACE_COMMAND(COMPACT);
+        command.compact = keyspace->state.revision;
+        (void)propose_command(replica, keyspace, &command, NULL);
+    }
+}
+
 /* A failed proposal is repeated after the next check. So is an expiration that has had no effect,
  * because log time has not reached the stored deadlines. */
 static void propose_expiration(struct replica *replica, struct lease_keyspace *keyspace,
-                               int64_t *ids, size_t count, uint64_t limit_bytes)
+                               int64_t *ids, size_t count, enum expiration_scope scope,
+                               uint64_t limit_bytes)
 {
     Norikv__Internal__V1__KeyspaceLeaseIds expired = NORIKV__INTERNAL__V1__KEYSPACE_LEASE_IDS__INIT;
     expired.ids = ids;
     expired.n_ids = count;
     Norikv__Internal__V1__KeyspaceWrite command = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
-    command.keyspace = nk_binary_of(lease_keyspace_name(&keyspace->state));
-    command.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_EXPIRE_LEASES;
-    command.instance = keyspace->state.instance;
+    command.command_case = KEYSPACE_COMMAND(EXPIRE_LEASES);
     command.expire_leases = &expired;
     command.step_keys = replica->host->config->limits.step_keys;
     command.deletion_bytes_max = limit_bytes;
-    struct nk_buf packed = {0};
-    nk_pack(&command.base, &packed);
-    if (replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&packed),
-                                 &keyspace->expiration_index) == NK_OK) {
+    command.disk_full = scope == EXPIRE_LOCKS;
+    if (propose_command(replica, keyspace, &command, &keyspace->expiration_index) == NK_OK) {
         keyspace->expiration_ms = replica_time_ms(replica);
     }
-    nk_buf_deinit(&packed);
 }
 
 /* Removes the revoked leases from the array. If `may_revoke` is set, also proposes to revoke the
- * expired leases, which then accept no renewal. */
+ * expired leases, which then accept no renewal. While only locks may expire, each lease is tried
+ * once, so that the larger leases do not delay a lock. */
 static void expire_leases(struct replica *replica, struct lease_keyspace *keyspace, bool may_revoke,
                           uint64_t now_us)
 {
     uint64_t limit_bytes = 0;
-    may_revoke = may_revoke && tenant_space_may_expire(replica, keyspace, &limit_bytes);
+    enum expiration_scope scope =
+        may_revoke ? tenant_space_expiration_scope(replica, keyspace, &limit_bytes) : EXPIRE_NONE;
+    bool awaits_space = false;
     int64_t ids[KV_EXPIRED_LEASES_MAX];
     size_t expired_count = 0;
     size_t count = 0;
@@ -63,7 +88,10 @@ static void expire_leases(struct replica *replica, struct lease_keyspace *keyspa
             continue;
         }
         NK_ASSERT(lease.state == KV_LEASE_ACTIVE || lease.deadline_us == 0);
-        if (may_revoke && lease.deadline_us <= now_us && expired_count < NK_COUNT_OF(ids)) {
+        bool is_in_scope =
+            scope == EXPIRE_ALL || (scope == EXPIRE_LOCKS && lease.state == KV_LEASE_ACTIVE);
+        awaits_space |= may_revoke && !is_in_scope && lease.deadline_us <= now_us;
+        if (is_in_scope && lease.deadline_us <= now_us && expired_count < NK_COUNT_OF(ids)) {
             is_repeated |= lease.state != KV_LEASE_ACTIVE;
             lease.state = lease.state == KV_LEASE_ACTIVE ? KV_LEASE_EXPIRED : lease.state;
             lease.deadline_us = 0;
@@ -81,7 +109,10 @@ static void expire_leases(struct replica *replica, struct lease_keyspace *keyspa
     }
     if (expired_count > 0) {
         keyspace->has_backlog = is_repeated || expired_count == NK_COUNT_OF(ids);
-        propose_expiration(replica, keyspace, ids, expired_count, limit_bytes);
+        propose_expiration(replica, keyspace, ids, expired_count, scope, limit_bytes);
+    }
+    if (awaits_space) {
+        compact_early(replica, keyspace);
     }
 }
 

@@ -259,19 +259,21 @@ uint64_t tenant_space_deletion_limit_bytes(struct replica *replica, struct nk_by
 }
 
 /* Locks have space of their own, which neither deletions nor larger leases can use up. */
-bool tenant_space_may_expire(struct replica *replica, const struct lease_keyspace *keyspace,
-                             uint64_t *out_limit_bytes)
+enum expiration_scope tenant_space_expiration_scope(struct replica *replica,
+                                                    const struct lease_keyspace *keyspace,
+                                                    uint64_t *out_limit_bytes)
 {
     struct nk_bytes name = name_of(keyspace);
     if (!is_restricted_shard(replica) || may_delete(replica, keyspace)) {
         *out_limit_bytes = tenant_space_deletion_limit_bytes(replica, name);
-        return true;
+        return EXPIRE_ALL;
     }
     struct tenant_disk disk = find_limiting_disk(replica, name, 0);
     uint64_t end_bytes = tenant_sizes_get(replica->host, name)->step_end_bytes;
     *out_limit_bytes = LOCK_BYTES_MAX;
-    return can_limit_deletions(replica) &&
-           keyspace->state.bytes <= end_bytes + step_bytes_of(&disk);
+    return can_limit_deletions(replica) && keyspace->state.bytes <= end_bytes + step_bytes_of(&disk)
+               ? EXPIRE_LOCKS
+               : EXPIRE_NONE;
 }
 
 static bool has_deletion(const Norikv__Internal__V1__KeyspaceWrite *request)

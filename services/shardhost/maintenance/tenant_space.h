@@ -30,11 +30,14 @@ bool tenant_space_margin_is_below(const struct request *write, uint64_t divisor)
  * be served instead. */
 bool tenant_space_admit_deletions(const struct request *write, struct nk_buf *out_limited);
 
-/* Returns whether the expired leases of a keyspace may be revoked now, and sets `*out_limit_bytes`
- * to the KeyspaceWrite.deletion_bytes_max of that command. Between two steps, the limit admits only
- * the leases of locks. */
-bool tenant_space_may_expire(struct replica *replica, const struct lease_keyspace *keyspace,
-                             uint64_t *out_limit_bytes);
+/* The expired leases of a keyspace that may be revoked now. Between two steps, these are at most the
+ * leases of locks. */
+enum expiration_scope { EXPIRE_NONE, EXPIRE_LOCKS, EXPIRE_ALL };
+
+/* Also sets `*out_limit_bytes` to the KeyspaceWrite.deletion_bytes_max of the expiration. */
+enum expiration_scope tenant_space_expiration_scope(struct replica *replica,
+                                                    const struct lease_keyspace *keyspace,
+                                                    uint64_t *out_limit_bytes);
 
 /* Returns the KeyspaceWrite.deletion_bytes_max for the keyspace `name`. It always permits the
  * deletion of one key. */

@@ -249,11 +249,11 @@ Test(shardhost_tenant_space, dead_records_only_delay_the_largest_tenant)
 
 /* Puts long keys until that fails, and returns their number. Unless `ttl_s` is 0, each lease
  * has eight of them, and two leases expire in each second after that time. */
-static size_t fill_with_long_keys(const char *tenant, int64_t ttl_s)
+static size_t fill_with_long_keys(const char *tenant, int64_t ttl_s, size_t keys_per_lease)
 {
     for (size_t count = 0;; count++) {
-        int64_t lease = ttl_s != 0 ? (int64_t)count / 8 + 1 : 0;
-        enum nk_err err = lease != 0 && count % 8 == 0
+        int64_t lease = ttl_s != 0 ? (int64_t)(count / keys_per_lease) + 1 : 0;
+        enum nk_err err = lease != 0 && count % keys_per_lease == 0
                               ? write_keyspace(tenant, test_write_grant(lease, ttl_s + lease / 2))
                               : NK_OK;
         struct test_op op = {.put = random_text(count, KEY_BYTES), .value = "", .lease = lease};
@@ -267,7 +267,7 @@ static size_t fill_with_long_keys(const char *tenant, int64_t ttl_s)
 Test(shardhost_tenant_space, heads_and_attachments_count)
 {
     load("values", DATA_BYTES * 35 / 100);
-    size_t count = fill_with_long_keys("keys", 3600);
+    size_t count = fill_with_long_keys("keys", 3600, 8);
     cr_assert_lt(count * KEY_BYTES, DATA_BYTES / 4);
     cr_expect_eq(put("values", 0, 100), NK_OK);
     ProtobufCBinaryData name = test_host_key(node, "keys");
@@ -286,7 +286,7 @@ static enum nk_err delete_key(const char *tenant, size_t number)
 Test(shardhost_tenant_space, the_largest_tenant_shrinks_in_steps)
 {
     cr_assert_eq(put("small", 0, 100), NK_OK);
-    size_t count = fill_with_long_keys("large", 0) / 8;
+    size_t count = fill_with_long_keys("large", 0, 8) / 8;
     size_t deleted = 0;
     size_t step_count = 0;
     while (deleted < count) {
@@ -310,7 +310,7 @@ Test(shardhost_tenant_space, the_largest_tenant_shrinks_in_steps)
 Test(shardhost_tenant_space, expirations_do_not_use_up_the_margin)
 {
     cr_assert_eq(put("small", 0, 100), NK_OK);
-    (void)fill_with_long_keys("large", 120);
+    (void)fill_with_long_keys("large", 120, 8);
     run_for(115000);
 
     /* Compactions are held, as if the expirations were much faster than they are. */
@@ -333,15 +333,33 @@ static bool has_lease(const char *tenant, int64_t id)
 Test(shardhost_tenant_space, a_lock_expires_behind_leases_that_must_wait)
 {
     enum { LOCK_LEASE = 1000000 };
+    node->fake.config.etcd.history_ms = 0;
     cr_assert_eq(put("small", 0, 100), NK_OK);
     cr_assert_eq(write_keyspace("large", test_write_grant(LOCK_LEASE, 200)), NK_OK);
     struct test_op lock = {.put = "lock", .value = "", .lease = LOCK_LEASE};
     cr_assert_eq(write_keyspace("large", test_write_txn(&lock, 1)), NK_OK);
-    (void)fill_with_long_keys("large", 100);
+    (void)fill_with_long_keys("large", 100, 8);
     run_for(202000);
     cr_expect_not(has_lease("large", LOCK_LEASE));
     cr_expect(has_lease("large", 30));
     expect_small_tenants_to_write();
+}
+
+Test(shardhost_tenant_space, large_leases_expire_without_a_compaction_by_a_client)
+{
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    (void)fill_with_long_keys("large", 600, 2);
+    run_for(590000);
+    for (int i = 0; i < 24; i++) {
+        run_for(10000);
+        expect_small_tenants_to_write();
+    }
+    ProtobufCBinaryData name = test_host_key(node, "large");
+    const struct lease_keyspace *keyspace;
+    cr_assert_eq(
+        lease_table_find(host()->by_shard[node->shard], nk_bytes_of_binary(name), &keyspace),
+        NK_OK);
+    cr_expect_eq(keyspace->leases.size, 0);
 }
 
 Test(shardhost_tenant_space, one_deletion_of_long_keys_cannot_use_up_the_margin)
@@ -352,7 +370,7 @@ Test(shardhost_tenant_space, one_deletion_of_long_keys_cannot_use_up_the_margin)
         struct test_op op = {.put = random_text(90000 + i, KEY_BYTES), .value = "", .lease = 1};
         cr_assert_eq(write_keyspace("large", test_write_txn(&op, 1)), NK_OK);
     }
-    (void)fill_with_long_keys("large", 0);
+    (void)fill_with_long_keys("large", 0, 8);
     write_message *deletions[] = {
         test_write_txn(TEST_OPS({.remove = "00000", .end = "00200"})),
         test_write_txn(

@@ -179,11 +179,12 @@ static void end_deletion(struct keyspace_plan *plan)
 }
 
 /* Ends a deletion that does not fit on disk. A lease remains, and its TTL is restarted, so that its
- * expiration is attempted again later without delaying that of other leases. */
+ * expiration is attempted again later without delaying that of other leases. A command that knows
+ * the disk to be full leaves the TTL alone, because the leader repeats it once there is space. */
 static enum nk_err reject_deletion(struct keyspace_plan *plan)
 {
     struct keyspace_deletion *deletion = &plan->view.meta.deletion;
-    if (deletion->lease != 0) {
+    if (deletion->lease != 0 && !plan->is_full) {
         struct keyspace_lease lease;
         enum nk_err err = keyspace_get_lease(&plan->view, deletion->lease, &lease);
         if (err != NK_OK) {
