@@ -59,6 +59,7 @@ endif()
 
 if(NK_REQUIRE_TESTS)
   nk_require_library(Criterion criterion 2.4)
+  nk_require_library(nghttp2 libnghttp2 1.47)
   execute_process(COMMAND /usr/bin/python3 -c "import grpc, grpc_tools, google.protobuf"
     RESULT_VARIABLE status ERROR_QUIET)
   if(NOT status EQUAL 0)

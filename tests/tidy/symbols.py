@@ -29,7 +29,8 @@ EXTERNAL_APIS = (
     ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
     ExternalApi("OpenSSL", r"openssl/.*", r"SSL_.*|EVP_.*|X509_.*",
                 ("common/tls", "services/admin/backup/archive", "services/ctl/etcd",
-                 "services/admin/backup/target/signature.c", "tests/unit")),
+                 "services/admin/backup/target/signature.c", "tests/unit",
+                 "tests/hostile/tls_socket.c")),
     # Only other libraries use GnuTLS.
     ExternalApi("GnuTLS", r"gnutls/.*", r"gnutls_.*", ()),
     ExternalApi("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*",

@@ -1,178 +1,78 @@
-"""Runs a hostile tenant (support/hostile_tenant.py) on three nodes with 512 MiB each. Its victims
-are a tenant in the same shard, a tenant in another shard and a native client. No request of a
-victim may fail with a deadline of two seconds, no live lease may be lost, an abandoned lease must
-end within three seconds after its TTL, and no process may be killed.
+"""Runs three hostile tenants without quotas (tests/hostile) on three nodes that have 512 MiB each,
+TLS, small disks and links of 200 Mbit/s. The victims (support/victims.py) use gRPC, JSON and the
+native API, in the shards of the hostile tenants and in others.
 
-As root, each node runs in a real cgroup. Otherwise, the test compares the resident memory of each
-node with the limit. The attack lasts for 30 minutes in the long test, or for NK_HOSTILE_SECONDS.
-A second test deletes a million keys with one request beside the same victims."""
+No request of a victim may fail with a deadline of two seconds, no live lease may be lost, no watch
+may fall five seconds behind, and no process may be killed. An abandoned lease must end within three
+seconds after its TTL. That of a hostile tenant may also wait for one deletion in its keyspace.
+
+The native API is one tenant. It is a victim during the first three quarters of the test, and then
+replaces one of the hostile keyspaces. A second test deletes many keys with one request beside the
+same victims. tests/README.md describes the variables."""
 
 import collections
 import contextlib
 import itertools
 import os
-import queue
 import re
-import subprocess
-import sys
 import threading
 import time
 import unittest
 
 import grpc
 
-from support import clients, etcd, harness, sharding
+from support import clients, etcd, harness, namespaces, network, sharding, victims
 from support.cgroups import Cgroup
 from support.cluster import Cluster
+from support.hostile_process import HostileProcess
 from support.keys import Keys, bearer, settings
+from support.resources import Resources
 
 MIB = 1 << 20
 LIMIT_BYTES = 512 * MIB
-QUOTA = "256MiB"
-SECONDS = os.environ.get("NK_HOSTILE_SECONDS", "1800" if harness.LONG else "20")
-DELETED_KEYS = 1_000_000 if harness.LONG else 30_000
+DISK_MIB = 1024
+LINK_MBIT_PER_S = 200
 SHARDS = 4
-DEADLINE_S = 2
-TTL_S = 5
-EXPIRATION_S = 3
-LISTED_KEYS = 20
+HOSTILE_SHARDS = {"hostile0": 0, "hostile1": 0, "hostile2": 1}
+VICTIMS = (("gRPC victim in shard 0", victims.GrpcApi, 0),
+           ("JSON victim in shard 1", victims.JsonApi, 1),
+           ("gRPC victim in shard 2", victims.GrpcApi, 2),
+           ("JSON victim in shard 3", victims.JsonApi, 3),
+           ("native victim", victims.NativeApi, None))
+SECONDS = float(os.environ.get("NK_HOSTILE_SECONDS", "1800" if harness.LONG else "20"))
+DELETED_KEYS = 1_000_000 if harness.LONG else 30_000
+REPLAYED_PLANS = [line.strip() for line in os.environ.get("NK_HOSTILE_PLANS", "").splitlines()
+                  if line.strip()]
+
+# The plans with which the hostile tenants start, so that a short run includes the patterns that
+# have harmed other tenants before. The generator rejects a plan that its search could not invent.
+OPENING_PLANS = (
+    # Listings of 1 MB.
+    "data value_bytes=2000 | etcdserverpb.KV/Range callers=600 key=first range_end=dataset",
+    # Small requests that write 7 MB each.
+    "data keys=40 value_bytes=1400000 | etcdserverpb.KV/Txn success=5 success.case=request_put"
+    " success.ignore_value=1",
+    # Many watches of one prefix.
+    "data | etcdserverpb.Watch/Watch callers=1 node=1 messages=4000 key=first range_end=dataset"
+    " | etcdserverpb.Watch/Watch callers=300 connections=300 node=2 key=first range_end=dataset"
+    " | etcdserverpb.KV/Put callers=1 node=3 pause_ms=20",
+    # Large puts through both protocols.
+    "data keys=40 value_bytes=500000 | etcdserverpb.KV/Put callers=600"
+    " | etcdserverpb.KV/Put via=http callers=80",
+    # Renewals that wait for the revocation of their lease.
+    "data keys=600000 value_bytes=0 lease=1 | etcdserverpb.Lease/LeaseRevoke callers=1 rounds=1"
+    " | etcdserverpb.Lease/LeaseKeepAlive callers=80 connections=80 start_ms=200 messages=1000",
+    # A queue that is trimmed from its start.
+    "data keys=150000 value_bytes=0 | etcdserverpb.KV/Put callers=3 pause_ms=20 key=new"
+    " | etcdserverpb.KV/DeleteRange callers=3 key=first range_end=dataset",
+    # Scans and batches of the native API.
+    "data value_bytes=2000 | norikv.v1.Kv/Scan | norikv.v1.Kv/Batch via=http callers=30 ops=128"
+    " ops.case=put",
+)
 
 
-class Tenant:
-    """The operations of a victim that uses the etcd API."""
-
-    def __init__(self, client):
-        self.client = client
-        self.watch = client.open("Watch")
-        self.watch.send(create_request={"key": b"watched"})
-        assert self.watch.receive().created
-        client.timeout_s = DEADLINE_S
-
-    def put(self, key, value):
-        self.client.call("Put", key=key, value=value)
-
-    def get(self, key):
-        return next((each.value for each in self.client.call("Range", key=key).kvs), None)
-
-    def count_listed(self):
-        return len(self.client.call("Range", **etcd.prefix(b"listed")).kvs)
-
-    def receive_event(self):
-        event, = self.watch.receive(DEADLINE_S).events
-        return event.kv.value
-
-    def acquire(self, key):
-        lease = self.client.call("LeaseGrant", TTL=TTL_S).ID
-        self.client.call("Put", key=key, value=b"held", lease=lease)
-        return lease
-
-    def renew(self, lease):
-        assert self.client.call("LeaseKeepAlive", ID=lease).TTL == TTL_S, "the lease was lost"
-
-
-class NativeClient:
-    """The same operations in the native API, in which a lock is a key with a TTL."""
-
-    def __init__(self, client):
-        self.client = client
-        self.events = queue.Queue()
-        watch = client.watch(timeout=None, key=b"watched")
-        next(response for response in watch if response.synced)
-        threading.Thread(target=self.read_events, args=(watch,), daemon=True).start()
-
-    def read_events(self, watch):
-        try:
-            for response in watch:
-                for event in response.events:
-                    self.events.put(event.kv.value)
-        except grpc.RpcError as error:
-            self.events.put(error)
-
-    def put(self, key, value):
-        self.client.put(DEADLINE_S, key=key, value=value)
-
-    def get(self, key):
-        return self.client.get(DEADLINE_S, key=key).value or None
-
-    def count_listed(self):
-        return len(self.client.scan(DEADLINE_S, range={"prefix": b"listed/"}).items)
-
-    def receive_event(self):
-        return self.events.get(timeout=DEADLINE_S)
-
-    def acquire(self, key):
-        self.client.put(DEADLINE_S, key=key, value=b"held", ttl_ms=TTL_S * 1000)
-        return key
-
-    def renew(self, key):
-        self.client.touch(DEADLINE_S, key=key, ttl_ms=TTL_S * 1000)
-
-
-class Victim:
-    """Checks and times the operations of a Tenant or a NativeClient. Each function in `activities`
-    must be repeated on its own thread."""
-
-    def __init__(self, name, api):
-        self.name, self.api = name, api
-        self.activities = (self.use_keys, self.keep_lease, self.abandon_lease)
-        self.numbers = itertools.count()
-        self.latencies_s = []
-        self.overdue_s = 0
-        self.lease = None
-        for number in range(LISTED_KEYS):
-            api.put(b"listed/%d" % number, bytes(100))
-
-    def call(self, operation, *arguments):
-        started = time.monotonic()
-        try:
-            return getattr(self.api, operation)(*arguments)
-        except grpc.RpcError as error:
-            raise AssertionError(f"{operation}: {error.code().name}: {error.details()}") from None
-        except queue.Empty:
-            raise AssertionError("the watch received no event") from None
-        finally:
-            self.latencies_s.append(time.monotonic() - started)
-
-    def expect(self, expected, operation, *arguments):
-        result = self.call(operation, *arguments)
-        assert result == expected, f"{operation}{arguments} returned {result}, not {expected}"
-
-    def use_keys(self):
-        value = b"%d" % next(self.numbers)
-        self.call("put", b"watched", value)
-        self.expect(value, "receive_event")
-        self.expect(value, "get", b"watched")
-        self.expect(LISTED_KEYS, "count_listed")
-        time.sleep(0.05)
-
-    def keep_lease(self):
-        self.lease = self.lease or self.call("acquire", b"kept")
-        self.call("renew", self.lease)
-        self.expect(b"held", "get", b"kept")
-        time.sleep(TTL_S / 5)
-
-    def abandon_lease(self):
-        """The TTL starts between the two times, and a get sees the key at or after its start."""
-        requested = time.monotonic()
-        self.call("acquire", b"abandoned")
-        acquired = time.monotonic()
-        while True:
-            overdue_s = time.monotonic() - acquired - TTL_S
-            if self.call("get", b"abandoned") is None:
-                break
-            self.overdue_s = max(self.overdue_s, overdue_s)
-            assert overdue_s < EXPIRATION_S, "an abandoned lease has not ended"
-            time.sleep(0.1)
-
-        # The log clock has a resolution of a millisecond, and may drift slightly.
-        assert time.monotonic() - requested > TTL_S - 0.05, "a lease ended before its TTL"
-
-    def describe(self):
-        ordered = sorted(self.latencies_s)
-        p99_s = ordered[len(ordered) * 99 // 100]
-        return (f"{self.name}: {len(ordered):,} requests; p99 {p99_s * 1000:.0f} ms, worst "
-                f"{ordered[-1] * 1000:.0f} ms; abandoned leases outlived their TTL by up to "
-                f"{self.overdue_s:.1f} s")
+def is_native(plan):
+    return "norikv.v1.Kv/" in plan
 
 
 def keyspace_in(shard, stem):
@@ -180,82 +80,132 @@ def keyspace_in(shard, stem):
     return next(name for name in names if sharding.shard_of(name.encode(), SHARDS) == shard)
 
 
+class Observer:
+    """Collects the delays for the hostile tenants, and prints each failure with its context."""
+
+    def __init__(self, resources):
+        self.resources = resources
+        self.hostile = []
+        self.started = time.monotonic()
+        self.lock = threading.Lock()
+        self.delay_s = 0
+        self.failures = collections.Counter()
+        self.explained = None
+
+    def measure(self, delay_s):
+        with self.lock:
+            self.delay_s = max(self.delay_s, delay_s)
+
+    def report_delay(self):
+        with self.lock:
+            delay_s, self.delay_s = self.delay_s, 0
+        for process in self.hostile:
+            process.report_delay(delay_s)
+
+    def fail(self, subject, check, detail):
+        with self.lock:
+            self.failures[f"{subject}: {check}"] += 1
+            lines = [f"FAILED at {time.monotonic() - self.started:.1f} s "
+                     f"({time.strftime('%T', time.gmtime())} UTC): {subject}: {check}: {detail}"]
+
+            # One stall fails many requests, whose context is the same.
+            stages = [process.describe_stage() for process in self.hostile]
+            if stages != self.explained:
+                self.explained = stages
+                context = "\n".join((*stages, self.resources.describe(seconds=3)))
+                lines += (f"    {line}" for line in context.splitlines())
+            print("\n".join(lines), flush=True)
+
+
 @unittest.skipIf(harness.SANITIZED, "a sanitizer multiplies the latencies and the memory usage")
 class HostileTenant(unittest.TestCase):
     def setUp(self):
         harness.print_replay_command()
-        self.keys = Keys()
+        self.keys = Keys(names=[network.address_of(number) for number in range(3)])
+
+        # The pages of a tmpfs would count against the limit of a cgroup.
         self.cgroups = []
-        with contextlib.suppress(unittest.SkipTest):
-            self.cgroups = [Cgroup(self, LIMIT_BYTES) for _ in range(3)]
+        if os.access("/dev/loop-control", os.W_OK):
+            with contextlib.suppress(unittest.SkipTest):
+                self.cgroups = [Cgroup(self, LIMIT_BYTES) for _ in range(3)]
         flags = () if self.cgroups else settings(memory__limit_bytes=LIMIT_BYTES)
-        self.cluster = Cluster(self, *flags, shards=SHARDS, credentials=self.keys)
-        for node, cgroup in zip(self.cluster.nodes, self.cgroups):
-            node.wrapper = cgroup.wrapper
+        self.cluster = Cluster(self, *flags, shards=SHARDS, credentials=self.keys,
+                               network=network.Network(self))
+        for node, cgroup in itertools.zip_longest(self.cluster.nodes, self.cgroups):
+            if cgroup:
+                node.wrapper = (*cgroup.wrapper, *node.wrapper)
+                namespaces.mount_image(self, node.data_dir, "ext4", DISK_MIB)
+            else:
+                namespaces.mount_tmpfs(self, node.data_dir, f"{DISK_MIB}m")
+        for incoming in (False, True):
+            network.limit_bandwidth(*self.cluster.nodes, mbit_per_s=LINK_MBIT_PER_S,
+                                    incoming=incoming)
         self.nodes = self.cluster.bootstrap()
         self.cluster.wait_leaders_balanced()
+        self.leaders = self.cluster.leaders()
         self.processes = [node.processes() for node in self.nodes]
         self.peak_bytes = 0
-        self.failures = []
+        self.has_lost_process = False
 
-    def add_tenant(self, keyspace, *flags):
-        """Returns the token of a new user, which every gateway accepts."""
-        token = self.keys.tenant(self.nodes[0], keyspace, *flags)
+    def wait_until_accepted(self, token):
         for node in self.nodes:
-            client = self.connect(node, token)
-            clients.retry(lambda client=client: client.call("Status"),
-                          (*clients.TRANSIENT_CODES, grpc.StatusCode.UNAUTHENTICATED))
+            with contextlib.closing(clients.StubClient(self.keys.channel(node.endpoint,
+                                                                         token))) as client:
+                # A user without permission for a method has been authenticated.
+                def is_known(client=client):
+                    try:
+                        client.get(key=b"key")
+                        return True
+                    except grpc.RpcError as error:
+                        return error.code() == grpc.StatusCode.PERMISSION_DENIED
+                harness.wait_for(is_known, f"{node.node_id} to accept a new user")
         return token
+
+    def add_user(self, name, shard):
+        """Returns a token that every gateway accepts. The user has a keyspace in the shard, or uses
+        the native API if that is None."""
+        return self.wait_until_accepted(
+            self.keys.user(self.nodes[0], "add", name, "--read", "", "--write", "") if shard is None
+            else self.keys.tenant(self.nodes[0], keyspace_in(shard, name)))
+
+    def add_users(self, **shards):
+        """Adds these users and the victims, and sets `tokens`."""
+        shards |= {f"victim{number}": shard for number, (_, _, shard) in enumerate(VICTIMS)}
+        self.tokens = dict(zip(shards, harness.concurrently(lambda user: self.add_user(*user),
+                                                            shards.items())))
 
     def connect(self, node, token):
         return etcd.Client(self, node.endpoint, [("token", token)], self.keys.channel)
 
     def add_victims(self):
-        """Each victim uses another gateway."""
-        token = self.keys.user(self.nodes[0], "add", "native", "--read", "", "--write", "")
-        native = clients.StubClient(self.keys.channel(self.nodes[2].endpoint, token))
-        self.addCleanup(native.close)
-        same, other = (self.connect(node, self.add_tenant(keyspace_in(shard, "victim")))
-                       for shard, node in enumerate(self.nodes[:2]))
-        return [Victim("tenant in the same shard", Tenant(same)),
-                Victim("tenant in another shard", Tenant(other)),
-                Victim("native client", NativeClient(native))]
-
-    def start_attacker(self, token):
-        """The attacker has a low priority, because it stands for clients on other machines."""
-        attacker = self.enterContext(subprocess.Popen(
-            harness.with_parent_death_signal(
-                "nice", sys.executable, "-B", "-m", "support.hostile_tenant", self.keys.directory,
-                token, str(harness.SEED), SECONDS, *self.cluster.addresses()),
-            env={**os.environ, "PYTHONPATH": str(harness.SOURCE / "tests/system")}))
-        self.addCleanup(attacker.kill)
-        return attacker
-
-    def repeat(self, victim, activity):
-        """Returns a context that repeats the activity until any activity has failed."""
-        def attempt():
-            try:
-                if not self.failures:
-                    activity()
-            except AssertionError as failure:
-                self.failures.append(f"{victim.name}: {failure}")
-        return harness.repeating(attempt)
+        """Creates the observer too."""
+        self.resources = Resources(self.nodes, LINK_MBIT_PER_S)
+        self.observer = Observer(self.resources)
+        return [victims.Victim(name, self.observer,
+                               [api(self, self.keys, node, self.tokens[f"victim{number}"])
+                                for node in self.nodes])
+                for number, (name, api, _) in enumerate(VICTIMS)]
 
     def check_processes(self):
         for node, processes in zip(self.nodes, self.processes):
             try:
                 usage_bytes = sum(map(harness.anonymous_bytes, processes))
             except OSError:
-                self.failures.append(f"a process of {node.node_id} has exited:\n{node.log_tail()}")
+                self.has_lost_process = True
+                self.observer.fail(node.node_id, "a process has exited", f"\n{node.log_tail()}")
                 continue
+            if usage_bytes > max(self.peak_bytes, LIMIT_BYTES):
+                self.observer.fail(node.node_id, "memory", f"{usage_bytes // MIB} MiB")
             self.peak_bytes = max(self.peak_bytes, usage_bytes)
-            if usage_bytes > LIMIT_BYTES:
-                self.failures.append(f"{node.node_id} uses {usage_bytes // MIB} MiB")
-        if any(cgroup.kills() for cgroup in self.cgroups):
-            self.failures.append("a node has exceeded the memory limit of its cgroup")
+        for node, cgroup in zip(self.nodes, self.cgroups):
+            if cgroup.kills():
+                self.has_lost_process = True
+                self.observer.fail(node.node_id, "memory", "the cgroup has killed a process")
 
-    def sample_processes(self):
+    def observe(self):
         self.check_processes()
+        self.resources.sample()
+        self.observer.report_delay()
         time.sleep(0.1)
 
     def longest_iteration(self, role):
@@ -271,35 +221,80 @@ class HostileTenant(unittest.TestCase):
         return (max((bound for bound in counts if counts[bound] < total), default=0),
                 min(bound for bound in counts if counts[bound] == total))
 
-    @contextlib.contextmanager
-    def observe_victims(self):
-        """Runs the victims during the context, and then reports and checks their results."""
-        victims = self.add_victims()
-        with contextlib.ExitStack() as activities:
-            for victim in victims:
-                for activity in victim.activities:
-                    activities.enter_context(self.repeat(victim, activity))
-            yield
-        self.check_processes()
-        print(*(victim.describe() for victim in victims),
+    def report(self, *participants):
+        leaders = ", ".join(f"{shard} on {node}" for shard, node in self.leaders.items())
+        print(*(each.describe() for each in participants), f"leaders at the start: {leaders}",
+              self.resources.describe(),
+              f"the servers were saturated for {self.resources.saturated_share():.0%} of the time",
               f"peak private memory of a node: {self.peak_bytes // MIB} MiB "
               f"{'in' if self.cgroups else 'without'} a cgroup", sep="\n", flush=True)
         for role in ("gateway", "shardhost"):
             # A process that has been killed serves no metrics.
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError, ValueError):
                 low_s, high_s = self.longest_iteration(role)
                 print(f"longest event loop iteration of a {role}: {low_s} to {high_s} s",
                       flush=True)
-        self.assertEqual(self.failures, [])
+        self.assertFalse(self.observer.failures, "the output above describes each failure")
+
+    def new_hostile_process(self, number, name, token, plans, *flags):
+        """Returns None if other plans are being replayed."""
+        if REPLAYED_PLANS and not plans:
+            return None
+        return HostileProcess(
+            name, self.cluster.network.machine(len(self.nodes) + number), self.keys, self.nodes,
+            token, *flags, "--seed", (harness.SEED * 4 + number) % (1 << 32),
+            *(word for plan in plans for word in ("--plan", plan)),
+            *(("--no-search",) if REPLAYED_PLANS else ()))
+
+    def start_hostile_process(self, stack, process):
+        if process:
+            self.observer.hostile.append(stack.enter_context(process))
+            stack.callback(self.observer.hostile.remove, process)
+            self.resources.clients[process.name] = process.process.pid
+
+    def observe_for(self, seconds):
+        end = time.monotonic() + seconds
+        while time.monotonic() < end and not self.has_lost_process:
+            self.observe()
+            for process in self.observer.hostile:
+                self.assertIsNone(process.process.poll(), f"{process.name} has exited")
 
     def test_the_victims_see_no_error(self):
-        token = self.add_tenant(keyspace_in(0, "hostile"), "--quota", QUOTA)
-        with self.observe_victims():
-            attacker = self.start_attacker(token)
-            while attacker.poll() is None and not self.failures:
-                self.sample_processes()
-            attacker.kill()
-        self.assertEqual(attacker.wait(), 0)
+        plans = REPLAYED_PLANS or (() if os.environ.get("NK_HOSTILE_OPENING") == "0"
+                                   else OPENING_PLANS)
+        etcd_plans = list(itertools.filterfalse(is_native, plans))
+        self.add_users(**HOSTILE_SHARDS, native=None)
+        tokens = {name: self.tokens[name] for name in HOSTILE_SHARDS}
+        hostile = [self.new_hostile_process(number, name, token, etcd_plans[number::len(tokens)])
+                   for number, (name, token) in enumerate(tokens.items())]
+        native = self.new_hostile_process(len(tokens), "hostile-native", self.tokens["native"],
+                                          list(filter(is_native, plans)), "--native")
+        *tenants, native_victim = self.add_victims()
+        probes = [victims.LeaseProbe(name, self.observer,
+                                     [self.connect(node, token) for node in self.nodes])
+                  for name, token in tokens.items()]
+
+        native_s = 0 if not native else SECONDS if REPLAYED_PLANS else SECONDS / 4
+        with contextlib.ExitStack() as whole_test:
+            for each in (*tenants, *probes):
+                whole_test.enter_context(each)
+            for process in hostile[:-1]:
+                self.start_hostile_process(whole_test, process)
+            with native_victim, contextlib.ExitStack() as first_phase:
+                self.start_hostile_process(first_phase, hostile[-1])
+                self.observe_for(SECONDS - native_s)
+            self.start_hostile_process(whole_test, native)
+            self.observe_for(native_s)
+        hostile = list(filter(None, (*hostile, native)))
+        self.report(*tenants, native_victim, *probes, *hostile)
+
+        for process in hostile:
+            self.assertEqual(process.process.returncode, 0, process.name)
+            self.assertGreater(process.successes.total(), 0, process.name)
+        if harness.LONG and not REPLAYED_PLANS:
+            self.assertGreater(self.resources.saturated_share(), 0.25)
+            for probe in probes:
+                self.assertGreater(probe.ended_count, 0, probe.name)
 
     def delete_keys(self, client, method, **fields):
         """Puts the keys with lease 1, and deletes them with one request, in one revision."""
@@ -324,12 +319,17 @@ class HostileTenant(unittest.TestCase):
         self.assertEqual(client.call("Range", **etcd.ALL_KEYS, count_only=True).count, 0)
 
     def test_large_deletions_harm_no_victim(self):
-        client = self.connect(self.nodes[0], self.add_tenant(keyspace_in(0, "large")))
+        self.add_users(large=0)
+        client = self.connect(self.nodes[0], self.tokens["large"])
         client.call("LeaseGrant", ID=1, TTL=3600)
-        with self.observe_victims(), harness.repeating(self.sample_processes):
+        all_victims = self.add_victims()
+        with contextlib.ExitStack() as stack:
+            for each in (*all_victims, harness.repeating(self.observe)):
+                stack.enter_context(each)
             self.delete_keys(client, "DeleteRange", **etcd.prefix(b"many"))
             self.delete_keys(client, "LeaseRevoke", ID=1)
+        self.report(*all_victims)
 
 
 if __name__ == "__main__":
-    harness.main()
+    network.main()
