@@ -39,6 +39,7 @@ void nk_arena_deinit(struct nk_arena *arena)
 
 void nk_arena_reset(struct nk_arena *arena)
 {
+    arena->is_exhausted = false;
     struct nk_arena_chunk *keep = arena->chunks;
     if (keep == NULL) {
         return;
@@ -57,11 +58,10 @@ void nk_arena_reset(struct nk_arena *arena)
 
 void *nk_arena_try(struct nk_arena *arena, size_t size)
 {
-    if (size > SIZE_MAX / 4) {
-        return NULL;
-    }
     size_t rounded = (nk_max_size(size, 1) + ARENA_ALIGN - 1) & ~(ARENA_ALIGN - 1);
-    if (arena->limit_bytes > 0 && rounded > arena->limit_bytes - arena->used_bytes) {
+    if (size > SIZE_MAX / 4 ||
+        (arena->limit_bytes > 0 && rounded > arena->limit_bytes - arena->used_bytes)) {
+        arena->is_exhausted = true;
         return NULL;
     }
     if (arena->chunks == NULL || rounded > (size_t)(arena->end - arena->next)) {

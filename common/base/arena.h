@@ -24,6 +24,9 @@ struct nk_arena {
 
     /* The limit on `used_bytes`, or 0 for no limit. */
     size_t limit_bytes;
+
+    /* Whether nk_arena_try has failed since the last reset. */
+    bool is_exhausted;
 };
 
 /* Initializes an empty arena. The first chunk is allocated on first use. */

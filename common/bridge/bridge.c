@@ -281,11 +281,17 @@ static void update_charge(struct connection *connection)
     connection->charged_bytes = bytes;
 }
 
+static bool is_lingering(const struct connection *connection)
+{
+    return connection->base.lingers && connection->is_flushing && !connection->has_ended &&
+           !connection->bridge->is_stopping;
+}
+
 static bool wants_input(const struct connection *connection)
 {
     return is_open(&connection->client) && !connection->has_ended &&
            !is_blocked(&connection->server) &&
-           (is_open(&connection->server) || !connection->is_attached);
+           (is_open(&connection->server) || !connection->is_attached || is_lingering(connection));
 }
 
 static bool is_handshaking(const struct connection *connection)
@@ -345,8 +351,9 @@ static void request_events(struct connection *connection)
         if (nk_list_linked(&connection->queue_link) && is_handshaking(connection)) {
             events = connection->has_received ? 0u : EPOLLRDHUP;
         }
-        nk_poller_modify(poller, &client->base,
-                         events | (is_blocked(client) || connection->is_flushing ? EPOLLOUT : 0u));
+        bool is_sending =
+            is_blocked(client) || (connection->is_flushing && !is_lingering(connection));
+        nk_poller_modify(poller, &client->base, events | (is_sending ? EPOLLOUT : 0u));
     }
     if (is_open(server)) {
         bool is_readable = wants_output(connection) && !nk_list_linked(&connection->output_link);
@@ -430,7 +437,9 @@ static void flush_client(struct connection *connection)
     }
     connection->is_flushing = true;
     measure_queued_output(connection);
-    if (connection->queued_bytes == 0) {
+    if (is_lingering(connection)) {
+        (void)shutdown(connection->client.base.fd, SHUT_WR);
+    } else if (connection->queued_bytes == 0) {
         close_client(connection);
     } else {
         /* The socket now becomes writable only when it has no unsent data. */
@@ -621,7 +630,7 @@ static void read_client(struct connection *connection)
         audit_abandoned_handshake(connection);
         end_input(connection);
     }
-    if (err != NK_OK) {
+    if (err != NK_OK || is_lingering(connection)) {
         return;
     }
     connection->has_received = true;
@@ -1003,7 +1012,7 @@ void nk_bridge_stop(struct nk_bridge *bridge)
 {
     bridge->is_stopping = true;
     NK_LIST_FOR_EACH_SAFE (struct connection, connection, &bridge->open, link) {
-        if (!connection->is_attached) {
+        if (!connection->is_attached || (connection->base.lingers && connection->is_flushing)) {
             close_client(connection);
             update_connection(connection);
         }

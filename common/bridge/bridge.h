@@ -70,6 +70,10 @@ struct nk_connection {
     /* The output that the server has prepared. Buffering it in the bridge would only duplicate it.
      * It is charged only while the client is not accepting output. */
     size_t output_bytes;
+
+    /* Set if the client may still be sending when the server closes. The bridge then discards the
+     * input until it ends, because a reset would hide the last response. That counts as a stall. */
+    bool lingers;
 };
 
 struct nk_bridge_protocol {

@@ -668,6 +668,9 @@ static bool consume_body(struct exchange *exchange, struct nk_bytes chunk)
 static bool admit_body(struct exchange *exchange, uint64_t more)
 {
     bool is_too_large = more > exchange->body_max - exchange->body.size;
+    if (is_too_large && exchange->link->client != NULL) {
+        exchange->link->client->lingers = true;
+    }
     if (is_too_large && exchange->base.reject != NULL) {
         exchange->base.reject(&exchange->base, NK_TOO_LARGE);
         return false;

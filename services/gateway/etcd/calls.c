@@ -191,6 +191,23 @@ static etcd_header header_of(const struct call *call)
 
 /* ---- Memory ---- */
 
+/* Fails a call whose response would take `bytes`. As in etcd, this is also the error of a write that
+ * has been applied, because a timeout would invite a retry. */
+static void reject_large_response(struct call *call, size_t bytes, size_t bytes_max)
+{
+    char message[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, message, sizeof message);
+    nk_text_printf(&text,
+                   ETCD_RESPONSE_FULL_TEXT " (%zu vs. %zu): %sread fewer keys at a time, or raise "
+                                           "memory.limit_bytes",
+                   bytes, bytes_max,
+                   call->txn.has_writes && call->state >= CALL_EXECUTED ? "the write was applied; "
+                                                                        : "");
+    gateway_request_set_error(call->request, NK_RESPONSE_FULL, message);
+    complete_call(call);
+}
+
 /* Raises the charge of the call to its current memory plus `extra_bytes`. Returns false, and fails
  * the call, if that does not fit. The fixed cost of a request covers a small call. */
 static bool reserve_memory(struct call *call, size_t extra_bytes)
@@ -198,7 +215,15 @@ static bool reserve_memory(struct call *call, size_t extra_bytes)
     size_t bytes = call->request_arena.total_bytes + call->arena.total_bytes + extra_bytes;
     if (bytes > call->charged_bytes + GATEWAY_SMALL_RESPONSE_BYTES) {
         if (!nk_charge_grow(call->request->charge, bytes - call->charged_bytes)) {
-            fail_call(call, ETCD_OVERLOADED);
+            /* A retry would fail too if the call needs nearly all of the budget. Many small keys do
+             * so before they reach the limit on a response. */
+            size_t budget_bytes = 2 * call->calls->response_bytes_max;
+            size_t bytes_max = budget_bytes - 2 * (budget_bytes / NK_BUDGET_MARGIN_DIVISOR);
+            if (bytes > bytes_max) {
+                reject_large_response(call, bytes, bytes_max);
+            } else {
+                fail_call(call, ETCD_OVERLOADED);
+            }
             return false;
         }
         call->charged_bytes = bytes;
@@ -212,8 +237,7 @@ static bool reserve_response(struct call *call, size_t remaining_bytes)
 {
     size_t bytes_max = call->calls->response_bytes_max;
     if (remaining_bytes > bytes_max || call->received_bytes > bytes_max - remaining_bytes) {
-        fail_call(call,
-                  ETCD_ERROR(NK_RESPONSE_FULL, "grpc: trying to send message larger than max"));
+        reject_large_response(call, call->received_bytes + remaining_bytes, bytes_max);
         return false;
     }
     return reserve_memory(call, call->received_bytes + 2 * remaining_bytes);
@@ -855,7 +879,7 @@ static void start_call(struct etcd_calls *calls, struct gateway_request *request
     }
     call->message = nk_unpack(method->request_type, request->message, &call->request_arena);
     if (call->message == NULL) {
-        fail_call(call, ETCD_MALFORMED);
+        fail_call(call, etcd_error_of_decoding(&call->request_arena));
     } else if (reserve_memory(call, 0)) {
         method->start(call);
     }

@@ -637,7 +637,7 @@ static void start_method(struct call *call)
                                     call->request->message, &call->request_arena);
     const V3electionpb__CampaignRequest *named = message;
     if (message == NULL) {
-        fail_call(call, ETCD_MALFORMED);
+        fail_call(call, etcd_error_of_decoding(&call->request_arena));
     } else if (names_leader) {
         start_as_leader(call, message);
     } else if (is_candidate(call)) {

@@ -7,6 +7,7 @@
  * distinctions that the metrics need. A frontend converts that error with etcd_error_for_client.
  * All functions are thread-safe. */
 
+#include "common/base/arena.h"
 #include "services/gateway/etcd/messages.h"
 #include "services/gateway/request/request.h"
 
@@ -28,6 +29,15 @@ struct etcd_error {
 
 #define ETCD_TOO_MANY_OPS_TEXT  "etcdserver: too many operations in txn request"
 #define ETCD_DUPLICATE_KEY_TEXT "etcdserver: duplicate key given in txn request"
+
+/* The start of the message for a response that exceeds the limit. */
+#define ETCD_RESPONSE_FULL_TEXT "grpc: trying to send message larger than max"
+
+/* Returns the error for a request that could not be decoded into `arena`. */
+static inline struct etcd_error etcd_error_of_decoding(const struct nk_arena *arena)
+{
+    return arena->is_exhausted ? ETCD_TOO_LARGE : ETCD_MALFORMED;
+}
 
 /* Returns the error for a KeyspaceResponse. */
 struct etcd_error etcd_error_of_response(const keyspace_response *response);

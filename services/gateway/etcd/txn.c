@@ -191,7 +191,8 @@ static struct etcd_error add_op(struct etcd_txn *txn, const etcd_request_op *op,
         const etcd_txn_request *nested =
             (const void *)nk_unpack(&etcdserverpb__txn_request__descriptor,
                                     nk_bytes_of_binary(op->request_txn), txn->request_arena);
-        return nested != NULL ? add_txn(txn, nested, guard, ops_max) : ETCD_MALFORMED;
+        return nested != NULL ? add_txn(txn, nested, guard, ops_max)
+                              : etcd_error_of_decoding(arena);
     }
     default:
         return ETCD_KEY_NOT_FOUND;

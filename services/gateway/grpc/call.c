@@ -452,11 +452,28 @@ static void cancel_call(struct frontend_call *call, enum nk_err err, const char 
     nk_poller_wake(&call->worker->poller);
 }
 
+/* gRPC checks the size of a message only when it is complete, so a huge one exhausts the budget
+ * first. The unconsumed data of a call is one message, unless it is a stream with a large window. */
+static void cancel_reclaimed_call(struct frontend_call *call)
+{
+    const struct gateway_grpc_options *options = &call->worker->frontend->options;
+    uint64_t bytes = frames_call_unconsumed_bytes(&call->frames);
+    if (bytes <= options->request_bytes_max || (options->adaptive_window && !call->is_waiting)) {
+        cancel_call(call, NK_BUSY, "OVERLOADED: " GATEWAY_RECLAIMED_TEXT);
+        return;
+    }
+    char message[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, message, sizeof message);
+    nk_text_printf(&text, "Received message larger than max (at least %zu vs. %zu)", (size_t)bytes,
+                   options->request_bytes_max);
+    cancel_call(call, NK_RESPONSE_FULL, message);
+}
+
 void frontend_cancel_reclaimed_calls(struct frontend_worker *worker)
 {
     for (struct nk_charge *charge; (charge = nk_reclaim_queue_take(&worker->reclaimed)) != NULL;) {
-        cancel_call(NK_CONTAINER_OF(charge, struct frontend_call, frames.charge), NK_BUSY,
-                    "OVERLOADED: " GATEWAY_RECLAIMED_TEXT);
+        cancel_reclaimed_call(NK_CONTAINER_OF(charge, struct frontend_call, frames.charge));
     }
 }
 

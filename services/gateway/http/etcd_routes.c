@@ -99,6 +99,12 @@ static struct http_status http_status_of(struct etcd_error error)
         {"UNIMPLEMENTED", 501, "Not Implemented"},
         {"UNAVAILABLE", 503, "Service Unavailable"},
     };
+
+    /* Status 429 would invite a retry. */
+    if (nk_bytes_starts_with(nk_bytes_of_string(error.text),
+                             nk_bytes_of_string(ETCD_RESPONSE_FULL_TEXT))) {
+        return (struct http_status){"RESOURCE_EXHAUSTED", 413, "Request Entity Too Large"};
+    }
     for (size_t i = 0; i < NK_COUNT_OF(statuses); i++) {
         if (strcmp(statuses[i].grpc_name, gateway_status_of(error.err)->name) == 0) {
             return statuses[i];

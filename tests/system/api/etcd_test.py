@@ -118,7 +118,7 @@ class OneNode(harness.NodeTest, clients.Assertions):
 
     def test_a_message_of_a_stream_cannot_expand_beyond_its_charge(self):
         renew = self.client.channel.unary_stream("/etcdserverpb.Lease/LeaseKeepAlive")
-        self.expect_status("INTERNAL", "error unmarshalling",
+        self.expect_status("INVALID_ARGUMENT", "etcdserver: request is too large",
                            lambda: next(renew(b"\x78\x00" * 20_000, harness.TIMEOUT_S)))
 
     def test_long_keys_are_listed_sorted_watched_and_deleted(self):
@@ -191,7 +191,7 @@ class OneNode(harness.NodeTest, clients.Assertions):
         self.assertEqual([(each.ID, each.TTL) for each in iter(stream.receive, None)], expected)
 
 
-class SmallBudget(harness.NodeTest):
+class SmallBudget(harness.NodeTest, clients.Assertions):
     flags = ("--total-shards", "2", *settings(memory__limit_bytes="512MiB"))
 
     def test_a_rejected_burst_does_not_end_watches_or_leases(self):
@@ -211,6 +211,31 @@ class SmallBudget(harness.NodeTest):
         self.assertEqual(renewals.receive().TTL, 600)
         client.call("Put", key=b"end", lease=lease)
         self.assertTrue(watch.receive().events)
+
+    def test_size_limits_do_not_invite_a_retry(self):
+        client = etcd.Client(self, self.node.rpc_address)
+        too_large = ("RESOURCE_EXHAUSTED", "larger than max")
+        for method, fields in (("Put", {"key": bytes(60 * MIB)}),
+                               ("Watch", {"create_request": {"key": bytes(60 * MIB)}})):
+            self.expect_status(*too_large, client.call, method=method, **fields)
+        self.expect_status("INVALID_ARGUMENT", "etcdserver: request is too large", client.call,
+                           method="Txn", compare=[{}] * 200_000)
+
+        client.call("Put", key=b"big", value=bytes(MIB))
+        reads = [{"request_range": {"key": b"big"}}] * 100
+        self.expect_status("RESOURCE_EXHAUSTED", "the write was applied", client.call, method="Txn",
+                           success=[{"request_put": {"key": b"applied"}}, *reads])
+        self.assertEqual(client.call("Range", key=b"applied").count, 1)
+        status, error = etcd.JsonClient(self, self.node.http_address()).call(
+            "/v3/kv/txn", {"success": [{"request_range": {"key": "Ymln"}}] * 100})
+        self.assertEqual((status, error["code"]), (413, 8))
+
+        # These keys need more memory than the gateway has, although their encoding would fit.
+        for batch in range(48):
+            client.call("Txn", success=[{"request_put": {"key": b"s/%d/%d" % (batch, number)}}
+                                        for number in range(128)])
+        self.expect_status(*too_large, client.call, method="Txn",
+                           success=[{"request_range": prefix(b"s")}] * 128)
 
     def test_a_client_may_send_a_whole_burst_before_it_reads(self):
         connection = http2.Connection(self.node.rpc_address)

@@ -243,6 +243,24 @@ Test(http_server, rejects_huge_body_without_reading_it, .init = open_fixture, .f
     }
 }
 
+Test(http_server, a_client_may_send_a_huge_body_before_it_reads_the_rejection, .init = open_fixture,
+     .fini = close_fixture)
+{
+    static const uint8_t body[16 << 20];
+    int fd = fixture_connect(&fixture);
+    fixture_send(fd, "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 16777216\r\n\r\n");
+    cr_expect_eq(send(fd, body, sizeof body, MSG_NOSIGNAL), (ssize_t)sizeof body);
+    fixture_receive(fd, &reply);
+    cr_expect_eq(reply.status, 413);
+    cr_expect(fixture_is_closed(fd));
+
+    /* The client cannot keep the connection. The first check only finds that it has made progress. */
+    fixture_exceed_stall_timeout(&fixture);
+    fixture_exceed_stall_timeout(&fixture);
+    fixture_await_connections(&fixture, 0);
+    (void)close(fd);
+}
+
 Test(http_server, rejects_oversized_body_before_100_continue, .init = open_fixture,
      .fini = close_fixture)
 {

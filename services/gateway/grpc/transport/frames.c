@@ -318,6 +318,14 @@ void frames_call_consume(struct frames_call *call, size_t bytes)
     update_stream(stream);
 }
 
+uint64_t frames_call_unconsumed_bytes(const struct frames_call *call)
+{
+    const struct frames_stream *stream = call->stream;
+    return stream != NULL ? nk_subtract_or_zero(stream->received_bytes,
+                                                stream->consumed_bytes + MESSAGE_PREFIX_BYTES)
+                          : 0;
+}
+
 void frames_call_close(struct frames_call *call)
 {
     if (call->stream != NULL) {
