@@ -7,7 +7,7 @@
 struct nk_bytes take_item(struct nk_bytes *list, char separator)
 {
     size_t size = 0;
-    while (size < list->size && list->data[size] != separator) {
+    while (size < list->size && list->data[size] != (uint8_t)separator) {
         size++;
     }
     struct nk_bytes item = nk_bytes_of(list->data, size);

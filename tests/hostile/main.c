@@ -297,11 +297,12 @@ int main(int argc, char **argv)
     nk_prng_init(&search.prng, options.seed);
 
     for (size_t i = 0; !feedback.has_ended; i++) {
-        if (i < options.plans.count || options.skips_search) {
-            run_plan(options.plans.items[i % options.plans.count]);
+        size_t count = options.plans.count;
+        if (i < count || (options.skips_search && count > 0)) {
+            run_plan(options.plans.items[i % count]);
             continue;
         }
-        if (i == options.plans.count) {
+        if (i == count) {
             call_all_methods();
         }
         char *plan = search_next_plan(&search);
