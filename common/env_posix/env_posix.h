@@ -150,6 +150,9 @@ enum nk_err env_posix_open_input(const char *path, int *out_fd, struct nk_text *
 enum nk_err env_posix_read_file(const char *path, size_t bytes_max, struct nk_buf *out,
                                 struct nk_text *reason);
 
+/* Like env_posix_read_file, but reads standard input to its end. */
+enum nk_err env_posix_read_stdin(size_t bytes_max, struct nk_buf *out, struct nk_text *reason);
+
 /* Measures the space that is available at `path`. Returns NK_IO and appends to `reason` on
  * failure. */
 enum nk_err env_posix_free_bytes(const char *path, uint64_t *out_bytes, struct nk_text *reason);

@@ -35,26 +35,39 @@ static int read_all(int fd, size_t bytes_max, struct nk_buf *out)
     }
 }
 
-enum nk_err env_posix_read_file(const char *path, size_t bytes_max, struct nk_buf *out,
-                                struct nk_text *reason)
+static enum nk_err read_named(int fd, const char *name, size_t bytes_max, struct nk_buf *out,
+                              struct nk_text *reason)
 {
     size_t begin = out->size;
-    int fd = open(path, O_RDONLY | O_CLOEXEC);
-    int error = fd < 0 ? errno : read_all(fd, bytes_max, out);
-    if (fd >= 0) {
-        (void)close(fd);
-    }
+    int error = read_all(fd, bytes_max, out);
     bool too_large = error == 0 && out->size - begin > bytes_max;
     if (error == 0 && !too_large) {
         return NK_OK;
     }
-    nk_text_printf(reason, "%s: ", path);
+    nk_text_printf(reason, "%s: ", name);
     if (too_large) {
         nk_text_printf(reason, "the file is larger than %" PRIu64 " bytes", bytes_max);
     } else {
         nk_text_add(reason, strerror(error));
     }
     return NK_INVALID;
+}
+
+enum nk_err env_posix_read_file(const char *path, size_t bytes_max, struct nk_buf *out,
+                                struct nk_text *reason)
+{
+    int fd;
+    enum nk_err err = env_posix_open_input(path, &fd, reason);
+    if (err == NK_OK) {
+        err = read_named(fd, path, bytes_max, out, reason);
+        (void)close(fd);
+    }
+    return err;
+}
+
+enum nk_err env_posix_read_stdin(size_t bytes_max, struct nk_buf *out, struct nk_text *reason)
+{
+    return read_named(STDIN_FILENO, "standard input", bytes_max, out, reason);
 }
 
 enum nk_err env_posix_open_input(const char *path, int *out_fd, struct nk_text *reason)

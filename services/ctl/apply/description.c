@@ -481,11 +481,13 @@ static bool read_documents(struct reader *reader, yaml_parser_t *parser, struct 
 
 bool description_read(struct description *description, const char *path, struct nk_text *reason)
 {
-    *description = (struct description){.path = path};
+    bool is_stdin = strcmp(path, "-") == 0;
+    *description = (struct description){.path = is_stdin ? "standard input" : path};
     nk_arena_init(&description->arena, 64 * NK_KIB, 0);
     struct nk_buf text = {0};
     yaml_parser_t parser;
-    bool is_valid = env_posix_read_file(path, FILE_BYTES_MAX, &text, reason) == NK_OK;
+    bool is_valid = (is_stdin ? env_posix_read_stdin(FILE_BYTES_MAX, &text, reason)
+                              : env_posix_read_file(path, FILE_BYTES_MAX, &text, reason)) == NK_OK;
     if (is_valid) {
         int is_initialized = yaml_parser_initialize(&parser);
         NK_ASSERT(is_initialized);

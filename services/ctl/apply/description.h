@@ -32,7 +32,8 @@ struct description {
     size_t user_count;
 };
 
-/* Reads the file at `path`, which is borrowed. On failure, appends a message with the path and the
+/* Reads the file at `path`, which is borrowed, or standard input if that is "-".
+ * On failure, appends a message with the path and the
  * line to `reason`. The caller must call description_deinit in either case. */
 bool description_read(struct description *description, const char *path, struct nk_text *reason);
 void description_deinit(struct description *description);

@@ -159,6 +159,17 @@ class Apply(clients.Assertions):
         self.assertIn("KiB, MiB", self.apply("keyspaces: {a: {quota: 8GB}}").stderr)
         self.assertEqual(self.state(), before)
 
+    def test_a_description_is_read_from_standard_input(self) -> None:
+        def apply_input(text: str) -> subprocess.CompletedProcess:
+            return subprocess.run(
+                [harness.CTL, "--addr", self.cluster.nodes[0].endpoint, "--ca-file", self.keys.ca,
+                 "--secret-file", self.keys.secret_file, "apply", "--dry-run", "-"], input=text,
+                cwd=self.directory, capture_output=True, text=True, check=False)
+        self.token("piped")
+        result = apply_input("users: {piped: {token_file: piped.token}}")
+        self.assertIn("add user piped", result.stdout, result)
+        self.assertIn("standard input:2:", apply_input("users:\n  u: {reads: a}").stderr)
+
     def test_many_tenants(self) -> None:
         names = [f"many{number}" for number in range(40)]
         tokens = {name: self.token(name) for name in names}
