@@ -582,6 +582,7 @@ class NewCluster(OwnershipTest):
         self.expect_default_to_be_lost()
         lost = self.back_up()
         self.cluster.json("keyspace", "set", "default", "--adopt-data", "--yes")
+        adopted = self.back_up()
         self.default_client().call("Put", key=KEY)
         self.assertEqual(self.listed_states(), {"default": "ready"})
 
@@ -594,9 +595,10 @@ class NewCluster(OwnershipTest):
         self.start_cluster()
         self.cluster.json("restore", lost)
         self.expect_default_to_be_lost()
-        self.start_cluster()
-        self.cluster.json("restore", unwritten)
-        self.default_client().call("Put", key=KEY)
+        for backup in (unwritten, adopted):
+            self.start_cluster()
+            self.cluster.json("restore", backup)
+            self.default_client().call("Put", key=KEY)
 
     def test_a_deleted_name_can_be_created_after_a_full_restore(self) -> None:
         self.cluster.json("keyspace", "create", "shop")

@@ -150,16 +150,22 @@ static enum nk_err fill_chunk(struct keyspace_export *export)
     return NK_OK;
 }
 
-/* An export of all keyspaces includes each deleted name as an empty chunk. Without that chunk, the
- * name would have the instance 0 after a restore, and would serve an empty keyspace to its users
- * from before version 0.13.0. */
+static bool is_created(const struct keyspace_meta *meta)
+{
+    return meta->id != 0 || nk_keyspace_is_bound(meta->instance);
+}
+
+/* An export of all keyspaces includes a name without a keyspace as an empty chunk, if the name
+ * could have another instance after a restore. A deleted name would otherwise serve an empty
+ * keyspace to its users from before version 0.13.0. In a shard that may lack keyspaces, a name that
+ * an operator has adopted would count as lost again. */
 static bool exports_current_name(const struct keyspace_export *export)
 {
     const struct keyspace_meta *meta = &export->view.meta;
-    bool is_created = meta->id != 0 || nk_keyspace_is_bound(meta->instance);
     return export->selected_name.size > 0
-               ? is_created && nk_bytes_equal(export->name, export->selected_name)
-               : is_created || meta->instance == NK_KEYSPACE_DELETED;
+               ? is_created(meta) && nk_bytes_equal(export->name, export->selected_name)
+               : is_created(meta) || meta->instance == NK_KEYSPACE_DELETED ||
+                     export->view.reader->keyspaces.may_lack_keyspaces;
 }
 
 static enum nk_err start_keyspace(struct keyspace_export *export)
@@ -187,6 +193,7 @@ enum nk_err keyspace_export_next(struct keyspace_export *export, struct kv_expor
     chunk_message *chunk = &export->chunk;
     norikv__internal__v1__keyspace_chunk__init(chunk);
     chunk->revision = export->view.meta.revision;
+    chunk->is_name_only = !is_created(&export->view.meta);
     chunk->kvs = export->kvs;
     chunk->event = export->events;
     chunk->lease_id = export->lease_ids;

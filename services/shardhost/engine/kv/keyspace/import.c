@@ -90,8 +90,8 @@ enum nk_err keyspace_plan_restore(struct keyspace_plan *plan, const chunk_messag
         return NK_OK;
     }
 
-    /* A deleted name gets no ID, and must not displace a keyspace that has been created since. */
-    if (instance == NK_KEYSPACE_DELETED) {
+    /* A name alone gets no ID, and must not displace a keyspace that has been created since. */
+    if (chunk->is_name_only) {
         if (!plan->view.has_record) {
             meta->id = 0;
             keyspace_plan_bind(plan, instance);
