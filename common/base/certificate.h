@@ -38,6 +38,9 @@ struct nk_certificate_origin {
      * its issuer. The holder of any intermediate can choose the name in such a certificate. */
     bool is_indirect;
 
+    /* The fingerprint of the issuer, which differs from `fingerprint` only with `is_indirect`. */
+    uint8_t signer[NK_FINGERPRINT_BYTES];
+
     /* Set if the chain led to tls.client_ca_file when it was verified, whatever `source` is. */
     bool is_below_file;
 

@@ -4,15 +4,14 @@
 
 #include "proto/norikv/v1/admin.pb-c.h"
 
-/* The number of issuers that a request can give a user, which suffices for a rotation. A user has
- * more only if an operator has confirmed all authorities in tls.client_ca_file, or has listed the
- * intermediates that the user accepted before 0.13.0. */
+/* The number of issuers that AddUser or RotateUser can give a user, which suffices for a rotation,
+ * and the number that a user can reach through ChangeIssuers. */
 #define NK_REQUEST_ISSUERS_MAX ((size_t)2)
 #define NK_USER_ISSUERS_MAX    ((size_t)16)
 
 #define NK_ISSUERS_VERSION_TEXT                                                                    \
-    "issuers and common names are not available yet; upgrade all nodes to 0.13.0, and release "    \
-    "any hold of the cluster version"
+    "issuers and common names are not available yet; upgrade all nodes to 0.13.0, release any "    \
+    "hold of the cluster version, and check \"norikvctl status\""
 
 static inline const char *nk_user_common_name(const Norikv__V1__User *user)
 {

@@ -6,6 +6,7 @@
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/registry/users.h"
+#include "common/service/schema.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
 
@@ -62,12 +63,15 @@ static void encode_admin_state(const struct nk_system_restart *restart, struct n
     nk_pack(&state.base, out);
 }
 
-/* Appends a user list that only denies anonymous access. Every restart of the system shard writes
+/* Appends a user list that denies anonymous access. Every restart of the system shard writes
  * this list, because no survivor can show that it has not missed the removal of that access.
  *
  * The addition of a tenant or of a certificate user may have been lost in the same way. Granting
- * anonymous access again must not expose that tenant's keyspace or admit that certificate. */
-static void encode_anonymous_denial(struct nk_buf *out)
+ * anonymous access again must not expose that tenant's keyspace or admit that certificate.
+ *
+ * If the survivor's list predates cluster version 0.13.0, its users must not regain access by a
+ * name alone, whether it is that of a keyspace or of a certificate. */
+static void encode_user_restrictions(const struct nk_system_restart *restart, struct nk_buf *out)
 {
     Norikv__V1__User anonymous = NORIKV__V1__USER__INIT;
     anonymous.name = (char *)NK_USER_ANONYMOUS;
@@ -76,6 +80,8 @@ static void encode_anonymous_denial(struct nk_buf *out)
     list.n_users = 1;
     list.has_had_tenants = true;
     list.has_had_certificates = true;
+    list.is_recovered = true;
+    list.requires_issuers = nk_schema_has(restart->registry->cluster_version, NK_SCHEMA_ISSUERS);
     nk_pack(&list.base, out);
 }
 
@@ -103,7 +109,7 @@ nk_recovery_system_command_init(struct nk_recovery_system_command *first,
         add_system_record(first, NK_ADMIN_STATE_KEY);
     }
     if (restart->has_secret) {
-        encode_anonymous_denial(&first->values[first->command.n_records]);
+        encode_user_restrictions(restart, &first->values[first->command.n_records]);
         add_system_record(first, NK_USERS_KEY);
     }
     if (restart->last_index > 0) {

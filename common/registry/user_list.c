@@ -2,6 +2,7 @@
 
 #include <string.h>
 
+#include "common/registry/issuers.h"
 #include "common/registry/users.h"
 
 static bool is_anonymous(const Norikv__V1__User *user)
@@ -42,6 +43,23 @@ bool nk_user_list_has_had_certificates(const Norikv__Internal__V1__UserList *lis
         found = list->users[i]->certificate;
     }
     return found;
+}
+
+bool nk_user_list_has_unbound_users(const Norikv__Internal__V1__UserList *list)
+{
+    bool found = false;
+    for (size_t i = 0; i < list->n_users && !found; i++) {
+        found = nk_user_is_unbound(list->users[i]);
+    }
+    return found;
+}
+
+bool nk_user_list_is_unconfirmed(const Norikv__Internal__V1__UserList *list,
+                                 const Norikv__V1__User *user)
+{
+    return user->keyspace != NULL &&
+           (user->keyspace->unconfirmed ||
+            (list->is_recovered && !list->has_records && !is_anonymous(user)));
 }
 
 const Norikv__V1__User *nk_user_list_find_tenant(const Norikv__Internal__V1__UserList *list,

@@ -27,3 +27,12 @@ const Norikv__V1__User *nk_user_list_find_tenant(const Norikv__Internal__V1__Use
 /* Returns the permissions of anonymous, which never include the keyspace of another user. The
  * result points into the list. */
 Norikv__V1__User nk_user_list_anonymous(const Norikv__Internal__V1__UserList *list);
+
+/* Returns whether a certificate user of the list has no issuer. Pages are not examined. */
+bool nk_user_list_has_unbound_users(const Norikv__Internal__V1__UserList *list);
+
+/* Returns whether a user of the list has no access to its keyspace until an administrator confirms
+ * it. A list without records predates the instances of keyspaces, so after a recovery, any of its
+ * users may belong to an earlier keyspace of the same name. */
+bool nk_user_list_is_unconfirmed(const Norikv__Internal__V1__UserList *list,
+                                 const Norikv__V1__User *user);

@@ -253,13 +253,16 @@ bool nk_authority_parse(struct nk_bytes file, struct nk_authority *out_authority
     return is_valid;
 }
 
-bool nk_authority_parse_fingerprints(struct nk_bytes file, struct nk_buf *out,
-                                     struct nk_text *reason)
+bool nk_authority_parse_signers(struct nk_bytes file, struct nk_buf *out, struct nk_text *reason)
 {
     STACK_OF(X509) *certificates = sk_X509_new_null();
     bool is_valid = read_certificates(file, certificates, reason);
-    if (is_valid) {
-        tls_append_fingerprints(certificates, out);
+    for (int i = 0; is_valid && i < sk_X509_num(certificates); i++) {
+        X509 *certificate = sk_X509_value(certificates, i);
+        struct nk_signer signer = {.is_intermediate = X509_self_signed(certificate, 1) != 1};
+        is_valid = !signer.is_intermediate || check_is_authority(certificate, reason);
+        tls_fingerprint(certificate, signer.fingerprint);
+        nk_buf_append(out, nk_bytes_of(&signer, sizeof signer));
     }
     sk_X509_pop_free(certificates, X509_free);
     ERR_clear_error();

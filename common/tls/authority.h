@@ -49,8 +49,16 @@ bool nk_authority_decode(struct nk_bytes der, struct nk_authority *out_authority
 bool nk_authority_parse(struct nk_bytes file, struct nk_authority *out_authority,
                         struct nk_text *reason);
 
-/* Appends the distinct fingerprints of all certificates in a file to `out`. */
-bool nk_authority_parse_fingerprints(struct nk_bytes file, struct nk_buf *out,
-                                     struct nk_text *reason);
+/* A key that signs client certificates. */
+struct nk_signer {
+    uint8_t fingerprint[NK_FINGERPRINT_BYTES];
+
+    /* Set unless its certificate is self-signed. */
+    bool is_intermediate;
+};
+
+/* Appends a struct nk_signer for each certificate in a file to `out`. A certificate must be that of
+ * an authority, or be self-signed. */
+bool nk_authority_parse_signers(struct nk_bytes file, struct nk_buf *out, struct nk_text *reason);
 
 void nk_authority_deinit(struct nk_authority *authority);

@@ -126,11 +126,14 @@ static int verify_chain(X509_STORE_CTX *store, void *)
 }
 
 /* Returns the source of the issuer if the verdict holds without another verification, and otherwise
- * NK_ISSUER_NONE. No new authority can come between a certificate and its direct signer. */
+ * NK_ISSUER_NONE. No new authority can come between a certificate and its direct signer,
+ * but the authority above a stored intermediate can leave tls.client_ca_file. */
 static enum nk_issuer_source confirm_issuer(const struct nk_tls_stream *stream,
                                             const struct tls_verdict *verdict)
 {
-    return verdict->expires_ms != 0 && verdict->is_direct
+    bool has_root_in_file =
+        verdict->origin.source == NK_ISSUER_STORED && verdict->origin.is_below_file;
+    return verdict->expires_ms != 0 && verdict->is_direct && !has_root_in_file
                ? tls_trust_source(stream->trust, verdict->origin.fingerprint)
                : NK_ISSUER_NONE;
 }
@@ -153,11 +156,13 @@ static const char *review_verdict(struct nk_tls_stream *stream)
                           SSL_get0_peer_certificate(stream->session),
                           SSL_get_peer_cert_chain(stream->session));
     }
-    bool is_revoked = next.expires_ms == 0 ? stream->files->has_client_ca
-                                           : memcmp(old.origin.fingerprint, next.origin.fingerprint,
-                                                    NK_FINGERPRINT_BYTES) != 0 ||
-                                                 (old.origin.source == NK_ISSUER_IN_FILE &&
-                                                  next.origin.source != NK_ISSUER_IN_FILE);
+    bool is_revoked =
+        next.expires_ms == 0
+            ? stream->files->has_client_ca
+            : memcmp(old.origin.fingerprint, next.origin.fingerprint, NK_FINGERPRINT_BYTES) != 0 ||
+                  (old.origin.source == NK_ISSUER_IN_FILE &&
+                   next.origin.source != NK_ISSUER_IN_FILE) ||
+                  (old.origin.is_below_file && !next.origin.is_below_file);
     if (old.expires_ms != 0 && is_revoked) {
         return "the authority of the client certificate has changed or has been removed";
     }

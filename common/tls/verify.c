@@ -110,6 +110,11 @@ static void find_issuer(struct nk_trust *trust, const STACK_OF(X509) * chain,
         verdict->is_direct = i == 1;
         origin->is_indirect = i > 1 && i < count;
     }
+    if (origin->is_indirect) {
+        tls_fingerprint(sk_X509_value(chain, 1), origin->signer);
+    } else {
+        memcpy(origin->signer, origin->fingerprint, sizeof origin->signer);
+    }
 }
 
 /* Programs disagree on whether the first or the last common name identifies the holder, so a

@@ -339,16 +339,6 @@ uint32_t nk_cluster_version(const struct nk_cluster *cluster)
     return version;
 }
 
-bool nk_cluster_is_finalizing(const struct nk_cluster *cluster)
-{
-    bool is_announced = false;
-    for (size_t i = 0; i < cluster->member_count; i++) {
-        const struct nk_cluster_member *member = cluster->members[i];
-        is_announced |= member->finalizing && member->state != NK_MEMBER_FAILED;
-    }
-    return is_announced && nk_cluster_version(cluster) < NK_VERSION_0_13;
-}
-
 struct nk_cluster_client_ca nk_cluster_client_ca(const struct nk_cluster *cluster)
 {
     struct nk_cluster_client_ca result = {.state = NK_CLIENT_CA_UNKNOWN};

@@ -109,13 +109,6 @@ struct nk_cluster_member {
     uint32_t client_ca_count;
     uint8_t client_ca_digest[32];
 
-    /* Set by a gateway while it may still match certificate users by name alone, which cluster
-     * version 0.13.0 forbids. It is meaningful only with `has_client_ca_digest`. */
-    bool matches_by_name;
-
-    /* Set by a shardhost while only the gateways can still delay cluster version 0.13.0. */
-    bool finalizing;
-
     /* Set by a gossip process that cannot reach its seeds because it listens only on loopback. */
     bool loopback_only;
 
@@ -233,10 +226,6 @@ bool nk_cluster_member_has_joined(const struct nk_cluster_member *member);
 /* Returns the cluster version, which is the oldest release that any shardhost runs, or 0 if it is
  * unknown. */
 uint32_t nk_cluster_version(const struct nk_cluster *cluster);
-
-/* Returns whether the upgrade to 0.13.0 is being finalized. All nodes then run that release, and
- * the cluster version is not held, but it advances only when all certificate users have issuers. */
-bool nk_cluster_is_finalizing(const struct nk_cluster *cluster);
 
 /* What the running gateways have in tls.client_ca_file. Those without the file do not count. */
 struct nk_cluster_client_ca {

@@ -126,7 +126,6 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     if (message->client_ca_digest.len == sizeof out_member->client_ca_digest) {
         out_member->has_client_ca_digest = true;
         out_member->client_ca_count = message->client_ca_count;
-        out_member->matches_by_name = message->matches_by_name;
         memcpy(out_member->client_ca_digest, message->client_ca_digest.data,
                sizeof out_member->client_ca_digest);
     }
@@ -137,7 +136,6 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     out_member->revision = message->revision;
     out_member->version = message->version;
     out_member->cluster_version = message->cluster_version;
-    out_member->finalizing = message->finalizing;
     out_member->promised_to = message->promised_to;
     nk_copy_string(out_member->zone, sizeof out_member->zone, message->zone);
     if (message->n_settings > 0) {
@@ -229,7 +227,6 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->client_ca_expires_s = member->client_ca_expires_s;
     if (member->has_client_ca_digest) {
         out_message->client_ca_count = member->client_ca_count;
-        out_message->matches_by_name = member->matches_by_name;
         out_message->client_ca_digest = (ProtobufCBinaryData){sizeof member->client_ca_digest,
                                                               (uint8_t *)member->client_ca_digest};
     }
@@ -241,7 +238,6 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->revision = member->revision;
     out_message->version = member->version;
     out_message->cluster_version = member->cluster_version;
-    out_message->finalizing = member->finalizing;
     out_message->promised_to = member->promised_to;
     out_message->settings = (uint64_t *)&member->settings;
     out_message->n_settings = member->settings.total_shards != 0 ? SETTING_COUNT : 0;

@@ -69,7 +69,7 @@ _norikvctl_candidates() {
         'backup schedule') candidates='--addr --ca-file --cert-file --cluster --help --json --keep-daily --keep-last --keep-weekly --key-file --secret-file --server-name --timeout --tls --token-file --verify' ;;
         'restore') candidates='--addr --allow-unauthenticated --as --assume-anonymous-access --ca-file --cert-file --cluster --end --help --json --keep-existing --key-file --keyspace --no-wait --prefix --replace --restore-users --secret-file --server-name --shards --skip-corrupt --start --timeout --tls --to-prefix --token-file --yes' ;;
         'operations') candidates='--addr --ca-file --cancel --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
-        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --cluster --common-name --help --issuer --json --key-file --keyspace --lifetime --no-admin --no-expiry --no-operator --no-read --no-write --operator --overlap --quota --read --secret-file --server-name --timeout --tls --token --token-file --write' ;;
+        'user') candidates='--addr --admin --backup --ca-file --cert-file --certificate --cluster --common-name --confirm-keyspace --help --issuer --json --key-file --keyspace --lifetime --no-admin --no-expiry --no-operator --no-read --no-write --operator --overlap --quota --read --secret-file --server-name --timeout --tls --token --token-file --write' ;;
         'keyspace') candidates='--addr --adopt-data --ca-file --cert-file --cluster --help --json --key-file --keys-only --quota --secret-file --server-name --timeout --tls --token-file --yes' ;;
         'apply') candidates='--addr --ca-file --cert-file --cluster --dry-run --help --json --key-file --overlap --secret-file --server-name --timeout --tls --token-file' ;;
         'bench') candidates='--addr --batch --ca-file --callers --cert-file --cluster --connections --duration --help --interval --json --key-file --keys --prefix --rate --secret-file --server-name --timeout --tls --token-file --value-bytes --warmup' ;;
@@ -85,7 +85,7 @@ _norikvctl_candidates() {
         'placement') candidates='plan pause resume set-replication-factor' ;;
         'cluster-version') candidates='hold release' ;;
         'backup') candidates='create list show verify delete resume-deletion schedule' ;;
-        'user') candidates='list add set rotate remove add-issuer remove-issuer confirm-issuers' ;;
+        'user') candidates='list add set rotate remove add-issuer remove-issuer bind' ;;
         'keyspace') candidates='list create set get scan delete' ;;
         'inspect') candidates='sst manifest shard log' ;;
         'backup schedule') candidates='list set pause resume delete' ;;

@@ -327,7 +327,7 @@ static uint64_t admin_tick(void *ctx)
     if (admin_state(admin) != NULL && !role->stopping && now_us >= role->next_schedule_check_us) {
         role->next_schedule_check_us = now_us + TICK_INTERVAL_US / 2;
         schedules_enqueue_due(admin);
-        issuers_bind_users(admin);
+        issuers_bind_new_users(admin);
     }
 
     next_us = nk_min_u64(next_us, placement_loop_tick(admin->placement));

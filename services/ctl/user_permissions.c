@@ -26,6 +26,9 @@ const char *ctl_permissions_check(const struct ctl_permissions *permissions, con
     if (revokes && !is_set) {
         return "--no-read, --no-write, --no-operator and --no-admin apply only to set";
     }
+    if (permissions->confirms_keyspace && !is_set) {
+        return "--confirm-keyspace applies only to set";
+    }
     if (permissions->quota_bytes != CTL_QUOTA_NOT_GIVEN && permissions->keyspace == NULL) {
         return "the quota belongs to the keyspace; use keyspace set NAME --quota SIZE";
     }
@@ -35,7 +38,7 @@ const char *ctl_permissions_check(const struct ctl_permissions *permissions, con
         (permissions->no_operator && permissions->is_operator)) {
         return "an option cannot be combined with its --no- form";
     }
-    return is_set && !grants && !revokes
+    return is_set && !grants && !revokes && !permissions->confirms_keyspace
                ? "set changes only what its options name; to revoke a permission, use --no-read, "
                  "--no-write, --no-operator or --no-admin; to change a credential, use rotate"
                : NULL;
@@ -117,6 +120,7 @@ bool ctl_permissions_change(struct ctl_permissions *permissions, struct ctl_admi
                                                 "permissions; add --no-admin to restrict it");
         return false;
     }
+    request->confirm_keyspace = permissions->confirms_keyspace;
     ctl_permissions_apply(permissions, request);
     return true;
 }

@@ -18,6 +18,7 @@ struct ctl_permissions {
     bool no_write;
     bool no_admin;
     bool no_operator;
+    bool confirms_keyspace;
 
     /* The storage for the request. */
     ProtobufCBinaryData reads[NK_COUNT_OF((struct ctl_texts){}.items)];
@@ -36,7 +37,8 @@ struct ctl_permissions {
     {"--no-read", CTL_OPTION_FLAG, &(permissions)->no_read}, \
     {"--no-write", CTL_OPTION_FLAG, &(permissions)->no_write}, \
     {"--no-admin", CTL_OPTION_FLAG, &(permissions)->no_admin}, \
-    {"--no-operator", CTL_OPTION_FLAG, &(permissions)->no_operator}
+    {"--no-operator", CTL_OPTION_FLAG, &(permissions)->no_operator}, \
+    {"--confirm-keyspace", CTL_OPTION_FLAG, &(permissions)->confirms_keyspace}
 /* clang-format on */
 
 /* Converts the value of --quota to that of a request, in which 0 keeps the quota. */

@@ -364,51 +364,32 @@ static void announce_expirations(struct gateway *gateway)
     }
 }
 
-/* Announces the authorities in tls.client_ca_file, so that the admin process can bind users to
- * them, and whether the cluster version must wait for that. Nothing is announced while version
- * 0.12.0 may run, because its gossip process would spread the record without these fields. */
-static void announce_client_ca(struct gateway *gateway, bool requires_issuers)
+/* Announces the authorities in tls.client_ca_file, so that the admin process can bind new users to
+ * them. Nothing is announced while version 0.12.0 may run, because its gossip process would spread
+ * the record without these fields. */
+static void announce_client_ca(struct gateway *gateway)
 {
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(gateway->gossip_client);
     const struct nk_cluster_member *current = nk_gossip_client_self(gateway->gossip_client);
-    bool announces = requires_issuers || nk_cluster_is_finalizing(cluster);
-    struct nk_authority_set file = announces && gateway->trust != NULL
-                                       ? nk_trust_file(gateway->trust)
-                                       : (struct nk_authority_set){0};
-    bool matches_by_name = !requires_issuers && file.count > 0 &&
-                           (!gateway_authorizer_is_current(gateway->authorizer) ||
-                            gateway_authorizer_count_unbound(gateway->authorizer) > 0);
-    if (current->has_client_ca_digest != announces || current->matches_by_name != matches_by_name ||
+    struct nk_authority_set file =
+        gateway->trust != NULL ? nk_trust_file(gateway->trust) : (struct nk_authority_set){0};
+    if (!current->has_client_ca_digest ||
         memcmp(current->client_ca_digest, file.digest, sizeof file.digest) != 0) {
         struct nk_cluster_member self = *current;
-        self.has_client_ca_digest = announces;
-        self.matches_by_name = matches_by_name;
+        self.has_client_ca_digest = true;
         self.client_ca_count = file.count;
         memcpy(self.client_ca_digest, file.digest, sizeof file.digest);
         nk_gossip_client_set_self(gateway->gossip_client, &self);
     }
 }
 
-/* Returns the number of users that an operator must bind, because there are several authorities. */
-static size_t count_ambiguous_users(const struct gateway *gateway)
+static void review_users(struct gateway *gateway, uint32_t cluster_version)
 {
-    size_t count = gateway_authorizer_count_unbound(gateway->authorizer);
-    if (count == 0) {
-        return 0;
-    }
-    struct nk_cluster_client_ca files =
-        nk_cluster_client_ca(nk_gossip_client_cluster(gateway->gossip_client));
-    return files.state == NK_CLIENT_CA_DIFFERS || files.count > 1 ? count : 0;
-}
-
-static void review_issuers(struct gateway *gateway, uint32_t cluster_version)
-{
-    struct gateway_user_table *table = gateway_authorizer_table(gateway->authorizer);
     if (nk_schema_has(cluster_version, NK_SCHEMA_ISSUERS)) {
-        gateway_user_table_require_issuers(table);
+        announce_client_ca(gateway);
     }
-    announce_client_ca(gateway, gateway_user_table_requires_issuers(table));
-    health_monitor_set_unbound_users(gateway->monitor, count_ambiguous_users(gateway));
+    struct gateway_pending_users pending =
+        gateway_user_table_count_pending(gateway_authorizer_table(gateway->authorizer));
+    health_monitor_set_pending_users(gateway->monitor, pending.unbound, pending.unconfirmed);
 }
 
 static bool is_grpc_port_healthy(struct gateway *gateway, uint64_t now)
@@ -517,7 +498,7 @@ static uint64_t gateway_tick(void *role)
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
     announce_expirations(gateway);
-    review_issuers(gateway, version);
+    review_users(gateway, version);
     health_monitor_set_congestion(gateway->monitor, rpc_stats->congestion_us);
     health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
     health_monitor_publish(gateway->monitor, nk_gossip_client_registered(gateway->gossip_client),

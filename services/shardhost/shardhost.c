@@ -285,7 +285,6 @@ static uint64_t update_health(struct host *host)
     if (generation != shardhost->published_generation) {
         shardhost->published_generation = generation;
         nk_cluster_publish_nodes(nk_gossip_client_cluster(host->gossip_client), health);
-        cluster_version_announce(host, membership_registry(host));
     }
     return UINT64_MAX;
 }

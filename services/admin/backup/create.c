@@ -30,6 +30,7 @@
 #include "services/admin/backup/transfer_windows.h"
 #include "services/admin/backup/deletion.h"
 #include "services/admin/backup/manager.h"
+#include "services/admin/state/keyspaces.h"
 #include "services/admin/state/users.h"
 
 #define STAGE_COPY            1
@@ -996,6 +997,7 @@ static void encode_manifest(struct task *task)
         (ProtobufCBinaryData){sizeof admin->identity.cluster_id, admin->identity.cluster_id};
     manifest.schedules = admin_state(admin)->schedules;
     manifest.n_schedules = admin_state(admin)->n_schedules;
+    keyspaces_migrate(admin);
     manifest.users = users_stored(admin)->users;
     manifest.n_users = users_stored(admin)->n_users;
     Norikv__V1__User anonymous = users_effective_anonymous(admin);

@@ -1363,6 +1363,12 @@ static void await_new_records(struct task *task)
     task_pause(task, NK_USERS_POLL_INTERVAL_US, restore_records);
 }
 
+/* No gateway may still admit an unconfirmed user when the keys arrive. */
+static void await_unconfirmed_users(struct task *task)
+{
+    task_pause(task, NK_USERS_PROPAGATION_US, restore_records);
+}
+
 /* Adds the missing records of the restored keyspaces. A write conflict discards the changes, so
  * this function runs again after the save. */
 static void add_restored_keyspaces(struct task *task)
@@ -1372,6 +1378,21 @@ static void add_restored_keyspaces(struct task *task)
     const struct restore *restore = job->state;
     const Norikv__Internal__V1__RestoreShardsRequest *selection = selection_of(job);
     keyspaces_migrate(admin);
+    const uint32_t *shards = selection != NULL ? selection->shards : NULL;
+    size_t shard_count = selection != NULL ? selection->n_shards : 0;
+    bool has_named_target =
+        source_keyspace(job) != NULL && job->record->restore->new_keyspace[0] != '\0';
+    if (!has_named_target &&
+        restore_keyspaces_unconfirm_users(admin, restore->manifest, source_keyspace(job), shards,
+                                          shard_count) > 0) {
+        append_warning(job,
+                       "some users are unconfirmed and have no access, because their keyspaces had "
+                       "other users in the backup; for the remedy, run",
+                       "norikvctl status");
+        task_await_record(task, admin->users, system_record_save(admin->users),
+                          await_unconfirmed_users);
+        return;
+    }
     size_t count = users_stored(admin)->n_keyspaces;
     if (source_keyspace(job) != NULL) {
         if (check_name_is_not_reused(job) &&
@@ -1379,9 +1400,7 @@ static void add_restored_keyspaces(struct task *task)
                                         job->record->restore->new_keyspace, copy_id_of(job))) {
             job_fail(job, "a cluster can have at most %zu keyspaces", NK_KEYSPACES_MAX);
         }
-    } else if (restore_keyspaces_add_records(admin, restore->manifest,
-                                             selection != NULL ? selection->shards : NULL,
-                                             selection != NULL ? selection->n_shards : 0) > 0) {
+    } else if (restore_keyspaces_add_records(admin, restore->manifest, shards, shard_count) > 0) {
         append_warning(job,
                        "some restored keyspaces are not served, because their names belong to "
                        "other keyspaces; to find them, run",
@@ -1455,6 +1474,12 @@ static void add_restored_users(struct task *task)
     bool has_default_permissions = nk_user_list_is_new(list);
     if (trusts_users(job)) {
         users_restore(job->admin, restore->manifest->users, restore->manifest->n_users);
+        if (list->has_records && nk_user_list_has_unbound_users(list)) {
+            append_warning(job,
+                           "some certificate users have no issuer and cannot log in; put the "
+                           "authorities that sign their certificates into FILE, and run",
+                           "norikvctl user bind FILE");
+        }
     }
 
     /* This entry comes last, so that it cannot displace a user from a full list. If it cannot be

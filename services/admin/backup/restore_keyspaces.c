@@ -4,7 +4,9 @@
 
 #include "common/base/hash.h"
 #include "common/base/keyspace_instance.h"
+#include "common/base/map.h"
 #include "common/registry/users.h"
+#include "proto/binary.h"
 #include "services/admin/backup/archive/archive.h"
 
 /* Returns the backup's record of a name, or one with the instance 0 and no quota. */
@@ -37,6 +39,14 @@ const char *restore_keyspaces_find_conflict(const struct admin *admin,
     return name;
 }
 
+static bool is_in_shards(const struct admin *admin, const char *name, const uint32_t *shards,
+                         size_t shard_count)
+{
+    uint32_t shard = nk_shard_of_key(nk_bytes_of_string(name), admin->identity.total_shards);
+    return shards == NULL ||
+           bsearch(&shard, shards, shard_count, sizeof shard, nk_compare_u32) != NULL;
+}
+
 size_t restore_keyspaces_add_records(struct admin *admin,
                                      const Norikv__Internal__V1__Manifest *manifest,
                                      const uint32_t *shards, size_t shard_count)
@@ -46,11 +56,8 @@ size_t restore_keyspaces_add_records(struct admin *admin,
     keyspaces_of_backup(manifest, &buffer);
     keyspace_record *records = (void *)buffer.data;
     for (size_t i = 0; i < buffer.size / sizeof *records; i++) {
-        struct nk_bytes name = nk_bytes_of_string(records[i].name);
-        uint32_t shard = nk_shard_of_key(name, admin->identity.total_shards);
         const keyspace_record *record = keyspaces_find(admin, records[i].name);
-        if (shards != NULL &&
-            bsearch(&shard, shards, shard_count, sizeof shard, nk_compare_u32) == NULL) {
+        if (!is_in_shards(admin, records[i].name, shards, shard_count)) {
             continue;
         }
         if (record != NULL) {
@@ -61,6 +68,63 @@ size_t restore_keyspaces_add_records(struct admin *admin,
     }
     nk_buf_deinit(&buffer);
     return unmatched_count;
+}
+
+/* Returns whether a user of a backup still exists with the same keyspace and credential. */
+static bool is_current_tenant(const struct admin *admin, const Norikv__V1__User *user)
+{
+    const Norikv__V1__User *current =
+        user_index_find_user(system_record_index(admin->users), user->name);
+    return current != NULL && current->keyspace != NULL &&
+           strcmp(current->keyspace->name, user->keyspace->name) == 0 &&
+           nk_bytes_equal(nk_bytes_of_binary(current->token_sha256),
+                          nk_bytes_of_binary(user->token_sha256));
+}
+
+/* Adds the keyspaces that have users in the backup, none of which is a current tenant. */
+static void collect_doubtful_names(const struct admin *admin,
+                                   const Norikv__Internal__V1__Manifest *manifest,
+                                   struct nk_map *names)
+{
+    for (size_t i = 0; i < manifest->n_users; i++) {
+        Norikv__V1__User *user = manifest->users[i];
+        if (user->keyspace != NULL) {
+            (void)nk_map_put(names, nk_bytes_of_string(user->keyspace->name), user);
+        }
+    }
+    for (size_t i = 0; i < manifest->n_users; i++) {
+        const Norikv__V1__User *user = manifest->users[i];
+        if (user->keyspace != NULL && is_current_tenant(admin, user)) {
+            (void)nk_map_remove(names, nk_bytes_of_string(user->keyspace->name));
+        }
+    }
+}
+
+size_t restore_keyspaces_unconfirm_users(struct admin *admin,
+                                         const Norikv__Internal__V1__Manifest *manifest,
+                                         const char *name, const uint32_t *shards,
+                                         size_t shard_count)
+{
+    if (manifest->has_records) {
+        return 0;
+    }
+    struct nk_map doubtful;
+    nk_map_init(&doubtful);
+    collect_doubtful_names(admin, manifest, &doubtful);
+    const Norikv__Internal__V1__UserList *list = system_record_value(admin->users);
+    size_t count = 0;
+    for (size_t i = 0; i < list->n_users; i++) {
+        Norikv__V1__KeyspaceAccess *access = list->users[i]->keyspace;
+        if (access != NULL && access->id == 0 && !access->unconfirmed &&
+            nk_map_get(&doubtful, nk_bytes_of_string(access->name)) != NULL &&
+            (name != NULL ? strcmp(access->name, name) == 0
+                          : is_in_shards(admin, access->name, shards, shard_count))) {
+            access->unconfirmed = true;
+            count++;
+        }
+    }
+    nk_map_deinit(&doubtful);
+    return count;
 }
 
 bool restore_keyspaces_is_reused(const struct admin *admin,

@@ -19,6 +19,15 @@ size_t restore_keyspaces_add_records(struct admin *admin,
                                      const Norikv__Internal__V1__Manifest *manifest,
                                      const uint32_t *shards, size_t shard_count);
 
+/* A backup without records cannot show that a keyspace with the instance 0 still belongs to the
+ * same tenant, except through a credential that it shares with this cluster. Makes the users of the
+ * other keyspaces unconfirmed, and returns their number. Only the keyspace `name` is considered or,
+ * if that is NULL, those of `shards` as above. */
+size_t restore_keyspaces_unconfirm_users(struct admin *admin,
+                                         const Norikv__Internal__V1__Manifest *manifest,
+                                         const char *name, const uint32_t *shards,
+                                         size_t shard_count);
+
 /* Returns whether the name belongs to another keyspace than in the backup. The origin of the backup
  * does not matter, because this cluster may have been restored from that origin. */
 bool restore_keyspaces_is_reused(const struct admin *admin,

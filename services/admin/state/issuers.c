@@ -111,81 +111,6 @@ static enum nk_err decode_issuer(const struct admin *admin, ProtobufCBinaryData 
     return NK_OK;
 }
 
-/* ---- Intermediates ---- */
-
-static bool accepts_intermediates(const user_message *user)
-{
-    bool accepts = false;
-    for (size_t i = 0; i < user->n_issuers; i++) {
-        accepts |= user->issuers[i]->includes_intermediates;
-    }
-    return accepts;
-}
-
-/* Returns whether `issuer` could sign a certificate for a user that does not have that issuer. The
- * authority above an intermediate is unknown, so it may be any. */
-static bool is_exposed_to(const user_message *user, const issuer_message *issuer)
-{
-    return issuer->intermediate && accepts_intermediates(user) &&
-           !has_issuer(user, issuer->fingerprint);
-}
-
-static enum nk_err reject_exposure(const user_message *user, struct nk_text *reason)
-{
-    nk_text_printf(
-        reason,
-        "the issuer is an intermediate, and the user %s accepts every intermediate of its "
-        "authority, as it did before 0.13.0; first name the authorities that sign its "
-        "certificates (docs/how-to/upgrade.md)",
-        user->name);
-    return NK_CONFLICT;
-}
-
-/* The distinct intermediates that users store, up to a number that no user could have beside its
- * authority. */
-struct intermediates {
-    const issuer_message *items[NK_USER_ISSUERS_MAX];
-    size_t count;
-};
-
-static struct intermediates collect_intermediates(const user_list *list)
-{
-    struct intermediates found = {0};
-    for (size_t i = 0; i < list->n_users; i++) {
-        for (size_t k = 0; k < list->users[i]->n_issuers; k++) {
-            const issuer_message *issuer = list->users[i]->issuers[k];
-            bool is_new = issuer->intermediate && found.count < NK_COUNT_OF(found.items);
-            for (size_t at = 0; at < found.count && is_new; at++) {
-                is_new = compare_issuers(&found.items[at], &issuer) != 0;
-            }
-            if (is_new) {
-                found.items[found.count++] = issuer;
-            }
-        }
-    }
-    return found;
-}
-
-/* Makes the users that are exposed to a stored intermediate accept only their issuers' own
- * signatures. Returns the number of those users. */
-static size_t restrict_exposed_users(const user_list *list)
-{
-    struct intermediates stored = collect_intermediates(list);
-    size_t count = 0;
-    for (size_t i = 0; i < list->n_users; i++) {
-        const user_message *user = list->users[i];
-        bool is_exposed = false;
-        for (size_t k = 0; k < stored.count; k++) {
-            is_exposed |= is_exposed_to(user, stored.items[k]);
-        }
-        for (size_t k = 0; k < user->n_issuers && is_exposed; k++) {
-            user->issuers[k]->includes_intermediates = false;
-        }
-        count += is_exposed;
-    }
-    return count;
-}
-
 /* ---- One user ---- */
 
 static enum nk_err use_requested_issuers(const struct admin *admin, const user_message *parameters,
@@ -253,15 +178,14 @@ enum nk_err issuers_resolve(const struct admin *admin, const user_message *param
     uint32_t version = nk_cluster_version(cluster_of(admin));
     if (version != NK_VERSION_UNKNOWN && !nk_schema_has(version, NK_SCHEMA_ISSUERS) &&
         !nk_user_has_issuer_fields(parameters)) {
-        /* A new user has the format of version 0.12.0, and is bound before the upgrade ends. */
+        /* A new user has the format of version 0.12.0, and delays the upgrade until it is bound. */
         user->issuers = had_certificate ? rotated->issuers : user->issuers;
         user->n_issuers = had_certificate ? rotated->n_issuers : 0;
         return NK_OK;
     }
 
     /* Version 0.12.0 ignores issuers, so after a rollback such a user is what it was before. */
-    bool only_binds = had_certificate && parameters->common_name[0] == '\0' &&
-                      nk_cluster_is_finalizing(cluster_of(admin));
+    bool only_binds = had_certificate && parameters->common_name[0] == '\0';
     enum nk_err err = only_binds ? NK_OK : check_cluster_version(admin, reason);
     if (err != NK_OK) {
         return err;
@@ -296,7 +220,6 @@ static bool is_valid_issuer(const issuer_message *issuer, bool is_alone)
     return (awaits_file || issuer->fingerprint.len == NK_FINGERPRINT_BYTES) &&
            issuer->certificate.len <= NK_AUTHORITY_BYTES_MAX &&
            (issuer->certificate.len > 0) == (issuer->stored != 0) &&
-           !(issuer->stored && issuer->includes_intermediates) &&
            strlen(issuer->subject) < sizeof((struct nk_authority *)0)->subject;
 }
 
@@ -329,15 +252,8 @@ enum nk_err issuers_check_storable(const struct admin *admin, const user_message
     const user_list *list = stored_list(admin);
     for (size_t i = 0; i < list->n_users && user->certificate && err == NK_OK; i++) {
         const user_message *other = list->users[i];
-        if (!other->certificate || strcmp(other->name, user->name) == 0) {
-            continue;
-        }
-        for (size_t k = 0; k < user->n_issuers; k++) {
-            if (is_exposed_to(other, user->issuers[k])) {
-                return reject_exposure(other, reason);
-            }
-        }
-        if (strcmp(nk_user_common_name(other), nk_user_common_name(user)) != 0) {
+        if (!other->certificate || strcmp(other->name, user->name) == 0 ||
+            strcmp(nk_user_common_name(other), nk_user_common_name(user)) != 0) {
             continue;
         }
         if (nk_user_is_unbound(other) || nk_user_is_unbound(user)) {
@@ -407,60 +323,40 @@ static enum nk_err check_limits(const struct admin *admin, struct selection sele
     return user_totals_check(totals, stored_list(admin), reason);
 }
 
-/* Binds unbound users to authorities of tls.client_ca_file. This cannot give two users the same
- * identity, because no other user may have the common name of an unbound one. Only users that can
- * still log in through intermediates keep that ability. */
-static void bind_to_file(const struct admin *admin, struct selection selection,
-                         const ProtobufCBinaryData *fingerprints, size_t count)
+/* Binds an unbound user to an authority that is not stored. This cannot give two users the same
+ * identity, because no other user may have the common name of an unbound one. */
+static void bind_user(user_message *user, ProtobufCBinaryData fingerprint, bool is_intermediate)
 {
-    bool includes_intermediates = nk_cluster_is_finalizing(cluster_of(admin)) &&
-                                  collect_intermediates(stored_list(admin)).count == 0;
-    for (size_t i = 0; i < selection.count; i++) {
-        user_message *user = selection.users[i];
-        if (user->n_issuers > 0) {
-            message_remove(&user->issuers, &user->n_issuers, 0);
-        }
-        for (size_t k = 0; k < count; k++) {
-            issuer_message issuer = NORIKV__V1__ISSUER__INIT;
-            issuer.fingerprint = fingerprints[k];
-            issuer.includes_intermediates = includes_intermediates;
-            put_issuer(user, &issuer);
-        }
-    }
-}
-
-static enum nk_err confirm_file(const struct admin *admin, struct selection selection,
-                                const Norikv__V1__ChangeIssuersRequest *parameters,
-                                struct nk_text *reason)
-{
-    if (parameters->n_confirmed > NK_USER_ISSUERS_MAX) {
-        return reject_request(reason, NK_INVALID,
-                              "at most 16 authorities can be confirmed; specify the issuer of each "
-                              "user with \"user rotate\"");
-    }
-    struct nk_authority_set confirmed = {0};
-    for (size_t i = 0; i < parameters->n_confirmed; i++) {
-        if (parameters->confirmed[i].len != NK_FINGERPRINT_BYTES) {
-            return reject_request(reason, NK_INVALID, "a fingerprint must have 32 bytes");
-        }
-        nk_authority_set_add(&confirmed, parameters->confirmed[i].data);
-    }
-    struct nk_cluster_client_ca file = nk_cluster_client_ca(cluster_of(admin));
-    if (file.state == NK_CLIENT_CA_UNKNOWN) {
-        return reject_unknown_client_ca(reason);
-    }
-    if (file.state != NK_CLIENT_CA_AGREED || file.count != confirmed.count ||
-        memcmp(file.digest, confirmed.digest, sizeof file.digest) != 0) {
-        return reject_request(reason, NK_CONFLICT,
-                              "the confirmed authorities must be those in tls.client_ca_file on "
-                              "every gateway");
+    if (user->n_issuers > 0 && nk_user_is_unbound(user)) {
+        message_remove(&user->issuers, &user->n_issuers, 0);
     }
     issuer_message issuer = NORIKV__V1__ISSUER__INIT;
-    issuer.fingerprint = parameters->confirmed[0];
-    issuer.includes_intermediates = true;
-    enum nk_err err = check_limits(admin, selection, &issuer, parameters->n_confirmed, reason);
-    if (err == NK_OK) {
-        bind_to_file(admin, selection, parameters->confirmed, parameters->n_confirmed);
+    issuer.fingerprint = fingerprint;
+    issuer.intermediate = is_intermediate;
+    put_issuer(user, &issuer);
+}
+
+static enum nk_err bind_users(const struct admin *admin, struct selection selection,
+                              issuer_message *const *issuers, size_t count, struct nk_text *reason)
+{
+    if (count > NK_USER_ISSUERS_MAX) {
+        return reject_request(reason, NK_INVALID,
+                              "a user can have at most 16 issuers; specify the issuer of each user "
+                              "with \"user rotate\"");
+    }
+    for (size_t i = 0; i < count; i++) {
+        if (issuers[i]->fingerprint.len != NK_FINGERPRINT_BYTES) {
+            return reject_request(reason, NK_INVALID, "a fingerprint must have 32 bytes");
+        }
+    }
+    issuer_message largest = NORIKV__V1__ISSUER__INIT;
+    largest.fingerprint = issuers[0]->fingerprint;
+    largest.intermediate = true;
+    enum nk_err err = check_limits(admin, selection, &largest, count, reason);
+    for (size_t i = 0; i < selection.count && err == NK_OK; i++) {
+        for (size_t k = 0; k < count; k++) {
+            bind_user(selection.users[i], issuers[k]->fingerprint, issuers[k]->intermediate != 0);
+        }
     }
     return err;
 }
@@ -481,33 +377,19 @@ static enum nk_err check_addition(const struct admin *admin, struct selection se
         const user_message *user = selection.users[i];
         const user_message *holder =
             nk_map_get(&by_common_name, nk_bytes_of_string(nk_user_common_name(user)));
-        size_t limit = accepts_intermediates(user) ? NK_USER_ISSUERS_MAX : NK_REQUEST_ISSUERS_MAX;
         if (holder != NULL && holder != user) {
             err = reject_same_identity(holder, reason);
-        } else if (holder == NULL && user->n_issuers >= limit) {
+        } else if (holder == NULL && user->n_issuers >= NK_USER_ISSUERS_MAX) {
             nk_text_printf(reason,
-                           "the user %s would have more than %s issuers; first remove one with "
+                           "the user %s would have more than 16 issuers; first remove one with "
                            "\"user remove-issuer\" or \"user rotate\"",
-                           user->name, accepts_intermediates(user) ? "16" : "two");
+                           user->name);
             err = NK_CONFLICT;
         }
     }
     nk_map_deinit(&by_common_name);
     nk_free(holders.users);
     return err;
-}
-
-/* Checks that no user is exposed to `added` once the users of the issuer `selected` have it. */
-static enum nk_err check_exposure(const struct admin *admin, ProtobufCBinaryData selected,
-                                  const issuer_message *added, struct nk_text *reason)
-{
-    const user_list *list = stored_list(admin);
-    for (size_t i = 0; i < list->n_users; i++) {
-        if (is_exposed_to(list->users[i], added) && !has_issuer(list->users[i], selected)) {
-            return reject_exposure(list->users[i], reason);
-        }
-    }
-    return NK_OK;
 }
 
 static enum nk_err add_issuer(const struct admin *admin, struct selection selection,
@@ -517,7 +399,6 @@ static enum nk_err add_issuer(const struct admin *admin, struct selection select
     struct nk_authority storage;
     issuer_message issuer;
     enum nk_err err = decode_issuer(admin, parameters->added, &storage, &issuer, reason);
-    err = err == NK_OK ? check_exposure(admin, parameters->fingerprint, &issuer, reason) : err;
     err = err == NK_OK ? check_addition(admin, selection, issuer.fingerprint, reason) : err;
     err = err == NK_OK ? check_limits(admin, selection, &issuer, 1, reason) : err;
     for (size_t i = 0; i < selection.count && err == NK_OK; i++) {
@@ -531,10 +412,6 @@ static enum nk_err remove_issuer(struct selection selection, ProtobufCBinaryData
 {
     for (size_t i = 0; i < selection.count; i++) {
         const user_message *user = selection.users[i];
-        if (user->issuers[find_issuer(user, fingerprint)]->intermediate &&
-            accepts_intermediates(user)) {
-            return reject_exposure(user, reason);
-        }
         if (user->n_issuers == 1) {
             nk_text_printf(reason,
                            "this is the only issuer of the user %s; first add another one with "
@@ -567,20 +444,16 @@ static void encode_selection(const struct admin *admin, struct selection selecti
 enum nk_err issuers_change(struct admin *admin, const Norikv__V1__ChangeIssuersRequest *parameters,
                            struct nk_buf *response, struct nk_text *reason)
 {
-    bool confirms = parameters->n_confirmed > 0;
-    if (confirms ? parameters->fingerprint.len + parameters->added.len > 0
-                 : parameters->fingerprint.len != NK_FINGERPRINT_BYTES) {
+    bool binds = parameters->n_bound > 0;
+    if (binds ? parameters->fingerprint.len + parameters->added.len > 0
+              : parameters->fingerprint.len != NK_FINGERPRINT_BYTES) {
         return reject_request(reason, NK_INVALID,
-                              "specify either a fingerprint of 32 bytes or confirmed authorities");
+                              "specify either a fingerprint of 32 bytes or the issuers to bind");
     }
-    enum nk_err err =
-        nk_cluster_is_finalizing(cluster_of(admin)) ? NK_OK : check_cluster_version(admin, reason);
-    if (err != NK_OK) {
-        return err;
-    }
+    enum nk_err err;
     struct selection selection = select_users(admin, parameters->fingerprint);
-    if (confirms) {
-        err = confirm_file(admin, selection, parameters, reason);
+    if (binds) {
+        err = bind_users(admin, selection, parameters->bound, parameters->n_bound, reason);
     } else if (selection.count == 0) {
         err = reject_request(reason, NK_NOT_FOUND, "no user has this issuer");
     } else if (parameters->added.len > 0) {
@@ -596,34 +469,28 @@ enum nk_err issuers_change(struct admin *admin, const Norikv__V1__ChangeIssuersR
     return err;
 }
 
-void issuers_bind_users(struct admin *admin)
+void issuers_bind_new_users(struct admin *admin)
 {
-    /* A restore can add an intermediate, or a user that accepts every intermediate. */
-    size_t count = stored_list(admin) != NULL ? restrict_exposed_users(stored_list(admin)) : 0;
-    if (count > 0) {
-        (void)system_record_save(admin->users);
-        nk_log_warn(&admin->env->log, "admin",
-                    "users no longer accept unnamed intermediate authorities",
-                    NK_LOG_NUMBER("users", count));
-    }
-
     struct nk_cluster_client_ca file = nk_cluster_client_ca(cluster_of(admin));
-    bool may_bind = nk_cluster_is_finalizing(cluster_of(admin)) ||
-                    nk_schema_has(nk_cluster_version(cluster_of(admin)), NK_SCHEMA_ISSUERS);
-    if (!may_bind || file.state != NK_CLIENT_CA_AGREED || file.count != 1) {
+    if (file.state != NK_CLIENT_CA_AGREED || file.count != 1) {
         return;
     }
-    if (stored_list(admin) == NULL) {
+    const user_list *list = stored_list(admin);
+    if (list == NULL) {
         (void)system_record_refresh(admin->users);
         return;
     }
-    struct selection selection = select_users(admin, (ProtobufCBinaryData){0});
-    if (selection.count > 0) {
-        bind_to_file(admin, selection, &(ProtobufCBinaryData){NK_FINGERPRINT_BYTES, file.digest},
-                     1);
+    size_t count = 0;
+    for (size_t i = 0; i < list->n_users; i++) {
+        user_message *user = list->users[i];
+        if (user->n_issuers > 0 && nk_user_is_unbound(user)) {
+            bind_user(user, (ProtobufCBinaryData){NK_FINGERPRINT_BYTES, file.digest}, false);
+            count++;
+        }
+    }
+    if (count > 0) {
         (void)system_record_save(admin->users);
         nk_log_info(&admin->env->log, "admin", "bound users to the authority in tls.client_ca_file",
-                    NK_LOG_NUMBER("users", selection.count));
+                    NK_LOG_NUMBER("users", count));
     }
-    nk_free(selection.users);
 }

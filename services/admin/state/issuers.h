@@ -1,17 +1,14 @@
 #pragma once
 
 /* Maintains the common names and issuers of certificate users. Functions that take the admin
- * require the record admin->users to be loaded, except for issuers_bind_users.
+ * require the record admin->users to be loaded, except for issuers_bind_new_users.
  *
  * A user is *unbound* if it comes from a version before 0.13.0 and has no issuers, or if its only
  * issuer has no fingerprint because tls.client_ca_file was not set when it was added. Only the
  * gateways read that file, and they announce a summary of it through gossip.
  *
- * The users of an earlier version are bound while the upgrade is being finalized, because they
- * cannot log in unbound afterward. That version did not record which authority signs a user's
- * certificates, so these users keep accepting their authority's intermediates. To keep a tenant's
- * intermediate away from them, even after its last user has been removed, such a user must have
- * every intermediate that any user stores as an issuer of its own. */
+ * Only an administrator binds the users of an earlier version, which did not record the authority
+ * that signs a user's certificates. See "Users" in services/admin/README.md. */
 
 #include "common/registry/issuers.h"
 #include "common/tls/tls.h"
@@ -35,8 +32,7 @@ enum nk_err issuers_resolve(const struct admin *admin, const Norikv__V1__User *p
 /* Checks the form of those fields, which may come from a backup. Thread-safe. */
 enum nk_err issuers_validate(const Norikv__V1__User *user, struct nk_text *reason);
 
-/* Checks that no certificate could belong to both `user` and a user of another name, and that the
- * issuers of `user` could not sign certificates for a user that does not have them. */
+/* Checks that no certificate could belong to both `user` and a user of another name. */
 enum nk_err issuers_check_storable(const struct admin *admin, const Norikv__V1__User *user,
                                    struct nk_text *reason);
 
@@ -44,7 +40,6 @@ enum nk_err issuers_check_storable(const struct admin *admin, const Norikv__V1__
 enum nk_err issuers_change(struct admin *admin, const Norikv__V1__ChangeIssuersRequest *parameters,
                            struct nk_buf *response, struct nk_text *reason);
 
-/* Binds the unbound users if all gateways have the same single authority in tls.client_ca_file, and
- * reestablishes the rule for intermediates after a restore. The active admin process calls it
- * periodically. */
-void issuers_bind_users(struct admin *admin);
+/* Binds the users that were added before tls.client_ca_file was set, if all gateways have the same
+ * single authority in that file. The active admin process calls it periodically. */
+void issuers_bind_new_users(struct admin *admin);

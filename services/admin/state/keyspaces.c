@@ -75,9 +75,24 @@ static void derive_records(Norikv__V1__User *const *users, size_t count, struct 
     nk_map_deinit(&by_name);
 }
 
+/* Moves the mark of a recovery from the list to its users, so that it applies to no later user. */
+static void mark_recovered_users(struct admin *admin, user_list *list)
+{
+    for (size_t i = 0; i < list->n_users; i++) {
+        if (nk_user_list_is_unconfirmed(list, list->users[i])) {
+            list->users[i]->keyspace->unconfirmed = true;
+        }
+    }
+    list->is_recovered = false;
+    (void)system_record_save(admin->users);
+}
+
 void keyspaces_migrate(struct admin *admin)
 {
     user_list *list = system_record_value(admin->users);
+    if (list->is_recovered && !list->has_records) {
+        mark_recovered_users(admin, list);
+    }
     if (list->has_records || !keyspaces_are_enabled(admin)) {
         return;
     }

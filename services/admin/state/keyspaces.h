@@ -11,7 +11,8 @@
 bool keyspaces_are_enabled(const struct admin *admin);
 
 /* Gives each keyspace that has users a record with the smallest of their quotas, unless that has
- * been done or records are not enabled. Call it before any change to the list. Requests a save if
+ * been done or records are not enabled. At any cluster version, it also marks the users that a
+ * recovery has made unconfirmed. Call it before the list is changed or copied. Requests a save if
  * it changes the list. */
 void keyspaces_migrate(struct admin *admin);
 

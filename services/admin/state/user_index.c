@@ -23,9 +23,6 @@ struct user_index {
     struct user_totals totals;
     size_t keyspace_user_count;
     size_t certificate_user_count;
-
-    /* The number of issuers that include their intermediates. */
-    size_t inclusive_issuer_count;
 };
 
 static bool is_anonymous(const user_message *user)
@@ -39,9 +36,6 @@ static void count_user(struct user_index *index, const user_message *user)
     user_totals_add_user(&index->totals, user);
     index->keyspace_user_count += user->keyspace != NULL;
     index->certificate_user_count += user->certificate != 0;
-    for (size_t i = 0; i < user->n_issuers; i++) {
-        index->inclusive_issuer_count += user->issuers[i]->includes_intermediates != 0;
-    }
 }
 
 static void discount_user(struct user_index *index, const user_message *user)
@@ -50,9 +44,6 @@ static void discount_user(struct user_index *index, const user_message *user)
     user_totals_remove_user(&index->totals, user);
     index->keyspace_user_count -= user->keyspace != NULL;
     index->certificate_user_count -= user->certificate != 0;
-    for (size_t i = 0; i < user->n_issuers; i++) {
-        index->inclusive_issuer_count -= user->issuers[i]->includes_intermediates != 0;
-    }
 }
 
 struct user_index *user_index_new(user_list *list, struct user_pager *pager)
@@ -109,15 +100,6 @@ bool user_index_has_conflict(struct user_index *index, const user_message *user)
         user_claims_add(&index->claims, replaced);
     }
     return has_conflict;
-}
-
-bool user_index_may_expose_users(const struct user_index *index, const user_message *user)
-{
-    bool has_intermediate = false;
-    for (size_t i = 0; i < user->n_issuers; i++) {
-        has_intermediate |= user->issuers[i]->intermediate != 0;
-    }
-    return has_intermediate && index->inclusive_issuer_count > 0;
 }
 
 struct user_totals user_index_totals_with(const struct user_index *index, const user_message *user)

@@ -29,10 +29,6 @@ bool user_index_has_tenant(const struct user_index *index, const char *keyspace)
 /* Returns whether a credential of `user` could also belong to a user of another name. */
 bool user_index_has_conflict(struct user_index *index, const Norikv__V1__User *user);
 
-/* Returns whether `user` has an intermediate as an issuer while any user accepts unnamed
- * intermediates. Only then can it violate the rule for intermediates in issuers.h. */
-bool user_index_may_expose_users(const struct user_index *index, const Norikv__V1__User *user);
-
 /* Returns the totals that the list would have after user_index_put_user. */
 struct user_totals user_index_totals_with(const struct user_index *index,
                                           const Norikv__V1__User *user);

@@ -203,6 +203,7 @@ static enum nk_err prepare_entry(user_message *user, struct nk_text *reason)
 {
     user->base.n_unknown_fields = 0;
     user->permissions_hash = user->token_fingerprint = 0;
+    user->confirm_keyspace = false;
     enum nk_err err = validate_user(user, reason);
     return err == NK_OK && user->keyspace != NULL ? validate_keyspace(user, reason) : err;
 }
@@ -217,9 +218,7 @@ static enum nk_err check_credentials(const struct admin *admin, const user_messa
     }
 
     /* The complete check examines all users, so it runs only if it could fail. */
-    return has_conflict || user_index_may_expose_users(index_of(admin), user)
-               ? issuers_check_storable(admin, user, reason)
-               : NK_OK;
+    return has_conflict ? issuers_check_storable(admin, user, reason) : NK_OK;
 }
 
 /* Adds a user or replaces the user of the same name. `user` may point into the replaced entry. */
@@ -281,8 +280,10 @@ static enum nk_err set_keyspace(const struct admin *admin, user_message *user,
     }
     *storage = *parameters->keyspace;
     enum nk_err err = keyspaces_bind_access(admin, storage, reason);
+    storage->unconfirmed = false;
     if (existing != NULL && existing->keyspace != NULL) {
         storage->id = existing->keyspace->id;
+        storage->unconfirmed = existing->keyspace->unconfirmed && !parameters->confirm_keyspace;
         storage->quota_bytes =
             storage->quota_bytes != 0 ? storage->quota_bytes : existing->keyspace->quota_bytes;
     }
@@ -304,6 +305,7 @@ enum nk_err users_add(struct admin *admin, const user_message *parameters, struc
         return err;
     }
     user.permissions_hash = user.token_fingerprint = 0;
+    user.confirm_keyspace = false;
     user.overlap_ms = 0;
     user.n_previous_tokens = 0;
     start_token_lifetime(admin, &user, parameters->token_lifetime_ms);

@@ -25,8 +25,7 @@ static const char help[] =
     "  add-issuer OLD        add the authority in --issuer to all users of the issuer OLD, which\n"
     "                        is a PEM file or a fingerprint that list shows\n"
     "  remove-issuer OLD     remove the issuer OLD from all users\n"
-    "  confirm-issuers FILE  let the unbound users of an earlier release accept all authorities\n"
-    "                        in FILE, which is a copy of tls.client_ca_file\n"
+    "  bind FILE             give the unbound certificate users all authorities in FILE\n"
     "\n"
     "Clients that present no credentials are treated as the user \"anonymous\", which may do\n"
     "everything except manage users until the first user is added. It then has only the\n"
@@ -50,6 +49,7 @@ static const char help[] =
     "  --no-write        with set, remove all write prefixes; --write replaces them\n"
     "  --no-operator     with set, revoke the role of an operator\n"
     "  --no-admin        with set, revoke the role of an administrator\n"
+    "  --confirm-keyspace  with set, give an unconfirmed user its keyspace back\n"
     "  --lifetime TIME   make the new token expire after TIME, such as 90d; by default, add\n"
     "                    creates a token that does not expire, and rotate reuses the lifetime\n"
     "                    of the old token\n"
@@ -72,7 +72,7 @@ static const char help[] =
     "  norikvctl user add alice --admin --secret-file cluster.secret\n"
     "  norikvctl user add app --read app/ --write app/ --token-file alice.token\n"
     "  norikvctl user add kube-a --keyspace kube-a --certificate --issuer kube-a-ca.crt\n"
-    "  norikvctl user add-issuer old-ca.pem --issuer new-ca.pem --token-file alice.token\n"
+    "  norikvctl user add-issuer old-ca.pem --issuer new-ca.pem\n"
     "  norikvctl user rotate app --lifetime 90d --overlap 1h --token-file alice.token\n";
 
 static const struct verb {
@@ -171,7 +171,10 @@ void ctl_print_users(Norikv__V1__User *const *users, size_t count, FILE *stream)
                                        cell));
         ctl_table_add(&table, ctl_time(overlap_end_ms(user), cell));
         if (has_keyspaces) {
-            ctl_table_add(&table, access != NULL ? access->name : "-");
+            char name[NK_KEYSPACE_NAME_BYTES_MAX + sizeof " (unconfirmed)"];
+            (void)snprintf(name, sizeof name, "%s%s", access != NULL ? access->name : "-",
+                           access != NULL && access->unconfirmed ? " (unconfirmed)" : "");
+            ctl_table_add(&table, name);
             ctl_table_add(&table, access != NULL && access->quota_bytes != 0
                                       ? ctl_bytes(access->quota_bytes, cell)
                                       : "-");
@@ -233,6 +236,10 @@ static void json_user(struct nk_json *json, const Norikv__V1__User *user)
         json_prefixes(json, "read", user->keyspace->read, user->keyspace->n_read);
         json_prefixes(json, "write", user->keyspace->write, user->keyspace->n_write);
         ctl_json_number(json, "quota_bytes", user->keyspace->quota_bytes);
+        if (user->keyspace->unconfirmed) {
+            nk_json_name(json, "unconfirmed");
+            nk_json_bool(json, true);
+        }
         nk_json_close(json, '}');
     }
     if (user->token_expires_ms != 0) {
@@ -284,6 +291,11 @@ static void change_issuers(struct ctl_admin *command, char **words,
     const Norikv__V1__ListUsersResponse *changed = ctl_issuers_change(
         command, words[0], command->argument_count == 2 ? words[1] : NULL, issuers);
     print_listing(command, changed);
+    if (changed != NULL && changed->n_users == 0) {
+        (void)fputs("note: no user is unbound, so nothing was changed. To give bound users another "
+                    "issuer, use \"user add-issuer\".\n",
+                    stderr);
+    }
     if (changed != NULL) {
         ctl_admin_await_gateways(ctl_now_us() - start_us);
     }
@@ -374,6 +386,11 @@ static void change_user(struct ctl_admin *command, const struct verb *verb,
             "warning: %s cannot log in until it has an issuer; rotate its certificate with "
             "--issuer, or set tls.client_ca_file, which requires a certificate of every client\n",
             user->name);
+    } else if (verb->has_credentials && user->certificate && user->n_issuers == 0) {
+        (void)fprintf(stderr,
+                      "warning: %s has no issuer, which it needs at cluster version 0.13.0; see "
+                      "\"norikvctl status\"\n",
+                      user->name);
     }
     ctl_admin_await_gateways(call_us);
 }
@@ -410,8 +427,7 @@ enum ctl_exit ctl_user(int argc, char **argv)
     }
     int credential_options = certificate + no_expiry + (lifetime_ms != 0);
     static const char *const subcommands[] = {
-        "list", "add", "set", "rotate", "remove", "add-issuer", "remove-issuer", "confirm-issuers",
-        NULL};
+        "list", "add", "set", "rotate", "remove", "add-issuer", "remove-issuer", "bind", NULL};
     const char *word = command.argument_count > 0 ? argv[0] : "";
     if (!ctl_is_subcommand(word, subcommands)) {
         command.exit = ctl_fail_subcommand(command.name, word, subcommands);

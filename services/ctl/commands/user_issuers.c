@@ -44,10 +44,9 @@ void ctl_issuers_add_cells(struct ctl_table *table, const Norikv__V1__User *user
     nk_text_init(&text, memory, sizeof memory);
     for (size_t i = 0; i < user->n_issuers; i++) {
         char digits[FINGERPRINT_TEXT_SIZE];
-        nk_text_printf(&text, "%s%s%.*s%s", i > 0 ? "," : "",
+        nk_text_printf(&text, "%s%s%.*s", i > 0 ? "," : "",
                        user->issuers[i]->stored ? "" : "file:", NK_FINGERPRINT_SHORT_DIGITS,
-                       format_fingerprint(user->issuers[i], digits),
-                       user->issuers[i]->includes_intermediates ? "+" : "");
+                       format_fingerprint(user->issuers[i], digits));
     }
     ctl_table_add(table, nk_user_is_unbound(user) ? "unbound" : user->certificate ? memory : "-");
 }
@@ -67,8 +66,8 @@ void ctl_issuers_json(struct nk_json *json, const Norikv__V1__User *user)
         ctl_json_text(json, "fingerprint", format_fingerprint(issuer, digits));
         nk_json_name(json, "stored");
         nk_json_bool(json, issuer->stored);
-        nk_json_name(json, "includes_intermediates");
-        nk_json_bool(json, issuer->includes_intermediates);
+        nk_json_name(json, "intermediate");
+        nk_json_bool(json, issuer->intermediate);
         if (issuer->stored) {
             ctl_json_text(json, "subject", issuer->subject);
             ctl_json_number(json, "expires_ms", issuer->expires_ms);
@@ -143,25 +142,25 @@ static bool parse_lowest_fingerprint(struct nk_bytes file, struct nk_buf *out,
     return true;
 }
 
-/* Reads the fingerprints that `parse` finds in a file. The authorities may have expired. */
-static bool read_fingerprints(struct ctl_admin *command, const char *path,
-                              bool (*parse)(struct nk_bytes, struct nk_buf *, struct nk_text *),
-                              ProtobufCBinaryData *out_fingerprints)
+/* Reads the keys that `parse` finds in a file. The authorities may have expired. */
+static bool read_keys(struct ctl_admin *command, const char *path,
+                      bool (*parse)(struct nk_bytes, struct nk_buf *, struct nk_text *),
+                      ProtobufCBinaryData *out_keys)
 {
     char memory[REASON_SIZE];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     struct nk_buf file = {0};
-    struct nk_buf fingerprints = {0};
+    struct nk_buf keys = {0};
     bool is_read = env_posix_read_file(path, CTL_AUTHORITIES_BYTES_MAX, &file, &reason) == NK_OK;
     if (is_read) {
         nk_text_printf(&reason, "%s ", path);
-        is_read = parse(nk_buf_bytes(&file), &fingerprints, &reason);
+        is_read = parse(nk_buf_bytes(&file), &keys, &reason);
     }
     if (is_read) {
-        *out_fingerprints = copy_to_arena(command, nk_buf_bytes(&fingerprints));
+        *out_keys = copy_to_arena(command, nk_buf_bytes(&keys));
     }
-    nk_buf_deinit(&fingerprints);
+    nk_buf_deinit(&keys);
     nk_buf_deinit(&file);
     return is_read || fail_command(command, memory);
 }
@@ -206,25 +205,27 @@ static bool select_issuer(struct ctl_admin *command, const char *argument,
 {
     const char *digits = argument + (strncmp(argument, "file:", 5) == 0 ? 5 : 0);
     size_t count = strspn(digits, "0123456789abcdefABCDEF");
-    bool is_complete = digits[count] == '\0' || strcmp(digits + count, "+") == 0;
-    return is_complete && count >= NK_FINGERPRINT_SHORT_DIGITS
+    return digits[count] == '\0' && count >= NK_FINGERPRINT_SHORT_DIGITS
                ? complete_fingerprint(command, digits, count, out_fingerprint)
-               : read_fingerprints(command, argument, parse_lowest_fingerprint, out_fingerprint);
+               : read_keys(command, argument, parse_lowest_fingerprint, out_fingerprint);
 }
 
-static bool confirm_authorities(struct ctl_admin *command, const char *path,
-                                Norikv__V1__ChangeIssuersRequest *request)
+static bool read_bound_issuers(struct ctl_admin *command, const char *path,
+                               Norikv__V1__ChangeIssuersRequest *request)
 {
     ProtobufCBinaryData all;
-    if (!read_fingerprints(command, path, nk_authority_parse_fingerprints, &all)) {
+    if (!read_keys(command, path, nk_authority_parse_signers, &all)) {
         return false;
     }
-    request->n_confirmed = all.len / NK_FINGERPRINT_BYTES;
-    request->confirmed =
-        nk_arena_alloc(&command->arena, request->n_confirmed * sizeof *request->confirmed);
-    for (size_t i = 0; i < request->n_confirmed; i++) {
-        request->confirmed[i] =
-            (ProtobufCBinaryData){NK_FINGERPRINT_BYTES, all.data + i * NK_FINGERPRINT_BYTES};
+    struct nk_signer *signers = (void *)all.data;
+    request->n_bound = all.len / sizeof *signers;
+    request->bound = nk_arena_alloc(&command->arena, request->n_bound * sizeof *request->bound);
+    for (size_t i = 0; i < request->n_bound; i++) {
+        Norikv__V1__Issuer *issuer = nk_arena_alloc(&command->arena, sizeof *issuer);
+        norikv__v1__issuer__init(issuer);
+        issuer->fingerprint = (ProtobufCBinaryData){NK_FINGERPRINT_BYTES, signers[i].fingerprint};
+        issuer->intermediate = signers[i].is_intermediate;
+        request->bound[i] = issuer;
     }
     return true;
 }
@@ -232,7 +233,7 @@ static bool confirm_authorities(struct ctl_admin *command, const char *path,
 bool ctl_issuers_is_subcommand(const char *word)
 {
     return strcmp(word, "add-issuer") == 0 || strcmp(word, "remove-issuer") == 0 ||
-           strcmp(word, "confirm-issuers") == 0;
+           strcmp(word, "bind") == 0;
 }
 
 const Norikv__V1__ListUsersResponse *ctl_issuers_change(struct ctl_admin *command, const char *word,
@@ -243,13 +244,13 @@ const Norikv__V1__ListUsersResponse *ctl_issuers_change(struct ctl_admin *comman
     if (argument == NULL || options->files.count != (adds ? 1 : 0) ||
         options->common_name != NULL) {
         ctl_admin_usage_error(command, "expected add-issuer OLD --issuer FILE, remove-issuer OLD "
-                                       "or confirm-issuers FILE");
+                                       "or bind FILE");
         return NULL;
     }
     Norikv__V1__ChangeIssuersRequest request = NORIKV__V1__CHANGE_ISSUERS_REQUEST__INIT;
     bool is_ready =
-        strcmp(word, "confirm-issuers") == 0
-            ? confirm_authorities(command, argument, &request)
+        strcmp(word, "bind") == 0
+            ? read_bound_issuers(command, argument, &request)
             : (!adds || read_certificate(command, options->files.items[0], &request.added)) &&
                   select_issuer(command, argument, &request.fingerprint);
 

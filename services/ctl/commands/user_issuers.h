@@ -15,7 +15,7 @@ struct ctl_issuer_options {
 bool ctl_issuers_fill_request(struct ctl_admin *command, const struct ctl_issuer_options *options,
                               Norikv__V1__User *request);
 
-/* Returns whether `word` is add-issuer, remove-issuer or confirm-issuers. */
+/* Returns whether `word` is add-issuer, remove-issuer or bind. */
 bool ctl_issuers_is_subcommand(const char *word);
 
 /* Runs one of these subcommands, and returns the changed users. On failure, prints the error and

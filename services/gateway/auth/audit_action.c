@@ -117,6 +117,7 @@ static bool append_user(struct nk_bytes message, struct nk_buf *out)
         append_issuer(out, user->issuers[i]->certificate);
     }
     append_number(out, " replace_certificate=", user->replace_certificate != 0);
+    append_number(out, " confirm_keyspace=", user->confirm_keyspace != 0);
     append_number(out, " token_lifetime_ms=", user->token_lifetime_ms);
     append_number(out, " overlap_ms=", user->overlap_ms);
     append_prefixes(out, " read=", user->read, user->n_read);
@@ -144,9 +145,9 @@ static bool append_issuer_change(struct nk_bytes message, struct nk_buf *out)
                            nk_bytes_of(request->fingerprint.data, request->fingerprint.len));
     }
     append_issuer(out, request->added);
-    for (size_t i = 0; i < nk_min_size(request->n_confirmed, NK_USER_ISSUERS_MAX); i++) {
-        append_fingerprint(
-            out, " confirmed=", nk_bytes_of(request->confirmed[i].data, request->confirmed[i].len));
+    for (size_t i = 0; i < nk_min_size(request->n_bound, NK_USER_ISSUERS_MAX); i++) {
+        ProtobufCBinaryData fingerprint = request->bound[i]->fingerprint;
+        append_fingerprint(out, " bound=", nk_bytes_of(fingerprint.data, fingerprint.len));
     }
     norikv__v1__change_issuers_request__free_unpacked(request, NULL);
     return true;

@@ -101,11 +101,6 @@ void gateway_authorizer_set_trust(struct gateway_authorizer *authorizer, struct 
     gateway_user_table_set_trust(authorizer->table, trust);
 }
 
-size_t gateway_authorizer_count_unbound(const struct gateway_authorizer *authorizer)
-{
-    return gateway_user_table_count_unbound(authorizer->table);
-}
-
 uint64_t gateway_authorizer_generation(const struct gateway_authorizer *authorizer)
 {
     return gateway_user_cache_generation(authorizer->cache) + authorizer->expiry_count;
@@ -287,6 +282,14 @@ static enum nk_err authorize_user(const struct gateway_authorizer *authorizer,
         return NK_UNAVAILABLE;
     }
     memcpy(check->user, user->name, sizeof check->user);
+    if (user->is_unconfirmed && gateway_permission_is_for_keyspace(check->permission)) {
+        enum nk_err err =
+            deny_access(authorizer, check, NK_DENIED,
+                        "this user is unconfirmed after a recovery or a restore", text);
+        nk_text_printf(text, "; an administrator must run norikvctl user set %s --confirm-keyspace",
+                       user->name);
+        return err;
+    }
     if (ref->is_orphaned && gateway_permission_is_for_keyspace(check->permission)) {
         return deny_access(authorizer, check, NK_DENIED,
                            "the keyspace of this user no longer exists", text);
@@ -410,17 +413,31 @@ static enum nk_err deny_certificate(const struct gateway_authorizer *authorizer,
     nk_text_add(&message, "no user has the certificate of ");
     nk_text_add_escaped(&message, nk_bytes_of_string(name[0] != '\0' ? name : "this client"));
     char digits[2 * NK_FINGERPRINT_BYTES + 1];
-    nk_hex_encode(nk_bytes_of(origin->fingerprint, NK_FINGERPRINT_BYTES), digits);
-    nk_text_printf(&message, " from %s %.*s",
-                   origin->is_indirect ? "an intermediate authority of" : "the issuer",
+    nk_hex_encode(nk_bytes_of(origin->signer, NK_FINGERPRINT_BYTES), digits);
+    nk_text_printf(&message, " from the %s %.*s",
+                   origin->is_indirect ? "intermediate authority" : "issuer",
                    NK_FINGERPRINT_SHORT_DIGITS, digits);
     enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, reason, text);
-    nk_text_add(text,
-                origin->is_indirect
-                    ? "; pass the intermediate to norikvctl user add or user rotate with --issuer"
-                    : "; provide a token, or add the user with norikvctl user add --certificate "
-                      "and --secret-file");
+    nk_text_add(
+        text,
+        origin->is_indirect
+            ? "; pass the intermediate to norikvctl user add, rotate or add-issuer with --issuer"
+            : "; provide a token, or add the user with norikvctl user add --certificate "
+              "and --secret-file");
     return err;
+}
+
+static const char *advise_on_unknown_token(const struct nk_service_context *context,
+                                           const struct gateway_caller *caller)
+{
+    if (caller->is_scrape) {
+        return context->metrics_token != NULL
+                   ? "; use the token in this node's auth.metrics_token_file, or that of a user"
+                   : "; use the token of a user, or set auth.metrics_token_file on this node";
+    }
+    return context->metrics_token != NULL && nk_token_equal(caller->token, context->metrics_token)
+               ? "; the metrics token is valid only for monitoring routes, such as /metrics"
+               : "; use a token that was issued by this cluster and has not been rotated";
 }
 
 /* Identifies the caller. On success, the identity must be released. */
@@ -472,7 +489,7 @@ static enum nk_err authenticate(struct gateway_authorizer *authorizer, struct ac
     }
     if (user == NULL) {
         enum nk_err err = deny_access(authorizer, check, NK_UNAUTHENTICATED, "unknown token", text);
-        nk_text_add(text, "; use a token that was issued by this cluster and has not been rotated");
+        nk_text_add(text, advise_on_unknown_token(context, caller));
         return err;
     }
     if (!accept_until(authorizer, user->expires_ms)) {

@@ -48,9 +48,8 @@ void gateway_authorizer_open(const struct nk_service_context *context, struct nk
 /* Frees the authorizer and sets *authorizer to NULL. The caller must close `calls` first. */
 void gateway_authorizer_close(struct gateway_authorizer **authorizer);
 
-/* See gateway_user_table_set_trust and gateway_user_table_count_unbound. */
+/* See gateway_user_table_set_trust. */
 void gateway_authorizer_set_trust(struct gateway_authorizer *authorizer, struct nk_trust *trust);
-size_t gateway_authorizer_count_unbound(const struct gateway_authorizer *authorizer);
 
 /* Returns a number that increases whenever an authorization decision may have changed, except
  * through the addition of users and keyspaces. This includes the first tick after the expiration of

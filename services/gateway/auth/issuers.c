@@ -9,11 +9,11 @@ enum acceptance {
     ACCEPTS_STORED = 1,
     ACCEPTS_IN_FILE,
 
-    /* The user also accepts the intermediates of an authority in that file. */
-    ACCEPTS_BELOW_AUTHORITY,
+    /* The authority is an intermediate, and requires a chain that leads to that file. */
+    ACCEPTS_BELOW_FILE,
 
-    /* The user is unbound, and accepts every authority in the file until the upgrade to 0.13.0 is
-     * finalized. */
+    /* The user comes from an earlier release, and accepts every chain that leads to the file until
+     * the upgrade to 0.13.0 is finalized. */
     ACCEPTS_ANY_IN_FILE,
 };
 
@@ -36,7 +36,7 @@ gateway_credentials_of_user(const Norikv__V1__User *user,
                             const uint8_t name_hash[static NK_TOKEN_HASH_BYTES])
 {
     struct gateway_certificate_credentials credentials = {0};
-    if (nk_user_is_unbound(user)) {
+    if (user->n_issuers == 0) {
         add_credential(&credentials, name_hash, ACCEPTS_ANY_IN_FILE, NULL);
         return credentials;
     }
@@ -44,9 +44,9 @@ gateway_credentials_of_user(const Norikv__V1__User *user,
         const Norikv__V1__Issuer *issuer = user->issuers[i];
         if (issuer->fingerprint.len == NK_FINGERPRINT_BYTES) {
             add_credential(&credentials, name_hash,
-                           issuer->stored                   ? ACCEPTS_STORED
-                           : issuer->includes_intermediates ? ACCEPTS_BELOW_AUTHORITY
-                                                            : ACCEPTS_IN_FILE,
+                           issuer->stored         ? ACCEPTS_STORED
+                           : issuer->intermediate ? ACCEPTS_BELOW_FILE
+                                                  : ACCEPTS_IN_FILE,
                            issuer->fingerprint.data);
         }
     }
@@ -72,8 +72,8 @@ gateway_credentials_of_certificate(const struct nk_certificate_origin *origin,
     if (!origin->is_indirect && is_in_file) {
         add_credential(&credentials, name_hash, ACCEPTS_IN_FILE, origin->fingerprint);
     }
-    if (is_in_file) {
-        add_credential(&credentials, name_hash, ACCEPTS_BELOW_AUTHORITY, origin->fingerprint);
+    if (origin->is_below_file) {
+        add_credential(&credentials, name_hash, ACCEPTS_BELOW_FILE, origin->signer);
     }
     if (origin->is_below_file && !requires_issuers) {
         add_credential(&credentials, name_hash, ACCEPTS_ANY_IN_FILE, NULL);
@@ -97,7 +97,6 @@ struct gateway_issuers gateway_issuers_copy(const Norikv__Internal__V1__UserList
                                           nk_arena_alloc(arena, capacity * sizeof *issuers.items)};
     for (size_t i = 0; i < list->n_users; i++) {
         const Norikv__V1__User *user = list->users[i];
-        issuers.unbound_count += nk_user_is_unbound(user);
         for (size_t k = 0; k < user->n_issuers && user->certificate; k++) {
             const Norikv__V1__Issuer *issuer = user->issuers[k];
             if (issuer->certificate.len > 0 && issuer->fingerprint.len == NK_FINGERPRINT_BYTES) {
@@ -128,12 +127,21 @@ void gateway_issuers_drop(const struct gateway_issuers *issuers, struct nk_trust
     }
 }
 
+static bool has_earlier_release(const struct nk_cluster *cluster)
+{
+    bool found = false;
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        found |= member->version < NK_VERSION_0_13 && member->state != NK_MEMBER_FAILED;
+    }
+    return found;
+}
+
 bool gateway_issuers_precede_version(const struct gateway_request *request,
                                      const struct nk_cluster *cluster)
 {
-    uint32_t cluster_version = nk_cluster_version(cluster);
-    if (cluster_version == NK_VERSION_UNKNOWN || nk_cluster_is_finalizing(cluster) ||
-        nk_schema_has(cluster_version, NK_SCHEMA_ISSUERS)) {
+    if (nk_schema_has(nk_cluster_version(cluster), NK_SCHEMA_ISSUERS) ||
+        !has_earlier_release(cluster)) {
         return false;
     }
     if (request->op != GATEWAY_OP_ADD_USER && request->op != GATEWAY_OP_ROTATE_USER) {

@@ -30,11 +30,10 @@ gateway_credentials_of_certificate(const struct nk_certificate_origin *origin,
                                    const uint8_t name_hash[static NK_TOKEN_HASH_BYTES],
                                    bool requires_issuers);
 
-/* The stored issuers of some users, and the number of those users that are unbound. */
+/* The stored issuers of some users. */
 struct gateway_issuers {
     struct nk_trusted_issuer *items;
     size_t count;
-    size_t unbound_count;
 };
 
 /* Copies the issuers of the users in `list` to `arena`. */

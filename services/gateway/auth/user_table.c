@@ -29,7 +29,7 @@ struct user_entry {
     struct node node;
     struct gateway_user_page *page;
 
-    /* The hash of the User message, which changes whenever any of its fields does. */
+    /* A hash that changes with every field of the User message, and with `is_unconfirmed`. */
     uint64_t fingerprint;
 
     /* The hash of gateway_user_keyspace(&user). */
@@ -55,6 +55,7 @@ struct gateway_user_page {
     struct keyspace_entry *keyspaces;
     size_t keyspace_count;
     struct gateway_issuers issuers;
+    struct gateway_pending_users pending;
 };
 
 /* The state that does not belong to a credential or a keyspace. */
@@ -63,6 +64,10 @@ struct rules {
     const struct user_entry *anonymous;
     bool has_had_certificates;
     bool has_records;
+
+    /* Unless this is set, a user without issuers matches by name alone. The list decides instead of
+     * the cluster version, which a gateway may learn before it has loaded the last bound user. */
+    bool requires_issuers;
 };
 
 struct gateway_user_table {
@@ -71,9 +76,7 @@ struct gateway_user_table {
     struct gateway_user_page *head;
     struct nk_map pages;
     struct nk_trust *trust;
-    size_t unbound_count;
-
-    _Atomic bool requires_issuers;
+    struct gateway_pending_users pending;
 
     /* The lock protects the remaining fields and the links of all nodes. The updating thread reads
      * them without it. */
@@ -174,7 +177,8 @@ static struct user_entry entry_of(struct gateway_user_page *page, const struct g
     nk_pack(&message->base, &packed);
     struct user_entry entry = {.node.hash = nk_get_u64(user->credential),
                                .page = page,
-                               .fingerprint = nk_table_hash(nk_buf_bytes(&packed)),
+                               .fingerprint =
+                                   nk_table_hash(nk_buf_bytes(&packed)) ^ user->is_unconfirmed,
                                .keyspace_hash = hash_name(gateway_user_keyspace(user)),
                                .user = *user};
     nk_buf_deinit(&packed);
@@ -208,6 +212,9 @@ static void add_users(struct gateway_user_page *page, const user_list *list)
         if (!gateway_user_init(&user, message, &page->arena)) {
             continue;
         }
+        user.is_unconfirmed = nk_user_list_is_unconfirmed(list, message);
+        page->pending.unconfirmed += user.is_unconfirmed;
+        page->pending.unbound += nk_user_is_unbound(message);
         struct user_entry entry = entry_of(page, &user, message);
         if (message->certificate) {
             add_certificate_user(page, entry, message);
@@ -313,6 +320,8 @@ static const struct user_entry *add_anonymous(struct gateway_user_page *page, co
     }
     struct gateway_user user;
     gateway_user_init_anonymous(&user, &message, nk_user_list_has_had_tenants(head), &page->arena);
+    user.is_unconfirmed = message.keyspace != NULL && message.keyspace->unconfirmed;
+    page->pending.unconfirmed += user.is_unconfirmed;
     struct user_entry *entry = nk_arena_alloc(&page->arena, sizeof *entry);
     *entry = entry_of(page, &user, &message);
     return entry;
@@ -373,19 +382,10 @@ void gateway_user_table_set_trust(struct gateway_user_table *table, struct nk_tr
     }
 }
 
-void gateway_user_table_require_issuers(struct gateway_user_table *table)
+struct gateway_pending_users
+gateway_user_table_count_pending(const struct gateway_user_table *table)
 {
-    atomic_store_explicit(&table->requires_issuers, true, memory_order_relaxed);
-}
-
-bool gateway_user_table_requires_issuers(const struct gateway_user_table *table)
-{
-    return atomic_load_explicit(&table->requires_issuers, memory_order_relaxed);
-}
-
-size_t gateway_user_table_count_unbound(const struct gateway_user_table *table)
-{
-    return table->unbound_count;
+    return table->pending;
 }
 
 /* Puts the pages of `list` into `named`, and also adds those that had to be decoded to `added`.
@@ -430,7 +430,8 @@ static bool rules_are_equal(const struct rules *a, const struct rules *b)
 {
     return a->anonymous != NULL && a->anonymous->fingerprint == b->anonymous->fingerprint &&
            a->anonymous->user.is_confined == b->anonymous->user.is_confined &&
-           a->has_had_certificates == b->has_had_certificates && a->has_records == b->has_records;
+           a->has_had_certificates == b->has_had_certificates && a->has_records == b->has_records &&
+           a->requires_issuers == b->requires_issuers;
 }
 
 enum nk_err gateway_user_table_update(struct gateway_user_table *table,
@@ -460,13 +461,15 @@ enum nk_err gateway_user_table_update(struct gateway_user_table *table,
         .anonymous = add_anonymous(table->head, list->head, table->access),
         .has_had_certificates = nk_user_list_has_had_certificates(list->head),
         .has_records = list->head->has_records,
+        .requires_issuers = list->head->has_records || list->head->requires_issuers,
     };
     bool only_added = rules_are_equal(&table->rules, &rules);
 
     /* An issuer that both an added and a dropped page have remains trusted throughout. */
     for (size_t i = 0; i < added.count; i++) {
         gateway_issuers_add(&added.pages[i]->issuers, table->trust);
-        table->unbound_count += added.pages[i]->issuers.unbound_count;
+        table->pending.unbound += added.pages[i]->pending.unbound;
+        table->pending.unconfirmed += added.pages[i]->pending.unconfirmed;
     }
     nk_mutex_lock(&table->lock);
     for (size_t i = 0; i < dropped.count; i++) {
@@ -479,7 +482,8 @@ enum nk_err gateway_user_table_update(struct gateway_user_table *table,
     nk_mutex_unlock(&table->lock);
     for (size_t i = 0; i < dropped.count; i++) {
         gateway_issuers_drop(&dropped.pages[i]->issuers, table->trust);
-        table->unbound_count -= dropped.pages[i]->issuers.unbound_count;
+        table->pending.unbound -= dropped.pages[i]->pending.unbound;
+        table->pending.unconfirmed -= dropped.pages[i]->pending.unconfirmed;
     }
     if (table->trust != NULL) {
         nk_trust_set_loaded(table->trust);
@@ -504,7 +508,8 @@ static struct gateway_user_ref ref_of(const struct gateway_user_table *table,
     const char *name = gateway_user_keyspace(ref.user);
     if (name[0] != '\0') {
         ref.is_orphaned = !find_keyspace(table, name, entry->keyspace_hash, &ref.keyspace) ||
-                          (table->rules.has_records && ref.keyspace.id != ref.user->keyspace_id);
+                          (table->rules.has_records && ref.keyspace.id != ref.user->keyspace_id) ||
+                          ref.user->is_unconfirmed;
     }
     return ref;
 }
@@ -517,7 +522,7 @@ static const struct user_entry *find_caller_entry(const struct gateway_user_tabl
         return find_user_entry(table, hash);
     }
     struct gateway_certificate_credentials credentials = gateway_credentials_of_certificate(
-        &caller->certificate_origin, hash, gateway_user_table_requires_issuers(table));
+        &caller->certificate_origin, hash, table->rules.requires_issuers);
     const struct user_entry *entry = NULL;
     for (size_t i = 0; i < credentials.count && entry == NULL; i++) {
         entry = find_user_entry(table, credentials.items[i]);

@@ -33,7 +33,8 @@ struct gateway_user_ref {
     /* The record of gateway_user_keyspace(user), unless `is_orphaned` is set. */
     struct gateway_keyspace keyspace;
 
-    /* Set if the user's keyspace has no record, or has been replaced by one of the same name. */
+    /* Set if the user's keyspace has no record or has been replaced by one of the same name, or if
+     * the user is unconfirmed. */
     bool is_orphaned;
 
     struct gateway_user_page *page;
@@ -47,14 +48,18 @@ void gateway_user_table_free(struct gateway_user_table **table);
  * must not have any users yet. */
 void gateway_user_table_set_trust(struct gateway_user_table *table, struct nk_trust *trust);
 
-/* Ends the matching of unbound users by name alone, as cluster version 0.13.0 demands. This cannot
- * be undone. Both functions are thread-safe. */
-void gateway_user_table_require_issuers(struct gateway_user_table *table);
-bool gateway_user_table_requires_issuers(const struct gateway_user_table *table);
+/* The numbers of users that wait for an administrator. */
+struct gateway_pending_users {
+    /* Certificate users that have no issuer. */
+    size_t unbound;
 
-/* Returns the number of certificate users that are not bound to an issuer. Must be called on the
- * thread that updates the table. */
-size_t gateway_user_table_count_unbound(const struct gateway_user_table *table);
+    /* See nk_user_list_is_unconfirmed. */
+    size_t unconfirmed;
+};
+
+/* Must be called on the thread that updates the table. */
+struct gateway_pending_users
+gateway_user_table_count_pending(const struct gateway_user_table *table);
 
 /* Makes the table equal to a list of which no page is missing. Only the pages that the table lacks
  * need to have their contents. Invalid users are skipped.

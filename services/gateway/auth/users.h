@@ -34,6 +34,9 @@ struct gateway_user {
     char keyspace[NK_KEYSPACE_NAME_BYTES_MAX + 1];
     uint64_t keyspace_id;
 
+    /* See nk_user_list_is_unconfirmed. */
+    bool is_unconfirmed;
+
     /* All credentials of a user have the same values. See gateway_caller.tenant. */
     nk_user_id id;
     nk_user_id tenant;

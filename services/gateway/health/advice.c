@@ -350,12 +350,17 @@ static const struct advice_row rows[] = {
        RUN("norikvctl nodes")}}},
 
     {NK_PROBLEM(ISSUERS_UNNAMED), WARNING, "tls",
-     "warning: the gateways have several authorities in tls.client_ca_file, and certificate users "
-     "are not bound to one of them (users: {count})",
-     {{"Unbound users delay an upgrade, and cannot log in after it. Name the issuer of each with "
-       "\"norikvctl user rotate NAME --certificate --issuer FILE\". If all authorities are your "
-       "own, use \"user confirm-issuers\".",
-       DO(MANUAL)}}},
+     "warning: certificate users are not bound to an issuer (users: {count})",
+     {{"An upgrade to 0.13.0 waits for unbound users, because they cannot log in at that version. "
+       "Put the authorities that sign their certificates, including any intermediates, into FILE "
+       "(docs/how-to/upgrade.md). When all nodes run 0.13.0, run",
+       RUN("norikvctl user bind FILE")}}},
+    {NK_PROBLEM(USERS_UNCONFIRMED), WARNING, "users",
+     "warning: users have no access to their keyspaces after a recovery or a restore (users: "
+     "{count})",
+     {{"Their keyspaces may have been given to other tenants. Find them with \"norikvctl user "
+       "list\", and remove those of former tenants. For each of the others, run",
+       RUN("norikvctl user set NAME --confirm-keyspace")}}},
     {NK_PROBLEM(CERTIFICATE_EXPIRING), WARNING, "tls",
      "warning: on {nodes}, a certificate in {detail} is about to expire (days left: {count})",
      {{"Replace the file. The gateway reloads it without a restart.", DO(MANUAL)}}},

@@ -414,10 +414,13 @@ void health_monitor_set_port_healthy(struct health_monitor *monitor, bool health
     monitor->port_unresponsive = !healthy;
 }
 
-void health_monitor_set_unbound_users(struct health_monitor *monitor, size_t count)
+void health_monitor_set_pending_users(struct health_monitor *monitor, size_t unbound_count,
+                                      size_t unconfirmed_count)
 {
-    monitor->changed |= monitor->facts.unbound_user_count != count;
-    monitor->facts.unbound_user_count = count;
+    monitor->changed |= monitor->facts.unbound_user_count != unbound_count ||
+                        monitor->facts.unconfirmed_user_count != unconfirmed_count;
+    monitor->facts.unbound_user_count = unbound_count;
+    monitor->facts.unconfirmed_user_count = unconfirmed_count;
 }
 
 void health_monitor_set_users_current(struct health_monitor *monitor, bool current)

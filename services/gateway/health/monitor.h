@@ -50,7 +50,8 @@ void health_monitor_update_bootstrap(struct health_monitor *monitor,
 /* Records whether the gRPC port is accepting connections. */
 void health_monitor_set_port_healthy(struct health_monitor *monitor, bool healthy);
 void health_monitor_set_users_current(struct health_monitor *monitor, bool current);
-void health_monitor_set_unbound_users(struct health_monitor *monitor, size_t count);
+void health_monitor_set_pending_users(struct health_monitor *monitor, size_t unbound_count,
+                                      size_t unconfirmed_count);
 void health_monitor_stop(struct health_monitor *monitor);
 
 /* Reevaluates the cluster's health if the reports have changed or the last evaluation is too old,

@@ -58,9 +58,13 @@ static void find_gateway_problems(const struct problem_facts *facts, struct nk_p
     }
 }
 
-static void find_certificate_problems(const struct problem_facts *facts,
-                                      struct nk_problem_list *list)
+static void find_credential_problems(const struct problem_facts *facts,
+                                     struct nk_problem_list *list)
 {
+    if (facts->unconfirmed_user_count > 0) {
+        nk_problem_add(list, NK_PROBLEM(USERS_UNCONFIRMED), "")->count =
+            facts->unconfirmed_user_count;
+    }
     if (facts->unbound_user_count > 0) {
         nk_problem_add(list, NK_PROBLEM(ISSUERS_UNNAMED), "")->count = facts->unbound_user_count;
     }
@@ -456,7 +460,7 @@ void problems_find(const struct problem_facts *facts, struct nk_problem_list *li
 {
     find_reported_problems(facts, list);
     find_gateway_problems(facts, list);
-    find_certificate_problems(facts, list);
+    find_credential_problems(facts, list);
     find_node_states(facts, list);
     find_node_conditions(facts, list);
     find_broken_links(facts, list);

@@ -51,8 +51,9 @@ struct problem_facts {
     size_t certificate_count;
     uint64_t now_s;
 
-    /* The number of certificate users for which an operator must name or confirm an issuer. */
+    /* The numbers of users for which an administrator must name an issuer or confirm a keyspace. */
     size_t unbound_user_count;
+    size_t unconfirmed_user_count;
 
     /* The responses of the active admin process. Each is NULL if it did not arrive in time. */
     const Norikv__V1__Placement *placement;

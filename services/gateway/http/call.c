@@ -47,6 +47,8 @@ void http_call_read_caller(struct nk_http_exchange *exchange, struct gateway_cal
     } else if (count > 0) {
         nk_token_of_header(count == 1 ? value : nk_bytes_of_string(""), out_caller->token);
     }
+    out_caller->is_scrape = strcmp(exchange->path, "/metrics") == 0 ||
+                            strcmp(exchange->path, HTTP_USAGE_METRICS_PATH) == 0;
     out_caller->certificate_origin = exchange->certificate_origin;
     if (exchange->certificate_name != NULL) {
         (void)snprintf(out_caller->certificate_name, sizeof out_caller->certificate_name, "%s",

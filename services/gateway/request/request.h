@@ -80,6 +80,9 @@ struct gateway_caller {
     /* Set for a gRPC connection, which serves only one keyspace by default. */
     bool is_grpc;
 
+    /* Set for an HTTP request to a route that accepts the metrics token. */
+    bool is_scrape;
+
     /* The account of the client's connection, or NULL if the work is not charged. The charge of the
      * request or watch keeps it valid. */
     struct nk_account *account;

@@ -185,7 +185,7 @@ static void set_version_held(struct host *host, struct caller caller, bool held)
     if (registry->version_held != held) {
         struct nk_cluster_registry next = copy_registry(host);
         next.version_held = held;
-        (void)cluster_version_raise(host, &next);
+        (void)registry_leader_raise_version(host, &next);
         propose_change(host, caller, &next);
         return;
     }

@@ -3,6 +3,9 @@
 #include "common/base/alloc.h"
 #include "common/base/backoff.h"
 #include "common/base/assert.h"
+#include "common/registry/user_list.h"
+#include "common/registry/users.h"
+#include "common/service/schema.h"
 #include "common/service/version.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
@@ -29,6 +32,9 @@ struct system_state {
 
     /* The version of the registry that is stored under the key. */
     struct nk_registry_version registry_version;
+
+    /* Whether a certificate user has no issuer. It is read only below cluster version 0.13.0. */
+    bool has_unbound_users;
 };
 
 struct system_read {
@@ -37,6 +43,7 @@ struct system_read {
     struct kv_reader reader;
     struct system_state state;
     struct nk_buf registry;
+    bool reads_users;
     enum nk_err err;
 };
 
@@ -95,6 +102,23 @@ static void log_blocked(struct host *host, const char *message, const char *reas
 
 /* ---- Reading the system shard ---- */
 
+/* Below cluster version 0.13.0, one key holds the whole user list. */
+static enum nk_err read_users(struct system_read *read)
+{
+    struct kv_value found;
+    struct nk_buf encoded = {0};
+    enum nk_err err =
+        kv_reader_get(&read->reader, nk_bytes_of_string(NK_USERS_KEY), &found, &encoded);
+    if (err == NK_OK) {
+        Norikv__Internal__V1__UserList *list =
+            norikv__internal__v1__user_list__unpack(NULL, encoded.size, encoded.data);
+        read->state.has_unbound_users = list == NULL || nk_user_list_has_unbound_users(list);
+        norikv__internal__v1__user_list__free_unpacked(list, NULL);
+    }
+    nk_buf_deinit(&encoded);
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
 static void read_registry_run(struct nk_job *job)
 {
     struct system_read *read = NK_CONTAINER_OF(job, struct system_read, job);
@@ -105,6 +129,9 @@ static void read_registry_run(struct nk_job *job)
         read->state.key_version = found.version;
     } else if (read->err == NK_NOT_FOUND) {
         read->err = NK_OK;
+    }
+    if (read->err == NK_OK && read->reads_users) {
+        read->err = read_users(read);
     }
 }
 
@@ -179,6 +206,9 @@ static void start_read(struct replica *system, raft_index applied)
     read->job = (struct nk_job){.run = read_registry_run, .done = read_registry_done};
     read->system = system;
     read->state.index = applied;
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    read->reads_users =
+        registry == NULL || !nk_schema_has(registry->cluster_version, NK_SCHEMA_ISSUERS);
     kv_reader_acquire(system->kv, &read->reader);
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &read->job) != NK_OK) {
         free_read(read);
@@ -321,6 +351,11 @@ static bool state_predates_recovery(const struct host *host)
            membership_version(host).recovery;
 }
 
+bool registry_leader_raise_version(const struct host *host, struct nk_cluster_registry *registry)
+{
+    return cluster_version_raise(host, registry, host->registry_leader->state.has_unbound_users);
+}
+
 static void review_registry(struct replica *system)
 {
     struct host *host = system->host;
@@ -330,7 +365,7 @@ static void review_registry(struct replica *system)
     if (state_predates_recovery(host) || record_joins(host, &registry) ||
         retire_stores(host, &registry, NK_STORE_REPLACED, &leader->replaced_check) ||
         retire_stores(host, &registry, NK_STORE_DECOMMISSIONING, &leader->decommission_check) ||
-        cluster_version_raise(host, &registry)) {
+        registry_leader_raise_version(host, &registry)) {
         registry_leader_propose(host, &registry);
     }
     nk_cluster_registry_deinit(&registry);

@@ -31,6 +31,10 @@ const char *registry_leader_node(const struct host *host);
  * version. Otherwise, returns NK_NOT_LEADER, or NK_WOULD_BLOCK if a change may be in progress. */
 enum nk_err registry_leader_check_current(const struct host *host);
 
+/* Calls cluster_version_raise with the state of the users in the system shard. The host must be
+ * ready to propose a change. */
+bool registry_leader_raise_version(const struct host *host, struct nk_cluster_registry *registry);
+
 /* Returns whether a quorum has confirmed this host as the leader of the system shard since the call
  * with `token` first arrived. A call that needs no change commits nothing, so a deposed leader
  * could otherwise acknowledge it. A gateway of release 0.12.0 sends a token of 0, for which the

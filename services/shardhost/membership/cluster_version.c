@@ -70,46 +70,12 @@ static uint32_t find_allowed_version(const struct host *host,
     return version;
 }
 
-static bool introduces_issuers(const struct nk_cluster_registry *registry, uint32_t version)
-{
-    return !nk_schema_has(registry->cluster_version, NK_SCHEMA_ISSUERS) &&
-           nk_schema_has(version, NK_SCHEMA_ISSUERS);
-}
-
-/* Returns whether a node with TLS has not started its gateway yet, whose tls.client_ca_file is
- * therefore unknown. */
-static bool lacks_gateway(const struct host *host)
-{
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
-    bool is_missing = false;
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (member->supervised && member->state != NK_MEMBER_FAILED) {
-            const struct nk_cluster_member *gateway =
-                nk_cluster_member(cluster, member->node_id, "gateway");
-            is_missing |= gateway == NULL || gateway->state == NK_MEMBER_FAILED;
-        }
-    }
-    return is_missing && host->config->tls.cert_file[0] != '\0';
-}
-
-/* Returns whether a gateway would lock out certificate users if it required their issuers. */
-static bool may_match_by_name(const struct host *host)
-{
-    const struct nk_cluster *cluster = nk_gossip_client_cluster(host->gossip_client);
-    bool may_match = lacks_gateway(host);
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        may_match |= member->tls && member->state != NK_MEMBER_FAILED &&
-                     (!member->has_client_ca_digest || member->matches_by_name);
-    }
-    return may_match;
-}
-
-bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry)
+bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry,
+                           bool has_unbound_users)
 {
     uint32_t version = find_allowed_version(host, registry);
-    if (introduces_issuers(registry, version) && may_match_by_name(host)) {
+    if (has_unbound_users && !nk_schema_has(registry->cluster_version, NK_SCHEMA_ISSUERS) &&
+        nk_schema_has(version, NK_SCHEMA_ISSUERS)) {
         /* A cluster that has skipped a release must become writable to bind its users. */
         version = nk_version_oldest();
     }
@@ -124,13 +90,9 @@ void cluster_version_announce(struct host *host, const struct nk_cluster_registr
 {
     uint32_t version = registry != NULL ? registry->cluster_version : NK_VERSION_UNKNOWN;
     const struct nk_cluster_member *current = nk_gossip_client_self(host->gossip_client);
-    bool finalizing =
-        registry != NULL && version >= nk_version_oldest() && version < nk_version_current() &&
-        introduces_issuers(registry, find_allowed_version(host, registry)) && !lacks_gateway(host);
-    if (current->cluster_version < version || current->finalizing != finalizing) {
+    if (current->cluster_version < version) {
         struct nk_cluster_member self = *current;
-        self.cluster_version = version > self.cluster_version ? version : self.cluster_version;
-        self.finalizing = finalizing;
+        self.cluster_version = version;
         nk_gossip_client_set_self(host->gossip_client, &self);
     }
 }

@@ -32,11 +32,12 @@ const struct nk_cluster_member *cluster_version_find_older(const struct host *ho
 
 /* Raises the version in `registry` unless it is held: to this program's version if every store in
  * service has announced that version, and otherwise to nk_version_oldest if a majority has. The
- * version never exceeds that of a running process, and does not reach 0.13.0 while a gateway
- * matches certificate users by name alone. Returns whether the registry has changed. */
-bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry);
+ * version never exceeds that of a running process, and does not reach 0.13.0 while the user list
+ * `has_unbound_users`, because they could no longer log in. Returns whether the registry has
+ * changed. */
+bool cluster_version_raise(const struct host *host, struct nk_cluster_registry *registry,
+                           bool has_unbound_users);
 
-/* Announces the cluster version through gossip, and whether the upgrade is being finalized (see
- * nk_cluster_is_finalizing). `registry` is the host's copy, or NULL. Must be called whenever the
- * registry or the gossip state has changed. */
+/* Announces the cluster version through gossip. `registry` is the host's copy, or NULL. Must be
+ * called whenever the registry has changed. */
 void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry);

@@ -38,8 +38,12 @@ class OneNode(UsageTest):
         with self.subTest("metrics token"):
             self.assertEqual(self.series(scraper)['norikv_keyspace_available{keyspace="shop"}'], 1)
             for path, token in (("/meta/usage", scraper), ("/meta/keyspaces", scraper),
-                                ("/kv/k", scraper), ("/metrics/keyspaces", scraper[1:])):
-                self.assertEqual(self.get(path, token).status, 401, path)
+                                ("/kv/k", scraper), ("/metrics/keyspaces", scraper[1:]),
+                                ("/metrics", scraper[1:])):
+                response = self.get(path, token)
+                self.assertEqual(response.status, 401, path)
+                self.assertIn(b"only for monitoring" if token == scraper else
+                              b"auth.metrics_token_file", response.body, path)
 
         with self.subTest("rejections"):
             while shop.sent["range", "overloaded"] < 100:

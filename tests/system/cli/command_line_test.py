@@ -39,7 +39,7 @@ class CommandLine(unittest.TestCase):
     def test_lists_the_subcommands_if_none_is_given(self):
         for command, expected in (("cluster-version", "hold or release"),
                                   ("user", "list, add, set, rotate, remove, add-issuer, "
-                                           "remove-issuer or confirm-issuers")):
+                                           "remove-issuer or bind")):
             self.assertEqual(ctl("", command),
                              (2, "", f"norikvctl {command}: expected {expected}\n"))
 

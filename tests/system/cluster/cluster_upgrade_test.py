@@ -67,6 +67,11 @@ class Fixture(unittest.TestCase):
         cluster.wait_for_success("cluster-version", "release", "--yes", "--secret-file",
                                  self.keys.secret_file)
 
+    def bind_users(self, cluster):
+        """Names an issuer for the recorded certificate user, without which the version remains."""
+        cluster.wait_for_success("user", "bind", self.keys.ca, "--secret-file",
+                                 self.keys.secret_file)
+
     def start_recorded_nodes(self):
         cluster = self.load_recorded_nodes().start()
 
@@ -76,6 +81,7 @@ class Fixture(unittest.TestCase):
         harness.wait_for(is_held, f"the hold at {self.version}")
         self.release_hold(cluster)
         self.grant_anonymous(cluster)
+        self.bind_users(cluster)
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
         cluster.wait_healthy()
         return cluster
@@ -329,6 +335,7 @@ class RecordedReleases(Fixture):
         for node in cluster.nodes:
             node.wait_ready()
         self.grant_anonymous(cluster)
+        self.bind_users(cluster)
         cluster.wait_healthy()
         wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
         self.expect_keys(cluster.nodes[0], self.manifest["keys"], self.ELAPSED_MS)
@@ -342,6 +349,7 @@ class RecordedReleases(Fixture):
         *majority, late = cluster.nodes
         self.release_hold(cluster.start(*majority))
         self.grant_anonymous(cluster)
+        self.bind_users(cluster)
         wait_for_cluster_version(releases.versions()[-1], majority)
 
         # The next release finds a cluster version that needs a migration, and no hold.

@@ -31,7 +31,8 @@ ELSEWHERE = {
     "another cluster expects a member":
         ("cluster/former_peers_test.py", "another cluster expects a member"),
     "The client sent no token": ("security/anonymous_test.py", "no user has the certificate"),
-    "from an intermediate authority": ("security/issuers_test.py", "an intermediate authority"),
+    "from the intermediate authority": ("security/issuers_test.py", "the intermediate authority"),
+    "A user is unconfirmed": ("security/revived_users_test.py", "USERS_UNCONFIRMED"),
     "joining": ("cluster/replication_test.py", "joining"),
     "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
     "The cluster does not bootstrap": ("cluster/replication_test.py", "(no response)"),

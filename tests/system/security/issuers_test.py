@@ -161,7 +161,7 @@ class ClientCaFile(IssuersTest):
                 self.wait_for_user(member, "t")
                 self.run_ctl("user", "remove", "t")
                 self.wait_for_user(member, "no user has the certificate")
-                self.assertIn("an intermediate authority", self.whoami(tenant.issue(name)))
+                self.assertIn("the intermediate authority", self.whoami(tenant.issue(name)))
                 self.assertEqual(status_of(self.connect(tenant.issue(name)).call, "Range",
                                            key=b"k"), "UNAUTHENTICATED")
                 self.assertEqual(self.whoami(root.issue(name)), name)
@@ -188,8 +188,6 @@ class ClientCaFile(IssuersTest):
         with harness.repeating(send_requests):
             self.assertIn("only issuer", self.run_ctl("user", "remove-issuer", old.pem, code=1))
             table = self.run_ctl("user", "add-issuer", old.pem, "--issuer", new.pem)
-            self.assertIn("more than two issuers", self.run_ctl(
-                "user", "add-issuer", old.pem, "--issuer", Authority().pem, code=1))
             for name in names:
                 pair = new.issue(name)
                 self.wait_for_user(pair, name)
@@ -271,73 +269,67 @@ class Upgrade(IssuersTest):
 
     def expect_to_wait_for_issuers(self) -> None:
         harness.wait_for(lambda: self.is_reported() or self.version() != "0.12.0", "the problem")
-        self.assertEqual(self.version(), "0.12.0")
 
-    def test_one_authority_is_bound_automatically(self) -> None:
-        own, later = Authority(), Authority()
-        pairs = {"a": own.issue("a"), "b": Authority("team", parent=own).issue("b")}
-        self.start_last_release((own,))
+        # The response to a release shows whether the version could advance.
         self.run_ctl("cluster-version", "hold")
+        self.assertEqual(json.loads(self.run_ctl("cluster-version", "release", "--yes",
+                                                 "--json"))["version"], "0.12.0")
+
+    def bind(self, *authorities: Authority) -> None:
+        self.run_ctl("user", "bind", write_bundle(self.files[0].with_name("own.pem"), *authorities))
+
+    def test_a_tenant_with_an_intermediate_cannot_impersonate_an_upgraded_user(self) -> None:
+        own = Authority()
+        team, tenant = Authority("team", parent=own), Authority("tenant", parent=own)
+        pairs = {"a": own.issue("a"), "b": team.issue("b")}
+        self.start_last_release((own,))
         self.run_ctl("user", "add", "x", "--certificate", "--issuer", own.pem, code=2)
         self.install(releases.current())
-        self.run_ctl("user", "add", "c", "--certificate")
-        for verb, name in ("add", "x"), ("rotate", "a"):
-            self.assertIn("release any hold", self.run_ctl(
-                "user", verb, name, "--certificate", "--issuer", own.pem, code=1))
+        self.expect_to_wait_for_issuers()
+        self.assertIn("c has no issuer", self.run_ctl("user", "add", "c", "--certificate"))
+        self.assertIn("not available yet", self.run_ctl(
+            "user", "add", "x", "--certificate", "--issuer", own.pem, code=1))
         self.assertEqual(self.run_ctl("user", "list").count("unbound"), 3)
+        self.assertIn("not an authority", self.run_ctl("user", "bind", pairs["b"][0], code=2))
+        lasting = self.connect(pairs["b"])
 
         def log_in() -> None:
+            # The user is recognized, but has no keyspace.
+            self.assertEqual(status_of(lasting.call, "Status"), "PERMISSION_DENIED")
             for name, pair in pairs.items():
                 self.assertEqual(self.whoami(pair), name)
 
-        self.wait_for_user(own.issue("c"), "c")
         with harness.repeating(log_in):
-            self.run_ctl("cluster-version", "release", "--yes")
+            self.bind(own, team)
             self.wait_for_finalization()
-            self.assertNotIn("unbound", self.run_ctl("user", "list"))
-            write_bundle(self.files[0], own, later)
-            self.wait_for_user(later.issue("a"), "no user has the certificate")
-
-    def test_a_tenant_gets_no_intermediate_while_other_users_would_accept_it(self) -> None:
-        own = Authority()
-        teams = {name: Authority(name, parent=own) for name in "ab"}
-        tenant = Authority("tenant", parent=own)
-        self.start_last_release((own,))
-        self.install(releases.current())
-        self.wait_for_finalization()
-        add_tenant = ("user", "add", "t", "--certificate", "--issuer", tenant.pem)
-        self.assertIn("accepts every intermediate", self.run_ctl(*add_tenant, code=1))
-        other = Authority("other")
-        self.run_ctl("user", "add", "u", "--certificate", "--issuer", other.pem)
-        self.assertIn("accepts every intermediate", self.run_ctl(
-            "user", "add-issuer", other.pem, "--issuer", tenant.pem, code=1))
-
-        listed = re.search(r"file:\w+\+", self.run_ctl("user", "list"))[0]
-        for team in teams.values():
-            self.run_ctl("user", "add-issuer", listed, "--issuer", team.pem)
-        self.assertIn("accepts every intermediate",
-                      self.run_ctl("user", "remove-issuer", teams["a"].pem, code=1))
-        self.run_ctl("user", "add-issuer", own.pem, "--issuer", own.pem)
-        self.run_ctl(*add_tenant)
-        self.wait_for_user(tenant.issue("t"), "t")
-        self.run_ctl("user", "remove", "t")
-        self.wait_for_user(tenant.issue("t"), "no user has the certificate")
-        for name, team in teams.items():
+            self.run_ctl("user", "add", "t", "--certificate", "--issuer", tenant.pem)
+            self.wait_for_user(tenant.issue("t"), "t")
+        self.assertFalse(self.is_reported())
+        for name in "abc":
             self.assertIn("no user has the certificate", self.whoami(tenant.issue(name)))
-            self.assertEqual(self.whoami(team.issue(name)), name)
 
-    def test_several_authorities_are_named_or_confirmed_before_the_finalization(self) -> None:
+        # As in the last release, the file decides whether an authority is still valid.
+        write_bundle(self.files[0], Authority())
+        for pair in pairs.values():
+            self.wait_for_user(pair, "the client certificate is signed by an unknown authority")
+
+    def test_users_are_bound_and_corrected_while_the_version_is_held(self) -> None:
         own, other = Authority("own"), Authority("other")
+        team = Authority("team", parent=own)
         self.start_last_release((own, other))
+        self.run_ctl("cluster-version", "hold")
         self.install(releases.current())
-        self.expect_to_wait_for_issuers()
-        self.assertIn("release any hold", self.run_ctl(
-            "user", "add", "x", "--certificate", "--issuer", other.pem, code=1))
+        harness.wait_for(self.is_reported, "the problem")
         self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", other.pem)
         self.run_ctl("user", "rotate", "a", "--certificate")
         self.run_ctl("user", "set", "a", "--read", "a/")
         self.wait_for_user(own.issue("a"), "no user has the certificate")
-        self.assertEqual(self.whoami(own.issue("b")), "b")
+        self.assertEqual(self.whoami(team.issue("b")), "b")
+        self.bind(own)
+        self.assertIn("user add-issuer", self.run_ctl("user", "bind", team.pem))
+        self.assertIn("the intermediate authority", self.whoami(team.issue("b")))
+        self.run_ctl("user", "add-issuer", own.pem, "--issuer", team.pem)
+        self.wait_for_user(team.issue("b"), "b")
 
         # The upgrade can still be rolled back.
         self.install(releases.last())
@@ -346,71 +338,67 @@ class Upgrade(IssuersTest):
         self.run_ctl("user", "add", "c", "--certificate")
         self.install(releases.current())
         self.expect_to_wait_for_issuers()
-
-        self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", other.pem)
-        self.run_ctl("user", "confirm-issuers", own.pem, code=1)
-        self.run_ctl("user", "confirm-issuers", self.files[0])
+        self.bind(other)
         self.wait_for_finalization()
-        self.assertFalse(self.is_reported())
-        self.assertIn("no user has the certificate", self.whoami(own.issue("a")))
-        for authority, name in ((other, "a"), (own, "b"), (other, "b"),
-                                (Authority("team", parent=other), "b")):
-            self.assertEqual(self.whoami(authority.issue(name)), name)
+        for authority, name in (other, "a"), (team, "b"), (other, "c"):
+            self.wait_for_user(authority.issue(name), name)
+        self.assertIn("no user has the certificate", self.whoami(other.issue("b")))
 
-    def test_gateways_with_different_authorities_delay_a_rolling_upgrade(self) -> None:
-        own, other = Authority("own"), Authority("other")
-        team = Authority("team", parent=own)
-        self.start_last_release((own,), (own,), (other,))
+    def test_the_version_waits_for_the_users_of_a_gateway_that_is_down(self) -> None:
+        own = Authority()
+        self.keys = Keys()
+        self.cluster = Cluster(self, size=1, shards=1, credentials=self.keys)
+        self.node, = self.cluster.nodes
+        self.node.command_path = releases.last().server
+        self.cluster.start()
+        self.run_ctl("user", "add", "a", "--certificate")
+
+        # Only the separate gateway has tls.client_ca_file, and it starts after the upgrade.
         self.install(releases.current())
         self.expect_to_wait_for_issuers()
+        gateway = harness.Role(harness.make_directory("separate-gateway"), "gateway",
+                               *self.cluster.seed_flags(), *self.cluster.flags,
+                               *settings(tls__client_ca_file=own.pem), node_id="gateway")
+        self.addCleanup(gateway.kill)
+        gateway.start()
+        self.run_ctl("user", "bind", own.pem)
+        self.wait_for_finalization()
+        self.node = gateway
+        self.wait_for_user(own.issue("a"), "a")
 
-        # Naming an intermediate for one user does not lock out the others.
-        self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", team.pem)
-        self.wait_for_user(own.issue("a"), "no user has the certificate")
-        self.assertEqual(self.whoami(team.issue("b")), "b")
-        self.assertEqual(self.version(), "0.12.0")
-
-        self.run_ctl("user", "rotate", "b", "--certificate", "--issuer", own.pem)
+    def test_a_rolling_upgrade_binds_no_user_while_a_node_runs_the_last_release(self) -> None:
+        own, other = Authority("own"), Authority("other")
+        self.start_last_release((own,), (own,), (other,))
+        self.node.stop()
+        self.node.command_path = releases.current().server
+        self.node.start()
+        harness.wait_for(self.is_reported, "the problem")
+        self.assertIn("upgrade all nodes", self.run_ctl("user", "bind", own.pem, code=1))
+        self.install(releases.current())
+        self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", own.pem)
+        self.expect_to_wait_for_issuers()
+        self.bind(own, other)
         self.wait_for_finalization()
         self.node = self.cluster.nodes[2]
-        self.assertEqual(self.whoami(team.issue("a")), "a")
-        for name in "ab":
-            self.assertIn("no user has the certificate", self.whoami(other.issue(name)))
+        self.assertEqual(self.whoami(other.issue("b")), "b")
+        self.assertIn("no user has the certificate", self.whoami(other.issue("a")))
 
-    def test_a_restore_adds_no_user_that_another_authority_can_impersonate(self) -> None:
-        own, other = Authority("own"), Authority("other")
-        tenant = Authority("tenant", parent=own)
-
-        def create_backup() -> str:
-            return self.cluster.json("backup", "create", *self.ctl_flags)["backup_id"]
-
-        def restore_users(backup: str) -> None:
-            for name in "ab":
-                self.run_ctl("user", "remove", name)
-            self.run_ctl("user", "add", "t", "--certificate", "--issuer", tenant.pem)
-            self.run_ctl("restore", backup, "--restore-users", "--yes")
-
+    def test_the_users_of_an_earlier_backup_wait_to_be_bound(self) -> None:
+        own = Authority("own")
+        team = Authority("team", parent=own)
         self.start_last_release((own,))
-        unbound = create_backup()
+        backup = self.cluster.json("backup", "create", *self.ctl_flags)["backup_id"]
+        for name in "ab":
+            self.run_ctl("user", "remove", name)
         self.install(releases.current())
         self.wait_for_finalization()
-        restore_users(create_backup())
-        harness.wait_for(lambda: "+" not in self.run_ctl("user", "list"), "the restriction")
-        self.run_ctl("user", "remove", "t")
-        self.wait_for_user(own.issue("a"), "a")
-        self.wait_for_user(tenant.issue("t"), "no user has the certificate")
-        self.assertIn("no user has the certificate", self.whoami(tenant.issue("a")))
-
-        write_bundle(self.files[0], own, other)
-        harness.wait_for(lambda: "several authorities" in self.keys.ctl(
-            self.node, "user", "add", "a", "--certificate", *self.ctl_flags).stderr,
-            "the admin process to learn of the second authority")
-        restore_users(unbound)
+        self.assertIn("norikvctl user bind",
+                      self.run_ctl("restore", backup, "--restore-users", "--yes"))
         harness.wait_for(self.is_reported, "the problem")
-        for authority in own, other:
+        for authority in own, team:
             self.assertIn("no user has the certificate", self.whoami(authority.issue("a")))
-        self.run_ctl("user", "rotate", "a", "--certificate", "--issuer", own.pem)
-        self.wait_for_user(own.issue("a"), "a")
+        self.bind(team)
+        self.wait_for_user(team.issue("a"), "a")
 
     def test_user_set_keeps_the_grants_of_anonymous_in_the_last_release(self) -> None:
         self.keys = Keys()

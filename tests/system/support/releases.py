@@ -161,6 +161,7 @@ def expect_to_be_too_old(case, version, old, new):
     harness.wait_healthy(*nodes)
     case.assertEqual(registry_index(), index)
 
+    cluster.json("user", "remove", "certified", "--secret-file", credentials.secret_file)
     cluster.json("cluster-version", "release", "--yes", "--secret-file", credentials.secret_file)
     harness.wait_for(lambda: all(each.page("gateway", "/health")["cluster_version"] == old.version
                                  for each in nodes), f"cluster version {old.version}")

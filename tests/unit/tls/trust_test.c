@@ -289,6 +289,9 @@ Test(tls_trust, a_stored_intermediate_takes_its_certificates_from_the_root)
     struct connection connection = connect_as(NK_TLS_HTTP2, client, tenant, NULL);
     cr_expect(is_from(origin_of(connection), NK_ISSUER_IN_FILE, root));
     cr_expect(origin_of(connection)->is_indirect);
+    uint8_t signer[NK_FINGERPRINT_BYTES];
+    tls_fingerprint(tenant->certificate, signer);
+    cr_expect_arr_eq(origin_of(connection)->signer, signer, sizeof signer);
     change_trust(nk_trust_add, tenant);
     cr_expect_eq(exchange_data(connection), NK_DENIED);
     connection = connect_as(NK_TLS_HTTP2, client, tenant, disconnect(connection));
@@ -322,6 +325,25 @@ Test(tls_trust, an_intermediate_does_not_count_as_its_root_before_the_issuers_ar
     nk_trust_set_loaded(trust);
     cr_expect_eq(exchange_data(connection), NK_OK);
     cr_expect(is_from(origin_of(connection), NK_ISSUER_IN_FILE, root));
+    SSL_SESSION_free(disconnect(connection));
+}
+
+Test(tls_trust, a_connection_ends_when_the_root_of_its_stored_issuer_leaves_the_file)
+{
+    open_server(true);
+    nk_trust_set_loaded(trust);
+    const struct holder *root = issue(NULL, "root", IS_CA);
+    const struct holder *middle = issue(root, "middle", IS_CA);
+    const struct holder *client = issue(middle, "alice", 0);
+    set_file(root);
+    change_trust(nk_trust_add, middle);
+    struct connection connection = connect_as(NK_TLS_HTTP2, client, middle, NULL);
+    cr_expect(origin_of(connection)->is_below_file);
+    set_file(issue(NULL, "other", IS_CA));
+    cr_expect_eq(exchange_data(connection), NK_DENIED);
+    connection = connect_as(NK_TLS_HTTP2, client, middle, disconnect(connection));
+    cr_expect(is_from(origin_of(connection), NK_ISSUER_STORED, middle));
+    cr_expect_not(origin_of(connection)->is_below_file);
     SSL_SESSION_free(disconnect(connection));
 }
 

@@ -283,19 +283,19 @@ Test(gateway_users, a_certificate_matches_only_a_user_that_accepts_its_issuer)
     static const struct {
         size_t issuer_count;
         bool stored;
-        bool includes_intermediates;
+        bool intermediate;
         const char *matches[2];
     } kinds[] = {
         {1, true, false, {"--xxx--", "-------"}},
         {1, false, false, {"----x--", "-------"}},
-        {1, false, true, {"----x-x", "-------"}},
+        {1, false, true, {"---xx-x", "-------"}},
         {0, false, false, {"---xx-x", "---xx-x"}},
     };
     for (size_t i = 0; i < NK_COUNT_OF(kinds); i++) {
         Norikv__V1__Issuer issuer = NORIKV__V1__ISSUER__INIT;
         issuer.fingerprint = (ProtobufCBinaryData){sizeof fingerprint, fingerprint};
         issuer.stored = kinds[i].stored;
-        issuer.includes_intermediates = kinds[i].includes_intermediates;
+        issuer.intermediate = kinds[i].intermediate;
         Norikv__V1__User user = NORIKV__V1__USER__INIT;
         user.name = (char *)"billing";
         user.common_name = (char *)"client";
@@ -310,6 +310,13 @@ Test(gateway_users, a_certificate_matches_only_a_user_that_accepts_its_issuer)
                                             .certificate_origin = origins[k / 2]};
             memcpy(caller.certificate_origin.fingerprint, fingerprint, sizeof fingerprint);
             caller.certificate_origin.fingerprint[1] = (uint8_t)(k % 2);
+            memcpy(caller.certificate_origin.signer, caller.certificate_origin.fingerprint,
+                   sizeof fingerprint);
+
+            /* The user's issuer is the unknown intermediate, if it is an intermediate at all. */
+            struct nk_certificate_origin *origin = &caller.certificate_origin;
+            (kinds[i].intermediate ? origin->fingerprint : origin->signer)[2] ^=
+                origin->is_indirect;
             cr_expect_str_eq(select_user(&list, caller).name,
                              kinds[i].matches[k % 2][k / 2] == 'x' ? "billing" : "", "%zu, %zu", i,
                              k);
@@ -333,7 +340,13 @@ static void init_tenant(struct tenant *tenant, const char *name, const char *key
     *tenant = (struct tenant){NORIKV__V1__USER__INIT, NORIKV__V1__KEYSPACE_ACCESS__INIT,
                               NORIKV__INTERNAL__V1__KEYSPACE_RECORD__INIT};
     tenant->user.name = (char *)name;
+    static uint8_t fingerprint[NK_FINGERPRINT_BYTES];
+    static Norikv__V1__Issuer issuer = NORIKV__V1__ISSUER__INIT;
+    static Norikv__V1__Issuer *issuers[] = {&issuer};
+    issuer.fingerprint = (ProtobufCBinaryData){sizeof fingerprint, fingerprint};
     tenant->user.certificate = true;
+    tenant->user.issuers = issuers;
+    tenant->user.n_issuers = 1;
     tenant->user.keyspace = &tenant->access;
     tenant->access.name = tenant->record.name = (char *)keyspace;
     tenant->access.id = tenant->record.id = id;
@@ -358,15 +371,46 @@ static int64_t quota_of(struct gateway_user_table *table, const char *name)
     return quota;
 }
 
+Test(gateway_users, a_recovered_list_without_records_admits_no_tenant)
+{
+    struct tenant tenant;
+    init_tenant(&tenant, "a", "a", 0);
+    user_list list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = (Norikv__V1__User *[]){&tenant.user};
+    list.keyspaces = (Norikv__Internal__V1__KeyspaceRecord *[]){&tenant.record};
+    list.n_users = list.n_keyspaces = 1;
+    struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_LISTED);
+    (void)update_table(table, &list, NULL);
+    list.is_recovered = true;
+    cr_expect_not(update_table(table, &list, NULL), "open watches must be checked again");
+    cr_expect_eq(quota_of(table, "a"), -1);
+    cr_expect_eq(gateway_user_table_count_pending(table).unconfirmed, 1);
+
+    list.has_records = true;
+    (void)update_table(table, &list, NULL);
+    cr_expect_eq(quota_of(table, "a"), 0);
+    cr_expect_eq(gateway_user_table_count_pending(table).unconfirmed, 0);
+    tenant.access.unconfirmed = true;
+    (void)update_table(table, &list, NULL);
+    cr_expect_eq(quota_of(table, "a"), -1);
+    gateway_user_table_free(&table);
+}
+
 Test(gateway_users, an_unbound_user_is_not_matched_once_issuers_are_required)
 {
     struct tenant tenant;
     init_tenant(&tenant, "a", "a", 0);
+    tenant.user.n_issuers = 0;
+    user_list list = NORIKV__INTERNAL__V1__USER_LIST__INIT;
+    list.users = (Norikv__V1__User *[]){&tenant.user};
+    list.n_users = 1;
     struct gateway_user_table *table = gateway_user_table_new(GATEWAY_ANONYMOUS_LISTED);
-    set_only_user(table, &tenant.user);
-    cr_expect_eq(quota_of(table, "a"), 0);
-    gateway_user_table_require_issuers(table);
-    cr_expect_eq(quota_of(table, "a"), -2);
+    for (int i = 0; i < 3; i++) {
+        list.has_records = i == 1;
+        list.requires_issuers = i == 2;
+        (void)update_table(table, &list, NULL);
+        cr_expect_eq(quota_of(table, "a"), i == 0 ? 0 : -2);
+    }
 
     /* This user was added before tls.client_ca_file was set. */
     Norikv__V1__Issuer issuer = NORIKV__V1__ISSUER__INIT;
