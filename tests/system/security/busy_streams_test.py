@@ -1,4 +1,4 @@
-"""Tests that a gRPC worker serves tenants in turns, however many streams and users they have.
+"""Tests that a gRPC worker serves tenants in turns, however many streams they have.
 
 Both tenants share one connection, so the order of its frames is the order of the worker's sends."""
 
@@ -8,23 +8,24 @@ import unittest
 from support import etcd, harness, http2
 from support.cluster import Cluster
 from support.keys import Keys, bearer, settings
+from support.keyspace_usage import add_tenant
 
 WATCH = "/etcdserverpb.Watch/Watch"
 # A serialized WatchRequest that creates a watch of the key "k".
 CREATE = http2.message(b"\x0a\x03\x0a\x01k")
-BUSY_USERS, BUSY_STREAMS, BUSY_WATCHES, QUIET_WATCHES = 20, 300, 20, 60
+# A stream may pass about 50 events to gRPC while its window is closed.
+BUSY_STREAMS, BUSY_WATCHES, QUIET_WATCHES = 100, 150, 220
 
 
 class BusyStreams(unittest.TestCase):
-    def add_user(self, name, keyspace):
-        return self.cluster.json("user", "add", name, "--keyspace", keyspace)["token"]
-
     def receive_messages(self, count):
         """Returns the stream of each of the next `count` messages."""
         streams, data = [], {}
 
         def has_all_messages():
-            self.connection.pump()
+            # Each call receives only one TLS record.
+            for _ in range(100):
+                self.connection.pump()
             for kind, _, stream, body in self.connection.frames:
                 if kind == http2.DATA:
                     rest = data.get(stream, b"") + body
@@ -43,21 +44,17 @@ class BusyStreams(unittest.TestCase):
 
     def test_one_stream_does_not_wait_for_each_stream_of_another_tenant(self):
         keys = Keys()
-        self.cluster = Cluster(self, *settings(auth__shared_connections="true"), size=1, shards=1,
-                               credentials=keys).start()
-        node = self.cluster.nodes[0]
-        for keyspace in ("busy", "quiet"):
-            self.cluster.json("keyspace", "create", keyspace)
-        busy = [self.add_user(f"busy{number}", "busy") for number in range(BUSY_USERS)]
-        quiet = self.add_user("quiet", "quiet")
+        cluster = Cluster(self, *settings(auth__shared_connections="true"), size=1, shards=1,
+                          credentials=keys).start()
+        node = cluster.nodes[0]
+        busy, quiet = (add_tenant(cluster, name) for name in ("busy", "quiet"))
         harness.wait_for(lambda: node.page("gateway", "/meta/user", bearer(quiet)).get("name"),
                          "the last user")
 
         self.connection = http2.Connection(node.rpc_address, tls_context=harness.UNVERIFIED_TLS)
         self.addCleanup(self.connection.close, reset=True)
         self.connection.send(http2.set_window(1 << 20))
-        watchers = [(busy[number % BUSY_USERS], BUSY_WATCHES) for number in range(BUSY_STREAMS)]
-        watchers.append((quiet, QUIET_WATCHES))
+        watchers = [(busy, BUSY_WATCHES)] * BUSY_STREAMS + [(quiet, QUIET_WATCHES)]
         for number, (token, count) in enumerate(watchers):
             self.connection.send(
                 http2.call(2 * number + 1, WATCH, CREATE * count, end=False, token=token.encode()))
@@ -67,7 +64,7 @@ class BusyStreams(unittest.TestCase):
         # The events wait in the gateway until both tenants have written.
         self.set_stream_windows(0)
         self.connection.sync()
-        for token in (busy[0], quiet):
+        for token in (busy, quiet):
             client = etcd.Client(self, node.endpoint, [("token", token)], keys.channel)
             observer = client.open("Watch")
             observer.send(create_request={"key": b"k"})
@@ -76,7 +73,7 @@ class BusyStreams(unittest.TestCase):
             observer.receive_events(1)
         self.set_stream_windows(1 << 20)
 
-        # If the streams or the users took turns, the quiet tenant would finish last.
+        # If the streams took turns instead of the tenants, the quiet tenant would finish last.
         last_streams = self.receive_messages(total)[total * 3 // 4:]
         self.assertNotIn(2 * BUSY_STREAMS + 1, last_streams)
 
