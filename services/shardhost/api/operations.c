@@ -61,9 +61,11 @@ static void serve_read_point(const struct request *request)
     get_serve(request);
 }
 
+/* A command that has waited for the log has been admitted, either here or as the acceptance of a
+ * shard (recovery_ops.c). */
 static void serve_restore(const struct request *request)
 {
-    if (backup_ops_admit_restore(request)) {
+    if (request_has_awaited(request, SCHEDULER_LOG) || backup_ops_admit_restore(request)) {
         write_serve(request);
     }
 }

@@ -53,6 +53,18 @@ Test(shardhost_restore, a_closed_shard_serves_no_read)
     cr_expect_eq(result_of(test_host_send_message(&node, OP(SCAN), &scan.base)), NK_RESTORING);
 }
 
+Test(shardhost_restore, a_closed_shard_is_accepted_after_waiting_for_the_log)
+{
+    cr_assert_eq(close_shard(0), NK_OK);
+    struct replica *replica = ((struct host *)node.role)->by_shard[node.shard];
+    replica->log.entry_bytes += REPLICA_ENTRY_BYTES_MAX;
+    uint64_t accept = test_host_send(&node, OP(ACCEPT), (struct nk_bytes){0});
+    cr_assert_eq(replica->requests.native_writes.queue.count, 1);
+    replica->log.entry_bytes -= REPLICA_ENTRY_BYTES_MAX;
+    cr_expect_eq(result_of(accept), NK_OK);
+    cr_expect_eq(result_of(test_host_send_get(&node, "first", "")), NK_OK);
+}
+
 Test(shardhost_restore, the_term_advances_beyond_the_versions_of_the_backup_first)
 {
     cr_expect_eq(close_shard(1000), NK_NOT_LEADER);
