@@ -351,11 +351,11 @@ void dispatch_resume(struct host *host)
 
 bool dispatch_resume_tenants(struct host *host)
 {
-    bool resumed = false;
+    bool resumed = keyspace_api_propose_steps(host);
     while (scheduler_resume(host, write_select_check(host), dispatch_to_replica)) {
         resumed = true;
     }
-    return keyspace_api_propose_steps(host) || resumed;
+    return resumed;
 }
 
 uint64_t dispatch_next_us(const struct host *host)

@@ -169,8 +169,7 @@ static struct request build_step(struct replica *replica, const struct lease_key
     return request;
 }
 
-/* A step waits in no lane. Under backpressure, it overtakes like a write whenever its tenant's debt
- * has been worked off. */
+/* A step waits in no lane, so it is attempted before the waiting writes use up the capacity. */
 bool keyspace_api_propose_steps(struct host *host)
 {
     bool has_proposed = false;

@@ -70,12 +70,12 @@ static void serve_renewal(struct request renewal)
         keyspace != NULL ? lease_table_find_lease(keyspace, renewal.outline.renewed_lease) : NULL;
     raft_index applied = replica_applied(replica).index;
     if (lease != NULL && keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING &&
-        (lease->state == KV_LEASE_EXPIRED || lease->id == keyspace->state.revoked_lease)) {
+        (lease->state != KV_LEASE_ACTIVE || lease->id == keyspace->state.revoked_lease)) {
         /* The renewal is not served again after each step of the deletion. */
         (void)replica_await_deletion(&renewal, keyspace->state.keyspace_id);
         return;
     }
-    if (lease != NULL && (lease->state == KV_LEASE_EXPIRED || applied < keyspace->barrier_index)) {
+    if (lease != NULL && (lease->state != KV_LEASE_ACTIVE || applied < keyspace->barrier_index)) {
         /* The lease is reported as missing only after its revocation has been applied, because the
          * next leader would otherwise restart its TTL if the entry were lost. */
         replica_await_applied(&renewal, nk_max_u64(keyspace->expiration_index, applied + 1));

@@ -145,7 +145,8 @@ bool write_propose_step(const struct request *step)
     struct host *host = step->replica->host;
     raft_index index;
     const char *message;
-    if (check_write_admission(step, &message) != NK_OK || !pass_backpressure(step) ||
+    if (check_write_admission(step, &message) != NK_OK ||
+        !scheduler_write_is_next(step, write_select_check(host)) || !pass_backpressure(step) ||
         replica_propose_internal(step->replica, KV_OP_KEYSPACE, step->bytes, &index) != NK_OK) {
         return false;
     }

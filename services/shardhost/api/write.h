@@ -34,8 +34,8 @@ void write_serve(const struct request *write);
 scheduler_write_check *write_select_check(struct host *host);
 scheduler_write_check *write_last_check(const struct host *host);
 
-/* Proposes a step of a deletion, which is subject to the same backpressure as a write of its
- * tenant. Returns false, with no effect, if the step is not admitted. */
+/* Proposes a step of a deletion, which takes turns with the deferred writes and is subject to the
+ * same backpressure. Returns false, with no effect, if the step is not admitted. */
 bool write_propose_step(const struct request *step);
 
 /* Defers a write for which tenant_space_check_put has returned NK_BUSY. When that result

@@ -68,8 +68,8 @@ static void propose_expiration(struct replica *replica, struct lease_keyspace *k
 }
 
 /* Removes the revoked leases from the array. If `may_revoke` is set, also proposes to revoke the
- * expired leases, which then accept no renewal. While only locks may expire, each lease is tried
- * once, so that the larger leases do not delay a lock. */
+ * expired leases, which then accept no renewal. While only locks may expire, the leases that have
+ * turned out to be larger are omitted, so that they do not delay a lock. */
 static void expire_leases(struct replica *replica, struct lease_keyspace *keyspace, bool may_revoke,
                           uint64_t now_us)
 {
@@ -88,8 +88,8 @@ static void expire_leases(struct replica *replica, struct lease_keyspace *keyspa
             continue;
         }
         NK_ASSERT(lease.state == KV_LEASE_ACTIVE || lease.deadline_us == 0);
-        bool is_in_scope =
-            scope == EXPIRE_ALL || (scope == EXPIRE_LOCKS && lease.state == KV_LEASE_ACTIVE);
+        bool may_be_lock = lease.state == KV_LEASE_ACTIVE || lease.state == KV_LEASE_EXPIRED;
+        bool is_in_scope = scope == EXPIRE_ALL || (scope == EXPIRE_LOCKS && may_be_lock);
         awaits_space |= may_revoke && !is_in_scope && lease.deadline_us <= now_us;
         if (is_in_scope && lease.deadline_us <= now_us && expired_count < NK_COUNT_OF(ids)) {
             is_repeated |= lease.state != KV_LEASE_ACTIVE;
@@ -116,8 +116,8 @@ static void expire_leases(struct replica *replica, struct lease_keyspace *keyspa
     }
 }
 
-/* Proposes the commands that are due. The keyspace's writes continue to wait only while an
- * expiration is in progress that another one is to follow. */
+/* Proposes the commands that are due. The keyspace's writes continue to wait only while nothing
+ * can be proposed, or while an expiration is in progress that another one is to follow. */
 static void check_keyspace(struct replica *replica, struct lease_keyspace *keyspace,
                            bool is_available, uint64_t now_us)
 {
@@ -125,8 +125,8 @@ static void check_keyspace(struct replica *replica, struct lease_keyspace *keysp
         keyspace->is_overdue = false;
         return;
     }
-    bool may_propose = is_available && keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING &&
-                       expiration_may_propose(replica);
+    bool is_blocked = !is_available || !expiration_may_propose(replica);
+    bool may_propose = !is_blocked && keyspace->state.deletion_phase == KEYSPACE_NOT_DELETING;
     if (may_propose && keyspace->postponed.size > 0) {
         (void)replica_propose_internal(replica, KV_OP_KEYSPACE, nk_buf_bytes(&keyspace->postponed),
                                        NULL);
@@ -135,7 +135,8 @@ static void check_keyspace(struct replica *replica, struct lease_keyspace *keysp
     raft_index applied = replica_applied(replica).index;
     expire_leases(replica, keyspace, may_propose && applied >= keyspace->expiration_index, now_us);
     keyspace->is_overdue = keyspace->due_us <= now_us;
-    keyspace->holds_writes &= keyspace->has_backlog && applied < keyspace->expiration_index;
+    keyspace->holds_writes &=
+        is_blocked || (keyspace->has_backlog && applied < keyspace->expiration_index);
 }
 
 /* Does the work that is due, and adds the table to the totals. Returns whether the table needs

@@ -26,7 +26,7 @@ static_assert(NK_KEYSPACE_LEASE_TTL_S_MAX <= INT64_MAX >> 8 && sizeof(struct lea
 /* Returns whether clients can still see the lease. */
 static inline bool lease_exists(const struct lease *lease)
 {
-    return lease->state == KV_LEASE_ACTIVE || lease->state == KV_LEASE_EXPIRED;
+    return lease->state != KV_LEASE_REVOKING && lease->state != KV_LEASE_REVOKED;
 }
 
 /* Only the files that implement this header write the fields. */

@@ -690,6 +690,16 @@ static struct pending_lane *find_lane(const struct host *host, scheduler_write_c
     }
 }
 
+bool scheduler_write_is_next(const struct request *write, scheduler_write_check *can_proceed)
+{
+    const struct host *host = write->replica->host;
+    const struct fair_queue *turns = &host->scheduler->by_bytes;
+    const struct pending_lane *lane = can_proceed != NULL ? find_lane(host, can_proceed) : NULL;
+    return lane == NULL ||
+           fair_queue_debt(turns, request_tenant(write)) <=
+               fair_queue_debt(turns, request_tenant(&pending_first(&lane->queue.list)->request));
+}
+
 static bool resume_request(struct host *host, scheduler_write_check *can_proceed,
                            void (*serve)(const struct request *request))
 {

@@ -78,6 +78,9 @@ typedef bool scheduler_write_check(const struct request *write);
 bool scheduler_resume(struct host *host, scheduler_write_check *can_proceed,
                       void (*serve)(const struct request *request));
 
+/* Returns whether a write that waits in no lane precedes all waiting writes that can proceed. */
+bool scheduler_write_is_next(const struct request *write, scheduler_write_check *can_proceed);
+
 /* Returns whether a waiting request could be served now. */
 bool scheduler_has_work(const struct host *host, scheduler_write_check *can_proceed);
 

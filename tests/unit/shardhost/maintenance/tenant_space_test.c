@@ -345,6 +345,39 @@ Test(shardhost_tenant_space, a_lock_expires_behind_leases_that_must_wait)
     expect_small_tenants_to_write();
 }
 
+/* One command cannot measure all of the larger leases, which expire together with the lock. */
+Test(shardhost_tenant_space, a_lock_expires_although_an_expiration_has_ended_before_it)
+{
+    enum { LEASE_COUNT = 200, LOCK_LEASE = LEASE_COUNT + 1, KEY_COUNT = 20 };
+    node->fake.config.etcd.history_ms = 0;
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    for (int64_t id = 1; id <= LOCK_LEASE; id++) {
+        cr_assert_eq(write_keyspace("large", test_write_grant(id, 200)), NK_OK);
+        struct test_op ops[KEY_COUNT];
+        for (size_t i = 0; i < KEY_COUNT; i++) {
+            const char *key = test_keyspace_printf("k%zu", (size_t)id * KEY_COUNT + i);
+            ops[i] = (struct test_op){.put = key, .value = "", .lease = id};
+        }
+        cr_assert_eq(write_keyspace("large", test_write_txn(ops, id == LOCK_LEASE ? 1 : KEY_COUNT)),
+                     NK_OK);
+    }
+    (void)fill_with_long_keys("large", 0, 8);
+    for (size_t i = 0; delete_key("large", i) == NK_OK; i++) {
+    }
+    for (int64_t id = 1; id <= LOCK_LEASE; id++) {
+        write_message *renewal = test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), id);
+        cr_assert_eq(write_keyspace("large", renewal), NK_OK);
+    }
+    run_for(202000);
+    cr_expect_not(has_lease("large", LOCK_LEASE));
+    cr_expect(has_lease("large", 1));
+
+    /* The larger leases are not proposed again while they wait. */
+    uint64_t entry_count = test_host_count_entries(node);
+    run_for(5000);
+    cr_expect_leq(test_host_count_entries(node), entry_count + 2);
+}
+
 Test(shardhost_tenant_space, large_leases_expire_without_a_compaction_by_a_client)
 {
     cr_assert_eq(put("small", 0, 100), NK_OK);

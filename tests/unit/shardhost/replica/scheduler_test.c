@@ -5,6 +5,7 @@
 #include "proto/binary.h"
 #include "proto/norikv/internal/v1/scan.pb-c.h"
 #include "services/shardhost/engine/lsm/db.h"
+#include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/replica/scheduler.h"
 #include "tests/unit/shardhost/test_host.h"
 #include "tests/unit/shardhost/test_keyspace.h"
@@ -462,6 +463,42 @@ Test(shardhost_scheduler, an_expiration_precedes_the_deletions_of_its_keyspace)
     test_host_close(&node);
 }
 
+Test(shardhost_scheduler, an_expiration_keeps_its_place_while_level_0_is_full)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)send_writes(&node, "busy", 1, test_write_grant(1, 1));
+    uint64_t first = send_endless_deletions(&node, 2);
+    struct replica *replica = replica_of(&node);
+    while (kv_deletion_count(replica->kv) == 0) {
+        run_rounds(&node, 1, 0);
+    }
+    for (size_t i = 0; i < 30; i++) {
+        fake_env_advance(&node.fake, 50);
+        test_host_tick(&node);
+    }
+
+    /* Each step fills level 0 for a moment, including the last one. */
+    struct lsm_options *options = &replica->host->engine->options;
+    struct lsm_options saved = *options;
+    while (test_host_reply(&node, first) == NULL) {
+        options->l0_stop_files = 0;
+        (void)fake_env_run_jobs(&node.fake);
+        test_host_tick(&node);
+        test_host_tick(&node);
+        *options = saved;
+        test_host_tick(&node);
+    }
+    while (kv_deletion_count(replica->kv) == 0) {
+        run_rounds(&node, 1, 20);
+    }
+    const struct lease_keyspace *keyspace;
+    struct nk_bytes name = nk_bytes_of_binary(test_host_key(&node, "busy"));
+    cr_assert_eq(lease_table_find(replica, name, &keyspace), NK_OK);
+    cr_expect_null(lease_table_find_lease(keyspace, 1));
+    test_host_close(&node);
+}
+
 Test(shardhost_scheduler, a_compaction_precedes_the_deletions_of_its_keyspace)
 {
     struct test_host node;
@@ -473,6 +510,29 @@ Test(shardhost_scheduler, a_compaction_precedes_the_deletions_of_its_keyspace)
     run_rounds(&node, 5, 20);
     cr_expect_eq(response_of(&node, read)->compacted_revision, 3);
     cr_expect_lt(count_replies(&node, first, 100, NK_OK), 100);
+    test_host_close(&node);
+}
+
+Test(shardhost_scheduler, a_deletion_takes_turns_with_the_small_writes_of_another_tenant)
+{
+    struct test_host node;
+    test_host_open(&node);
+    node.fake.config.lsm.memtable_bytes = 64 * NK_MIB;
+    test_host_restart(&node);
+    (void)test_host_send_put(&node, "a", "1");
+    test_host_settle(&node);
+    uint64_t deletion = send_endless_deletions(&node, 1);
+
+    /* The rate limit for this debt admits only a few small writes in each round. */
+    ((struct host *)node.role)->engine->debt_bytes += 80 * NK_GIB;
+    uint64_t first = node.id_next;
+    for (size_t i = 0; i < 5000; i++) {
+        (void)test_host_send_put(&node, "a", "1");
+    }
+    run_rounds(&node, 80, 20);
+    cr_expect_not_null(test_host_reply(&node, first + 100));
+    cr_expect_null(test_host_reply(&node, first + 4999));
+    cr_expect_not_null(test_host_reply(&node, deletion));
     test_host_close(&node);
 }
 

@@ -180,17 +180,22 @@ static void end_deletion(struct keyspace_plan *plan)
 
 /* Ends a deletion that does not fit on disk. A lease remains, and its TTL is restarted, so that its
  * expiration is attempted again later without delaying that of other leases. A command that knows
- * the disk to be full leaves the TTL alone, because the leader repeats it once there is space. */
+ * the disk to be full keeps the deadline, because the leader repeats it once there is space. It
+ * still writes the lease, so that the leader receives a report of it. */
 static enum nk_err reject_deletion(struct keyspace_plan *plan)
 {
     struct keyspace_deletion *deletion = &plan->view.meta.deletion;
-    if (deletion->lease != 0 && !plan->is_full) {
+    if (deletion->lease != 0) {
         struct keyspace_lease lease;
         enum nk_err err = keyspace_get_lease(&plan->view, deletion->lease, &lease);
         if (err != NK_OK) {
             return err == NK_NOT_FOUND ? NK_CORRUPT : err;
         }
-        keyspace_plan_lease(plan, lease.id, lease.ttl_s, false);
+        if (plan->is_full) {
+            keyspace_plan_lease_record(plan, lease, false);
+        } else {
+            keyspace_plan_lease(plan, lease.id, lease.ttl_s, false);
+        }
     }
     plan->read_keys += deletion->key_count;
     enter_phase(plan, KEYSPACE_REJECTED);

@@ -153,7 +153,7 @@ uint64_t kv_measured_bytes(const struct kv *kv);
 
 /* The states of a lease in the table of its leader (maintenance/lease_table.h):
  *
- *     ---> ACTIVE <----> EXPIRED
+ *     ---> ACTIVE <----> EXPIRED, DEFERRED
  *           ^  |            |
  *           |  +-----+------+----> REVOKING
  *           |        v                |
@@ -161,12 +161,14 @@ uint64_t kv_measured_bytes(const struct kv *kv);
  *
  *     none, REVOKED              -> ACTIVE     keyspace_plan_grant
  *     ACTIVE                     -> EXPIRED    expire_leases
+ *     EXPIRED                    -> DEFERRED   reject_deletion
  *     EXPIRED                    -> ACTIVE     reject_deletion, keyspace_plan_renewal
  *     ACTIVE, EXPIRED            -> REVOKING   revoke_lease_without_steps
  *     ACTIVE, EXPIRED, REVOKING  -> REVOKED    end_deletion, revoke_lease_without_steps
  *
- * The leader calls expire_leases. The other functions apply commands, whose results store_lease
- * copies to the table. A lease keeps its state while a deletion removes its keys in steps. */
+ * A deferred lease has the same transitions as an expired one. The leader calls expire_leases. The
+ * other functions apply commands, whose results store_lease copies to the table. A lease keeps its
+ * state while a deletion removes its keys in steps. */
 enum kv_lease_state : uint8_t {
     /* Only an active lease has a deadline and can be renewed. */
     KV_LEASE_ACTIVE,
@@ -174,6 +176,10 @@ enum kv_lease_state : uint8_t {
     /* The leader has proposed the revocation, and renewals wait for its outcome. This state is not
      * stored, so the lease is active again under the next leader. */
     KV_LEASE_EXPIRED,
+
+    /* The lease has expired, but was too large for an expiration that admitted only locks. This
+     * state is not stored either. */
+    KV_LEASE_DEFERRED,
 
     /* A command without steps has revoked the lease, but has left some of its keys. The leader
      * revokes it again. The record of such a lease has a TTL of 0. */

@@ -158,6 +158,8 @@ void keyspace_report_leases(const struct kv *kv, struct lsm_sequence version,
     if (request->command_case == KEYSPACE_COMMAND(TXN)) {
         return;
     }
+    bool is_limited_to_locks =
+        request->command_case == KEYSPACE_COMMAND(EXPIRE_LEASES) && request->disk_full;
     struct kv_key table;
     keyspace_table_key(&table, outcome->meta.id, KEYSPACE_LEASES);
     for (struct nk_reader reader = nk_reader_of(batch); nk_reader_remaining(&reader) > 0;) {
@@ -172,7 +174,12 @@ void keyspace_report_leases(const struct kv *kv, struct lsm_sequence version,
             record.tombstone ? NK_OK : keyspace_lease_decode(suffix, record.value, &lease);
         NK_ASSERT(err == NK_OK);
         describe_lease(&report, &lease, version.index);
-        report.lease_state = record.tombstone ? KV_LEASE_REVOKED : report.lease_state;
+        if (record.tombstone) {
+            report.lease_state = KV_LEASE_REVOKED;
+        } else if (is_limited_to_locks && lease.ttl_s > 0) {
+            report.lease_state = KV_LEASE_DEFERRED;
+            report.ttl_s = 0;
+        }
         kv->observer.keyspace_changed(kv->observer.ctx, &report);
     }
 }

@@ -178,13 +178,20 @@ void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
 void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, bool is_new)
 {
     uint64_t ttl_ms = (uint64_t)ttl_s * NK_MS_PER_SEC;
-    plan->outcome.lease = (struct keyspace_lease){
+    struct keyspace_lease lease = {
         .id = id,
         .ttl_s = ttl_s,
         .deadline_ms = ttl_s != 0 ? kv_expire_at(plan->time.log_ms, ttl_ms) : 0,
     };
+    keyspace_plan_lease_record(plan, lease, is_new);
+}
+
+void keyspace_plan_lease_record(struct keyspace_plan *plan, struct keyspace_lease lease,
+                                bool is_new)
+{
+    plan->outcome.lease = lease;
     struct kv_key name;
-    keyspace_lease_key(&name, plan->view.meta.id, id);
+    keyspace_lease_key(&name, plan->view.meta.id, lease.id);
     keyspace_lease_encode(&plan->outcome.lease, &plan->record);
     keyspace_plan_write(plan, &name, is_new);
     plan->view.meta.lease_count += is_new;

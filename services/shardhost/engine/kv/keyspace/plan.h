@@ -159,6 +159,10 @@ void keyspace_plan_delete(struct keyspace_plan *plan, struct nk_bytes key,
 /* Writes a lease with its full TTL. */
 void keyspace_plan_lease(struct keyspace_plan *plan, int64_t id, int64_t ttl_s, bool is_new);
 
+/* Writes a lease with the deadline that it already has. */
+void keyspace_plan_lease_record(struct keyspace_plan *plan, struct keyspace_lease lease,
+                                bool is_new);
+
 /* Removes an existing lease whose keys have been deleted. */
 void keyspace_plan_remove_lease(struct keyspace_plan *plan, int64_t id);
 
