@@ -648,8 +648,8 @@ static bool should_defer_response(const struct exchange *exchange)
                                        MHD_HTTP_HEADER_EXPECT) == NULL;
 }
 
-/* Buffers a chunk of the body, or discards it if the response does not depend on it. Returns false if too
- * much data has been discarded. */
+/* Buffers a chunk of the body, or discards it if the response does not depend on it. Returns false
+ * if too much data has been discarded. */
 static bool consume_body(struct exchange *exchange, struct nk_bytes chunk)
 {
     /* route_request has admitted a body of known length, unless the request must wait. */

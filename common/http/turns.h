@@ -4,8 +4,8 @@
  *
  * Parsing a request, encoding a response and producing a chunk of a stream are *turns*. A turn runs
  * at once unless the current iteration of the thread has used up its slice. It then waits in its
- * tenant's queue, while its connection is suspended. Each iteration runs one slice of waiting turns,
- * so the thread keeps serving its sockets and the health probes, which need no turn.
+ * tenant's queue, while its connection is suspended. Each iteration runs one slice of waiting
+ * turns, so the thread keeps serving its sockets and the health probes, which need no turn.
  *
  * All functions must be called on the HTTP thread. */
 

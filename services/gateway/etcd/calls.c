@@ -191,8 +191,8 @@ static etcd_header header_of(const struct call *call)
 
 /* ---- Memory ---- */
 
-/* Fails a call whose response would take `bytes`. As in etcd, this is also the error of a write that
- * has been applied, because a timeout would invite a retry. */
+/* Fails a call whose response would take `bytes`. As in etcd, this is also the error of a write
+ * that has been applied, because a timeout would invite a retry. */
 static void reject_large_response(struct call *call, size_t bytes, size_t bytes_max)
 {
     char message[GATEWAY_TEXT_BYTES_MAX];

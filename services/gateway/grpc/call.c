@@ -453,7 +453,8 @@ static void cancel_call(struct frontend_call *call, enum nk_err err, const char 
 }
 
 /* gRPC checks the size of a message only when it is complete, so a huge one exhausts the budget
- * first. The unconsumed data of a call is one message, unless it is a stream with a large window. */
+ * first. The unconsumed data of a call is one message, unless it is a stream with a large
+ * window. */
 static void cancel_reclaimed_call(struct frontend_call *call)
 {
     const struct gateway_grpc_options *options = &call->worker->frontend->options;

@@ -38,9 +38,9 @@ struct peer_stream {
     struct nk_buf queue;
     size_t queue_sent;
 
-    /* Whether the window was full at the last flush, and the bytes that each shard and each class of
-     * shards has queued while it was. The shards wait in the host's work queue, so these queues have
-     * no items. */
+    /* Whether the window was full at the last flush, and the bytes that each shard and each class
+     * of shards has queued while it was. The shards wait in the host's work queue, so these queues
+     * have no items. */
     bool is_contended;
     struct fair_queue shards;
     struct fair_queue classes;

@@ -494,8 +494,8 @@ static enum nk_err send_fragment(struct replies *replies, struct outbox *outbox)
 }
 
 /* Sends replies while the window is open. Whole replies share a frame, because the concatenation of
- * packed messages decodes as one message with all of their replies. After an error, the gateway sees
- * a gap and treats all outstanding replies as lost, so the backlog is dropped. */
+ * packed messages decodes as one message with all of their replies. After an error, the gateway
+ * sees a gap and treats all outstanding replies as lost, so the backlog is dropped. */
 static void send_backlog(struct replies *replies, struct outbox *outbox)
 {
     size_t framed_bytes = 0;

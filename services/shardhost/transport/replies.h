@@ -5,9 +5,9 @@
  * All output for a gateway is batched into one frame per tick, unless the responses reach
  * NK_FRAME_BYTES_SOFT earlier. Frames are numbered, so that a gateway can detect losses.
  *
- * Replies to a remote gateway wait in a backlog while the send window is full, and the tenants share
- * that window (send_queue.h). The backlogs of all gateways share memory.reply_bytes. A local gateway
- * needs no backlog, because it limits the responses that it requests.
+ * Replies to a remote gateway wait in a backlog while the send window is full, and the tenants
+ * share that window (send_queue.h). The backlogs of all gateways share memory.reply_bytes. A local
+ * gateway needs no backlog, because it limits the responses that it requests.
  *
  * All functions must be called on the event loop thread. */
 
@@ -40,10 +40,11 @@ void replies_open(const struct nk_service_context *context, struct metrics *metr
 void replies_close(struct replies **replies);
 
 /* Queues a response. `response` is packed immediately and `message` is copied. Both may be NULL. A
- * response that exceeds the caller's limit is replaced with NK_RESPONSE_FULL. If the backlog is full
- * and the caller's tenant holds the most of it, the response is replaced with NK_BUSY if the caller
- * has a limit. In both cases, the reply reports the size of the response, and the response's data is
- * not accessed. Any other large response is replaced with NK_TIMEOUT, but only as a last resort. */
+ * response that exceeds the caller's limit is replaced with NK_RESPONSE_FULL. If the backlog is
+ * full and the caller's tenant holds the most of it, the response is replaced with NK_BUSY if the
+ * caller has a limit. In both cases, the reply reports the size of the response, and the response's
+ * data is not accessed. Any other large response is replaced with NK_TIMEOUT, but only as a last
+ * resort. */
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response);
 

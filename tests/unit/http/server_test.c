@@ -254,7 +254,8 @@ Test(http_server, a_client_may_send_a_huge_body_before_it_reads_the_rejection, .
     cr_expect_eq(reply.status, 413);
     cr_expect(fixture_is_closed(fd));
 
-    /* The client cannot keep the connection. The first check only finds that it has made progress. */
+    /* The client cannot keep the connection. The first check only finds that it has made
+     * progress. */
     fixture_exceed_stall_timeout(&fixture);
     fixture_exceed_stall_timeout(&fixture);
     fixture_await_connections(&fixture, 0);

@@ -210,8 +210,8 @@ enum nk_err frames_call_open(struct frames_call *call, struct frames *frames, ui
  * charge. That part is at least GATEWAY_REQUEST_COPIES times its size. */
 void frames_call_consume(struct frames_call *call, size_t bytes);
 
-/* Returns the size of the data that has arrived for a call and has not been consumed, less the prefix
- * of one message. */
+/* Returns the size of the data that has arrived for a call and has not been consumed, less the
+ * prefix of one message. */
 uint64_t frames_call_unconsumed_bytes(const struct frames_call *call);
 
 /* Closes the charge, after which the connection pays for the stream. It may be called again. */
