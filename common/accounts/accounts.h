@@ -35,8 +35,8 @@
 /* The most output that one connection may reserve. More would not keep its socket any busier. */
 #define NK_OUTPUT_WINDOW_BYTES   ((size_t)(32 * NK_MIB))
 
-/* Identifies a user. The caller chooses the values for named users. The gateway passes one value for
- * all users of a keyspace, so that a tenant gains nothing from having many users. */
+/* Identifies a user. The caller chooses the values for named users. The gateway passes one value
+ * for all users of a keyspace, so that a tenant gains nothing from having many users. */
 typedef uint64_t nk_user_id;
 #define NK_USER_ID_UNKNOWN   ((nk_user_id)0)
 #define NK_USER_ID_ANONYMOUS ((nk_user_id)1)

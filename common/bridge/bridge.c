@@ -27,8 +27,8 @@
 /* The number of reads from a socket pair before the bridge serves its other sockets. */
 #define OUTPUT_READS_MAX    8
 
-/* The output that the bridge forwards between two ticks, which takes about a millisecond. The system
- * calls for a read count as OUTPUT_CALL_BYTES. */
+/* The output that the bridge forwards between two ticks, which takes about a millisecond. The
+ * system calls for a read count as OUTPUT_CALL_BYTES. */
 #define OUTPUT_TICK_BYTES   ((size_t)NK_MIB)
 #define OUTPUT_CALL_BYTES   ((size_t)(4 * NK_KIB))
 
@@ -338,9 +338,9 @@ static void enqueue_connection(struct connection *connection)
     }
 }
 
-/* A queued connection normally keeps its input event, which saves two system calls for each read. It
- * loses the event if it waits longer, because each dispatch reports only a few sockets. A handshake
- * may wait long, and a new one is dropped if its client gives up meanwhile. */
+/* A queued connection normally keeps its input event, which saves two system calls for each read.
+ * It loses the event if it waits longer, because each dispatch reports only a few sockets. A
+ * handshake may wait long, and a new one is dropped if its client gives up meanwhile. */
 static void request_events(struct connection *connection)
 {
     struct nk_poller *poller = connection->bridge->options.poller;

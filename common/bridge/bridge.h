@@ -159,8 +159,8 @@ void nk_bridge_add(struct nk_bridge *bridge, int fd, const struct nk_endpoint *p
 size_t nk_bridge_connection_count(const struct nk_bridge *bridge);
 
 /* Passes some input of the next connection to the server. nk_poller_dispatch only queues the
- * connections that have input, and this function divides its time among their tenants. Returns false if
- * the queue was empty. */
+ * connections that have input, and this function divides its time among their tenants. Returns
+ * false if the queue was empty. */
 bool nk_bridge_read_next(struct nk_bridge *bridge);
 
 /* Returns whether the recent turns have belonged to several tenants. Each read is a turn, and the

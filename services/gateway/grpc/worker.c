@@ -32,8 +32,8 @@
  * more events are ready. A unary call has four events. */
 #define EVENTS_PER_STREAM        4
 
-/* While several tenants are active, the limits of an iteration are divided by this number. A request
- * needs several iterations, and a stream may send only one message in each. */
+/* While several tenants are active, the limits of an iteration are divided by this number. A
+ * request needs several iterations, and a stream may send only one message in each. */
 #define SHARED_DIVISOR           8
 
 /* The number of responses after which the socket pairs are emptied. Each response is a separate
