@@ -66,7 +66,7 @@ static struct search search = {.tenant = &tenant};
 
 /* What the test has reported on the standard input. */
 static struct {
-    uint64_t last_delay_ms;
+    uint64_t last_high_delay_us;
 
     /* The delays since the start of the current plan. */
     uint64_t longest_delay_ms;
@@ -108,9 +108,12 @@ static void read_feedback(void)
                 feedback.incomplete_number * 10 + (uint64_t)(input[i] - '0');
             continue;
         }
-        feedback.last_delay_ms = feedback.incomplete_number;
-        feedback.longest_delay_ms = nk_max_u64(feedback.longest_delay_ms, feedback.last_delay_ms);
-        feedback.total_delay_ms += feedback.last_delay_ms;
+        uint64_t delay_ms = feedback.incomplete_number;
+        if (delay_ms >= HIGH_DELAY_MS) {
+            feedback.last_high_delay_us = ctl_now_us();
+        }
+        feedback.longest_delay_ms = nk_max_u64(feedback.longest_delay_ms, delay_ms);
+        feedback.total_delay_ms += delay_ms;
         feedback.delay_count++;
         feedback.incomplete_number = 0;
     }
@@ -138,7 +141,8 @@ static void run_flows(struct flow **flows, size_t count, enum stage stage)
             }
             is_finished &= flow_is_finished(flows[i]);
         }
-        bool is_extended = stage == STAGE_DATASET || feedback.last_delay_ms >= HIGH_DELAY_MS;
+        bool is_extended =
+            stage == STAGE_DATASET || now_us < feedback.last_high_delay_us + NK_US_PER_SEC;
         is_finished |= now_us - start_us > (is_extended ? PLAN_US_MAX : PLAN_US);
         tls_network_wait(&nodes.network, has_transferred ? 0 : IDLE_MS);
         read_feedback();
@@ -215,6 +219,16 @@ static void run_plan(const char *plan)
         forget_datasets();
     }
     shrink_data(plan, dataset_bytes);
+}
+
+/* Sometimes sends nothing for the time of a plan. The other tenants then have the servers to
+ * themselves, which some plans need in order to build a backlog. */
+static void pause_sometimes(void)
+{
+    if (nk_prng_below(&search.prng, 4) == 0) {
+        (void)printf("pause\n");
+        run_flows(nullptr, 0, STAGE_PLAN);
+    }
 }
 
 /* Calls every method once with each protocol, so that a run omits none. */
@@ -308,6 +322,7 @@ int main(int argc, char **argv)
         char *plan = search_next_plan(&search);
         run_plan(plan);
         nk_free(plan);
+        pause_sometimes();
     }
     return 0;
 }

@@ -33,7 +33,7 @@ struct template_field {
     const ProtobufCFieldDescriptor *descriptor;
     enum meaning meaning;
 
-    /* The chosen value, and its number. For MEANING_LEARNED, the number is an enum learned_field. */
+    /* The chosen value, and its number, which is an enum learned_field for MEANING_LEARNED. */
     struct nk_bytes word;
     uint64_t number;
 

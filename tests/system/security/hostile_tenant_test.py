@@ -40,6 +40,9 @@ VICTIMS = (("gRPC victim in shard 0", victims.GrpcApi, 0),
            ("JSON victim in shard 3", victims.JsonApi, 3),
            ("native victim", victims.NativeApi, None))
 SECONDS = float(os.environ.get("NK_HOSTILE_SECONDS", "1800" if harness.LONG else "20"))
+
+# The first opening plan runs alone, because it needs the CPU time of a small machine.
+SOLO_S = 6
 DELETED_KEYS = 1_000_000 if harness.LONG else 30_000
 REPLAYED_PLANS = [line.strip() for line in os.environ.get("NK_HOSTILE_PLANS", "").splitlines()
                   if line.strip()]
@@ -47,24 +50,26 @@ REPLAYED_PLANS = [line.strip() for line in os.environ.get("NK_HOSTILE_PLANS", ""
 # The plans with which the hostile tenants start, so that a short run includes the patterns that
 # have harmed other tenants before. The generator rejects a plan that its search could not invent.
 OPENING_PLANS = (
-    # Listings of 1 MB.
-    "data value_bytes=2000 | etcdserverpb.KV/Range callers=600 key=first range_end=dataset",
-    # Small requests that write 7 MB each.
-    "data keys=40 value_bytes=1400000 | etcdserverpb.KV/Txn success=5 success.case=request_put"
-    " success.ignore_value=1",
-    # Many watches of one prefix.
+    # Many watches of one prefix on one stream.
     "data | etcdserverpb.Watch/Watch callers=1 node=1 messages=4000 key=first range_end=dataset"
-    " | etcdserverpb.Watch/Watch callers=300 connections=300 node=2 key=first range_end=dataset"
-    " | etcdserverpb.KV/Put callers=1 node=3 pause_ms=20",
+    " | etcdserverpb.KV/Put callers=3 node=3 pause_ms=20",
     # Large puts through both protocols.
     "data keys=40 value_bytes=500000 | etcdserverpb.KV/Put callers=600"
     " | etcdserverpb.KV/Put via=http callers=80",
+    # Small requests that write 7 MB each.
+    "data keys=40 value_bytes=1400000 | etcdserverpb.KV/Txn success=5 success.case=request_put"
+    " success.ignore_value=1",
+    # Listings of 1 MB.
+    "data value_bytes=2000 | etcdserverpb.KV/Range callers=600 key=first range_end=dataset",
     # Renewals that wait for the revocation of their lease.
     "data keys=600000 value_bytes=0 lease=1 | etcdserverpb.Lease/LeaseRevoke callers=1 rounds=1"
     " | etcdserverpb.Lease/LeaseKeepAlive callers=80 connections=80 start_ms=200 messages=1000",
     # A queue that is trimmed from its start.
     "data keys=150000 value_bytes=0 | etcdserverpb.KV/Put callers=3 pause_ms=20 key=new"
     " | etcdserverpb.KV/DeleteRange callers=3 key=first range_end=dataset",
+    # Many streams that watch one prefix.
+    "data | etcdserverpb.Watch/Watch callers=1000 node=2 key=first range_end=dataset"
+    " | etcdserverpb.KV/Put callers=3 node=3 pause_ms=20",
     # Scans and batches of the native API.
     "data value_bytes=2000 | norikv.v1.Kv/Scan | norikv.v1.Kv/Batch via=http callers=30 ops=128"
     " ops.case=put",
@@ -278,11 +283,14 @@ class HostileTenant(unittest.TestCase):
         with contextlib.ExitStack() as whole_test:
             for each in (*tenants, *probes):
                 whole_test.enter_context(each)
-            for process in hostile[:-1]:
-                self.start_hostile_process(whole_test, process)
             with native_victim, contextlib.ExitStack() as first_phase:
-                self.start_hostile_process(first_phase, hostile[-1])
-                self.observe_for(SECONDS - native_s)
+                solo_s = SOLO_S if plans is OPENING_PLANS else 0
+                self.start_hostile_process(whole_test if REPLAYED_PLANS else first_phase,
+                                           hostile[0])
+                self.observe_for(solo_s)
+                for process in hostile[1:]:
+                    self.start_hostile_process(whole_test, process)
+                self.observe_for(SECONDS - native_s - solo_s)
             self.start_hostile_process(whole_test, native)
             self.observe_for(native_s)
         hostile = list(filter(None, (*hostile, native)))
