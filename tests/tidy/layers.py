@@ -13,7 +13,8 @@ import re
 
 PUBLIC_DIRECTORIES = {"common/base", "common/bridge", "common/env", "common/registry",
                       "common/rpc", "common/service", "common/view", "proto"}
-WHITE_BOX_TESTS = ("tests/unit/", "tests/fuzz/", "tests/script/", "tests/stress/", "tests/bench/")
+WHITE_BOX_TESTS = ("tests/unit/", "tests/fuzz/", "tests/script/", "tests/stress/", "tests/bench/",
+                   "tests/hostile/")
 
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]+"([^"]+)"', re.MULTILINE)
 
