@@ -1,7 +1,8 @@
 #pragma once
 
 /* Lists every queue, pool and limit that tenants share. A *tenant* is a keyspace, or the native API
- * as a whole. One rule applies to all of them:
+ * as a whole, except that a gateway treats each native user as a tenant. One rule applies to all of
+ * them:
  *
  *   - Every item has a tenant, and waits in that tenant's queue. The tenants are served in turns,
  *     by measured time or by bytes (fair_queue.h).

@@ -42,7 +42,7 @@ nk_library(shardhost LAYER 8
       replica/read_index.c replica/replica.c replica/report.c replica/requests.c
       replica/scan_snapshots.c replica/shard_condition.c replica/status.c replica/step.c
       replica/scheduler.c replica/table_read.c replica/warming.c replica/work_queues.c
-      replica/write_response.c
+      replica/write_rate.c replica/write_response.c
     membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
       membership/former_peers.c membership/membership.c membership/peer_addresses.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/peers_lineage.c

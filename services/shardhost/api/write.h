@@ -12,8 +12,8 @@
  *   - The write stores a value, and the disks have yet to reclaim the space for it.
  *   - The write's keyspace has a deletion in progress.
  *
- * A deferred write waits in a lane of its tenant (scheduler.h), unless it waits for disk space. Gets
- * are never deferred.
+ * A deferred write waits in a lane of its tenant (scheduler.h), unless it waits for disk space.
+ * Gets are never deferred.
  *
  * A deferred write has had no effect yet. It is rejected with NK_BUSY when only a quarter of its
  * timeout remains, because committing also takes time. It is rejected immediately if the host shuts

@@ -92,6 +92,7 @@ struct lease_keyspace *lease_add_report(struct nk_map *keyspaces, bool is_comple
     }
     if (keyspace->state.keyspace_id != report->keyspace_id) {
         nk_buf_deinit(&keyspace->leases);
+        nk_buf_deinit(&keyspace->postponed);
     }
     keyspace->holds_writes |= keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING &&
                               report->deletion_phase == KEYSPACE_NOT_DELETING &&

@@ -30,8 +30,8 @@ bool tenant_space_margin_is_below(const struct request *write, uint64_t divisor)
  * be served instead. */
 bool tenant_space_admit_deletions(const struct request *write, struct nk_buf *out_limited);
 
-/* The expired leases of a keyspace that may be revoked now. Between two steps, these are at most the
- * leases of locks. */
+/* The expired leases of a keyspace that may be revoked now. Between two steps, these are at most
+ * the leases of locks. */
 enum expiration_scope { EXPIRE_NONE, EXPIRE_LOCKS, EXPIRE_ALL };
 
 /* Also sets `*out_limit_bytes` to the KeyspaceWrite.deletion_bytes_max of the expiration. */

@@ -28,6 +28,9 @@ void replica_reject_deferred_writes(struct replica *replica);
 /* Restarts the window of a replica whose role or term has changed. */
 void replica_reset_window(struct replica *replica);
 
+/* Considers an entry that has just been proposed for the next measurement of the window. */
+void replica_time_entry(struct replica *replica, raft_index index);
+
 /* Rejects the gets that are waiting for an entry, because the next leader may truncate it. */
 void replica_reject_waiting_gets(struct replica *replica);
 

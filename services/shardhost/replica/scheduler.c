@@ -7,7 +7,7 @@
 #include "common/base/map.h"
 #include "services/shardhost/replica/keyspace_usage.h"
 
-/* The recent usage of all tenants is halved at this interval. */
+/* The recent usage of all tenants is halved at this interval, which also limits a debt of time. */
 #define USAGE_HALF_LIFE_US  (100 * NK_US_PER_MS)
 
 /* A log entry is charged one microsecond for each of these units. The charge stands for the work
@@ -162,7 +162,7 @@ struct tenant *scheduler_tenant(struct host *host, struct nk_bytes name)
     }
     struct tenant *tenant = nk_map_get(&scheduler->keyspaces, name);
     if (tenant == NULL) {
-        tenant = nk_alloc_zero(1, sizeof *tenant + name.size);
+        tenant = nk_alloc_zero(1, sizeof *tenant + name.size + 1);
         tenant->name = nk_bytes_of(memcpy(tenant + 1, name.data, name.size), name.size);
         init_tenant(scheduler, tenant);
         (void)nk_map_put(&scheduler->keyspaces, name, tenant);
@@ -173,6 +173,14 @@ struct tenant *scheduler_tenant(struct host *host, struct nk_bytes name)
 struct tenant *scheduler_tenant_of(const struct request *request)
 {
     return scheduler_tenant(request->replica->host, request_tenant(request));
+}
+
+/* Returns the owner of a lane in its fair queue. That of the renewals is the name followed by a
+ * null byte, so that the cost of a tenant's other requests does not delay them. */
+static struct nk_bytes owner_of(const struct tenant *tenant, bool is_renewal)
+{
+    return nk_bytes_of(tenant->name.data,
+                       tenant->name.size + (is_renewal && tenant->name.size > 0));
 }
 
 static bool is_native(const struct tenant *tenant)
@@ -193,10 +201,20 @@ static void add_usage(struct tenant *tenant, uint64_t usage_us)
     tenant->uncounted_us += usage_us;
 }
 
+/* Workers run in parallel with the event loop, so a long query could otherwise leave a debt that
+ * keeps its tenant from the loop for seconds. */
+static void charge_time(struct tenant *tenant, bool is_renewal, uint64_t duration_us)
+{
+    struct fair_queue *turns = &tenant->scheduler->by_time;
+    struct nk_bytes owner = owner_of(tenant, is_renewal);
+    uint64_t headroom_us = nk_subtract_or_zero(USAGE_HALF_LIFE_US, fair_queue_debt(turns, owner));
+    add_usage(tenant, cost_us(duration_us));
+    fair_queue_charge(turns, owner, nk_min_u64(cost_us(duration_us), headroom_us));
+}
+
 void tenant_charge(struct tenant *tenant, uint64_t duration_us)
 {
-    add_usage(tenant, cost_us(duration_us));
-    fair_queue_charge(&tenant->scheduler->by_time, tenant->name, cost_us(duration_us));
+    charge_time(tenant, false, duration_us);
 }
 
 /* ---- Counters ---- */
@@ -521,11 +539,11 @@ static struct pending_queue *find_largest_lane(const struct host *host)
             largest = tenant;
         }
     }
-    struct fair_queue *queues[] = {&scheduler->by_bytes, &scheduler->by_time};
+    struct fair_queue *queues[] = {&scheduler->by_bytes, &scheduler->by_time, &scheduler->by_time};
     struct pending_queue *found = NULL;
     size_t found_bytes = 0;
     for (size_t i = 0; i < NK_COUNT_OF(queues); i++) {
-        struct nk_list *lanes = fair_queue_items(queues[i], largest->name);
+        struct nk_list *lanes = fair_queue_items(queues[i], owner_of(largest, i == 2));
         NK_LIST_FOR_EACH (struct pending_lane, lane, lanes, turn) {
             size_t bytes = weigh_requests(host, lane->queue.count, lane->queue.bytes);
             found = bytes > found_bytes ? &lane->queue : found;
@@ -549,15 +567,15 @@ static void reject_excess_requests(struct host *host)
     }
 }
 
-/* Puts a lane behind the other lanes of its tenant, except that renewals stay in front. */
-static void await_turn(struct tenant *tenant, struct pending_lane *lane, bool is_log)
+/* Puts a lane behind the other lanes of its owner, and returns that owner. */
+static struct nk_bytes await_turn(struct tenant *tenant, struct pending_lane *lane, bool is_log)
 {
     struct scheduler *scheduler = tenant->scheduler;
-    struct nk_list *lanes =
-        fair_queue_items(is_log ? &scheduler->by_bytes : &scheduler->by_time, tenant->name);
+    struct nk_bytes owner = owner_of(tenant, lane == &tenant->lanes[SCHEDULER_RENEWAL]);
     nk_list_remove(&lane->turn);
-    (lane == &tenant->lanes[SCHEDULER_RENEWAL] ? nk_list_prepend : nk_list_append)(lanes,
-                                                                                   &lane->turn);
+    nk_list_append(fair_queue_items(is_log ? &scheduler->by_bytes : &scheduler->by_time, owner),
+                   &lane->turn);
+    return owner;
 }
 
 static void enqueue(const struct request *request, struct tenant *tenant,
@@ -583,7 +601,7 @@ static void enqueue(const struct request *request, struct tenant *tenant,
                                                               pending);
     pending_set_reject_time(&host->pending, pending);
     if (!nk_list_linked(&lane->turn)) {
-        await_turn(tenant, lane, resource == SCHEDULER_LOG);
+        (void)await_turn(tenant, lane, resource == SCHEDULER_LOG);
     }
     if (!nk_list_linked(&tenant->link)) {
         nk_list_append(&host->scheduler->waiting, &tenant->link);
@@ -638,7 +656,7 @@ static void run_step(const struct request *request, struct tenant *tenant,
     select_instance(host, tenant, request->outline.instance, request->outline.command);
     serve(&started);
     uint64_t duration_us = host_now_us(host) - started_us;
-    tenant_charge(tenant, duration_us);
+    charge_time(tenant, request_is_renewal(request), duration_us);
     host->scheduler->served_us += cost_us(duration_us);
 }
 
@@ -653,7 +671,8 @@ void scheduler_serve(const struct request *request, void (*serve)(const struct r
     enum scheduler_resource resource =
         request_is_renewal(request) ? SCHEDULER_RENEWAL : SCHEDULER_LOOP;
     if (has_time(request->replica->host) && may_start(request, tenant, resource)) {
-        fair_queue_begin_turn(&tenant->scheduler->by_time, tenant->name);
+        fair_queue_begin_turn(&tenant->scheduler->by_time,
+                              owner_of(tenant, resource == SCHEDULER_RENEWAL));
         run_step(request, tenant, serve);
     } else {
         enqueue(request, tenant, resource);
@@ -709,9 +728,9 @@ static bool resume_request(struct host *host, scheduler_write_check *can_proceed
     }
     struct pending *pending = pending_first(&lane->queue.list);
     struct tenant *tenant = NK_CONTAINER_OF(pending->request.total, struct tenant, queued);
-    await_turn(tenant, lane, can_proceed != NULL);
+    struct nk_bytes owner = await_turn(tenant, lane, can_proceed != NULL);
     if (can_proceed == NULL) {
-        fair_queue_begin_turn(&host->scheduler->by_time, tenant->name);
+        fair_queue_begin_turn(&host->scheduler->by_time, owner);
     }
     pending_resume(pending);
     if (pending->request.deadline_us > host_now_us(host)) {

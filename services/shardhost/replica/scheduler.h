@@ -5,9 +5,10 @@
  *
  * A request proceeds at once if the resource that it needs is available. Otherwise, a copy waits in
  * a *lane*, which holds the requests of one tenant for that resource. The lanes take turns in two
- * fair queues. The writes are ordered by the bytes that their tenants have added to the logs and the
- * trees. The other requests are ordered by the time that their tenants have used on the event loop,
- * on workers and in apply. The section "Tenants" of services/shardhost/README.md gives the reasons.
+ * fair queues. The writes are ordered by the bytes that their tenants have added to the logs and
+ * the trees. The other requests are ordered by the time that their tenants have used on the event
+ * loop, on workers and in apply. The section "Tenants" of services/shardhost/README.md gives the
+ * reasons.
  *
  * All functions must be called on the event loop thread. */
 
@@ -18,8 +19,7 @@ enum scheduler_resource {
      * waits here while its started requests hold an eighth of memory.pending_bytes. */
     SCHEDULER_LOOP,
 
-    /* The same for the renewals of leases, which precede the other requests of their keyspace and
-     * have an eighth of their own. */
+    /* The same for the renewals of leases, which have their own turns and their own eighth. */
     SCHEDULER_RENEWAL,
 
     /* Space among the unapplied entries of a shard. The native tenant has a lane for each shard, so

@@ -5,7 +5,7 @@
 
 #include "common/base/heap.h"
 #include "common/base/list.h"
-#include "services/shardhost/engine/kv/keyspace/outline.h"
+#include "services/shardhost/engine/kv/kv.h"
 #include "services/shardhost/engine/raft/raft.h"
 #include "services/shardhost/transport/replies.h"
 

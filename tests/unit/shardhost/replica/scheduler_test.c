@@ -410,6 +410,23 @@ Test(shardhost_scheduler, waiting_renewals_leave_memory_to_other_tenants)
     test_host_close(&node);
 }
 
+Test(shardhost_scheduler, a_long_query_does_not_delay_the_renewals_of_its_tenant)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    (void)send_writes(&node, "light", 1, test_write_grant(1, 100));
+    test_host_settle(&node);
+    node.fake.config.limits.time_slice_us = 10;
+    (void)send_reads(&node, "busy", 100, READ({.get = "a"}));
+    struct nk_bytes name = nk_bytes_of_binary(test_host_key(&node, "light"));
+    tenant_charge(scheduler_tenant(node.role, name), 10 * NK_US_PER_SEC);
+    uint64_t renewal =
+        send_writes(&node, "light", 1, test_write_number(KEYSPACE_COMMAND(RENEW_LEASE), 1));
+    test_host_tick(&node);
+    cr_expect_eq(count_replies(&node, renewal, 1, NK_OK), 1);
+    test_host_close(&node);
+}
+
 Test(shardhost_scheduler, a_full_host_rejects_only_the_tenants_that_hold_its_memory)
 {
     struct test_host node;

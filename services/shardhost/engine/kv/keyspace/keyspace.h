@@ -10,6 +10,8 @@
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/shardhost/engine/lsm/lsm.h"
 
+#include "outline.h"
+
 struct kv;
 struct kv_reader;
 struct keyspace_outcome;
@@ -229,7 +231,6 @@ enum nk_err kv_reader_report_leases(const struct kv_reader *reader, kv_lease_fun
 
 /* Returns whether a write is a transaction whose keyspace is above its quota.
  * Returns false if that cannot be determined without reading from disk. */
-struct keyspace_outline;
 bool kv_txn_exceeds_quota(struct kv *kv, const struct keyspace_outline *write);
 
 /* ---- Queries (query.c) ----
