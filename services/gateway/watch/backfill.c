@@ -306,6 +306,13 @@ void backfill_run_jobs(struct backfill *backfill)
     NK_LIST_FOR_EACH_SAFE (struct catch_up, group, &backfill->groups, link) {
         run_group(backfill, group);
     }
+
+    /* The first group may use up the work of a tick, so the groups take turns being first. */
+    if (backfill->context->feeds.work <= 0 && !nk_list_empty(&backfill->groups)) {
+        struct nk_list *first = backfill->groups.next;
+        nk_list_remove(first);
+        nk_list_append(&backfill->groups, first);
+    }
     NK_LIST_FOR_EACH_SAFE (struct subscription, subscription, &backfill->scanning, backfill_link) {
         if (subscription->state == SUBSCRIPTION_FAILED || run_scan(backfill, subscription->job)) {
             backfill_remove(backfill, subscription);

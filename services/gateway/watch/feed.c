@@ -635,7 +635,8 @@ static void follow_routes(struct feed *feed)
 
 /* Fails the shards that have made no progress for FEED_STALL_US. If the leader lacks the history
  * and no other replica has provided it by then, the history counts as lost, because an unreachable
- * replica will probably lose its history in a restart. */
+ * replica will probably lose its history in a restart. A history whose response is waiting for the
+ * gateway has not stalled. */
 static void fail_stalled_shards(struct feed *feed)
 {
     feed->stall_check_us = UINT64_MAX;
@@ -645,7 +646,9 @@ static void fail_stalled_shards(struct feed *feed)
             continue;
         }
         uint64_t stall_us = shard->progress_us + FEED_STALL_US;
-        if (stall_us > feed->context->now_us) {
+        bool is_waiting =
+            !feed->options.live && shard->poll != NULL && shard->poll->state == POLL_COMPLETED;
+        if (stall_us > feed->context->now_us || is_waiting) {
             feed->stall_check_us = nk_min_u64(feed->stall_check_us, stall_us);
         } else {
             bool lost = shard->without_history >= LEADER_BIT;

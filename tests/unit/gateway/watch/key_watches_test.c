@@ -424,6 +424,69 @@ Test(gateway_key_watches, a_response_with_many_matches_takes_several_ticks)
     rig_close(&rig);
 }
 
+enum { CROWD_SIZE = 256, CROWD_ENTRY_COUNT = 200 };
+
+/* Resumes watches that need many ticks for one response, and runs until they have their first
+ * events. Stores their token in `token`. */
+static void resume_crowd(struct client *crowd, struct nk_buf *token)
+{
+    rig.has_long_responses = true;
+    open_synced(&crowd[0], OPTIONS(.prefix = "a"));
+    nk_buf_append(token, nk_buf_bytes(&crowd[0].token));
+    client_close(&crowd[0]);
+    for (size_t i = 0; i < CROWD_ENTRY_COUNT; i++) {
+        (void)rig_write(&rig, "a a1 a2", 950);
+    }
+    for (size_t i = 0; i < CROWD_SIZE; i++) {
+        client_open(&crowd[i], &rig,
+                    OPTIONS(.prefix = "a", .token = nk_buf_bytes(token), .user = GREEDY_USER));
+    }
+    while (crowd[0].value_bytes == 0 && crowd[0].err == NK_OK) {
+        rig_tick(&rig, 1);
+    }
+}
+
+static void finish_crowd(struct client *crowd, struct nk_buf *token)
+{
+    rig_settle(&rig);
+    for (size_t i = 0; i < CROWD_SIZE; i++) {
+        cr_assert_eq(crowd[i].err, NK_OK);
+        cr_assert_eq(crowd[i].value_bytes, CROWD_ENTRY_COUNT * 3 * 950);
+        client_close(&crowd[i]);
+    }
+    nk_buf_deinit(token);
+    rig_close(&rig);
+}
+
+Test(gateway_key_watches, the_jobs_that_read_the_history_take_turns)
+{
+    static struct client crowd[CROWD_SIZE];
+    struct nk_buf token = {0};
+    resume_crowd(crowd, &token);
+    struct client other;
+    client_open(&other, &rig,
+                OPTIONS(.prefix = "a", .token = nk_buf_bytes(&token), .user = OTHER_USER));
+    while (other.synced_count == 0 && other.err == NK_OK) {
+        rig_tick(&rig, 1);
+    }
+    cr_assert_eq(other.value_bytes, CROWD_ENTRY_COUNT * 3 * 950);
+    cr_assert_lt(crowd[0].value_bytes, other.value_bytes / 2);
+    client_close(&other);
+    finish_crowd(crowd, &token);
+}
+
+Test(gateway_key_watches, a_history_that_waits_for_the_gateway_has_not_stalled)
+{
+    static struct client crowd[CROWD_SIZE];
+    struct nk_buf token = {0};
+    resume_crowd(crowd, &token);
+    for (size_t i = 0; i < 24; i++) {
+        rig_tick(&rig, 250);
+    }
+    cr_assert_eq(crowd[0].synced_count, 0);
+    finish_crowd(crowd, &token);
+}
+
 Test(gateway_key_watches, watches_that_resume_together_share_their_polls)
 {
     struct client *clients = resume_together(0);

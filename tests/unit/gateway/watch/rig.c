@@ -98,9 +98,9 @@ struct model_response {
     size_t report_count;
 };
 
-static bool is_full(const struct model_response *response)
+static bool is_full(const struct rig *rig, const struct model_response *response)
 {
-    return response->entry_count >= RESPONSE_ENTRIES_MAX ||
+    return (response->entry_count >= RESPONSE_ENTRIES_MAX && !rig->has_long_responses) ||
            response->packed.size >= NK_WATCH_POLL_BYTES_SOFT;
 }
 
@@ -159,7 +159,7 @@ static void read_shard(const struct rig *rig, size_t host, const poll_message *p
         return;
     }
     uint64_t next = cursor == UINT64_MAX && confirmed ? applied : cursor;
-    while (next < applied && !is_full(response)) {
+    while (next < applied && !is_full(rig, response)) {
         struct nk_buf events = {0};
         pack_events(rig, poll, shard, ++next, &events);
         if (events.size > 0) {
@@ -243,7 +243,7 @@ static bool serve_poll(struct rig *rig, size_t host, struct rig_poll *held)
     if (responds) {
         watch_poll_response part = NORIKV__INTERNAL__V1__WATCH_POLL_RESPONSE__INIT;
         part.recovery = rig->recovery;
-        part.full = is_full(&response);
+        part.full = is_full(rig, &response);
         part.history_position = rig->hosts[host].history_position;
         part.lease_age_ms = rig->hosts[host].lease_age_ms;
         nk_pack(&part.base, &response.packed);
@@ -350,17 +350,30 @@ static void fail_reclaimed_watches(struct rig *rig)
     }
 }
 
+/* Runs one tick and serves its polls. Returns whether another round is needed. */
+static bool run_round(struct rig *rig)
+{
+    fail_reclaimed_watches(rig);
+    key_watches_tick(rig->watches, rig->fake.now_us);
+    (void)gateway_dispatcher_tick(rig->dispatcher, rig->fake.now_us);
+    bool tick_due = key_watches_next_us(rig->watches) <= rig->fake.now_us;
+    receive_polls(rig);
+    return serve_polls(rig) || tick_due;
+}
+
+void rig_tick(struct rig *rig, uint64_t delay_ms)
+{
+    fake_env_advance(&rig->fake, delay_ms);
+    send_heartbeats(rig);
+    (void)run_round(rig);
+}
+
 void rig_settle(struct rig *rig)
 {
     /* With an old lease, the gateway repeats its polls until time has passed. */
     size_t rounds_max = rig->hosts[rig->leader].lease_age_ms > 0 ? 3 : 10000;
     for (size_t round = 0; round < rounds_max; round++) {
-        fail_reclaimed_watches(rig);
-        key_watches_tick(rig->watches, rig->fake.now_us);
-        (void)gateway_dispatcher_tick(rig->dispatcher, rig->fake.now_us);
-        bool tick_due = key_watches_next_us(rig->watches) <= rig->fake.now_us;
-        receive_polls(rig);
-        if (!serve_polls(rig) && !tick_due) {
+        if (!run_round(rig)) {
             return;
         }
     }

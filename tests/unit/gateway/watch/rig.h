@@ -81,6 +81,9 @@ struct rig {
     const char *racing_key;
     bool delays_live_polls;
 
+    /* Set to limit a response only by its size, as a shardhost does. */
+    bool has_long_responses;
+
     /* The scan that the test must complete, or NULL. */
     struct gateway_request *scan;
 
@@ -135,6 +138,9 @@ struct client_options {
 /* `bytes_max` is the size of the budget. Closing checks that all of it has been released. */
 void rig_open(struct rig *rig, size_t bytes_max);
 void rig_close(struct rig *rig);
+
+/* Advances the clock, sends heartbeats, and runs a single tick. */
+void rig_tick(struct rig *rig, uint64_t delay_ms);
 
 /* Exchanges messages until no poll can complete, without advancing the clock. */
 void rig_settle(struct rig *rig);
