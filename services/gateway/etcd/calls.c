@@ -162,7 +162,7 @@ static void fail_call(struct call *call, struct etcd_error error)
     /* A write that has been applied fails with a timeout, because any other error would imply that
      * the request has had no effect. */
     if (call->txn.has_writes && call->state >= CALL_EXECUTED) {
-        error = ETCD_ERROR(NK_TIMEOUT, "the write was applied, but its response is unavailable");
+        error = ETCD_ERROR(NK_TIMEOUT, "the request was executed, but its response is unavailable");
     }
     gateway_request_set_error(call->request, error.err, error.text);
     complete_call(call);
@@ -198,12 +198,12 @@ static void reject_large_response(struct call *call, size_t bytes, size_t bytes_
     char message[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, message, sizeof message);
-    nk_text_printf(&text,
-                   ETCD_RESPONSE_FULL_TEXT " (%zu vs. %zu): %sread fewer keys at a time, or raise "
-                                           "memory.limit_bytes",
-                   bytes, bytes_max,
-                   call->txn.has_writes && call->state >= CALL_EXECUTED ? "the write was applied; "
-                                                                        : "");
+    nk_text_printf(
+        &text,
+        ETCD_RESPONSE_FULL_TEXT " (%zu vs. %zu): %sread fewer keys at a time, or raise "
+                                "memory.limit_bytes",
+        bytes, bytes_max,
+        call->txn.has_writes && call->state >= CALL_EXECUTED ? "the request was executed; " : "");
     gateway_request_set_error(call->request, NK_RESPONSE_FULL, message);
     complete_call(call);
 }
