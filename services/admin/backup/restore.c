@@ -1369,8 +1369,8 @@ static void await_unconfirmed_users(struct task *task)
     task_pause(task, NK_USERS_PROPAGATION_US, restore_records);
 }
 
-/* Adds the missing records of the restored keyspaces. A write conflict discards the changes, so
- * this function runs again after the save. */
+/* Makes doubtful users unconfirmed, and adds the missing records of the restored keyspaces. A write
+ * conflict discards the changes, so this function runs again after the save. */
 static void add_restored_keyspaces(struct task *task)
 {
     struct job *job = task->job;
@@ -1382,15 +1382,22 @@ static void add_restored_keyspaces(struct task *task)
     size_t shard_count = selection != NULL ? selection->n_shards : 0;
     bool has_named_target =
         source_keyspace(job) != NULL && job->record->restore->new_keyspace[0] != '\0';
-    if (!has_named_target &&
+
+    /* A full restore that resumes may find the users that it has added itself. */
+    bool has_added_users =
+        is_full_restore(job) && users_stored(admin)->restored_through >= job->operation->id;
+    if (!has_named_target && !has_added_users &&
         restore_keyspaces_unconfirm_users(admin, restore->manifest, source_keyspace(job), shards,
                                           shard_count) > 0) {
         append_warning(job,
-                       "some users are unconfirmed and have no access, because their keyspaces had "
-                       "other users in the backup; for the remedy, run",
+                       "some users are unconfirmed and have no access, because the restored keys "
+                       "may belong to other tenants; for the remedy, run",
                        "norikvctl status");
         task_await_record(task, admin->users, system_record_save(admin->users),
                           await_unconfirmed_users);
+        return;
+    }
+    if (!keyspaces_are_enabled(admin)) {
         return;
     }
     size_t count = users_stored(admin)->n_keyspaces;
@@ -1419,12 +1426,12 @@ static void add_restored_keyspaces(struct task *task)
 
 static size_t count_records_of_shards(struct job *job)
 {
-    return closes_shards(job) && keyspaces_are_enabled(job->admin);
+    return closes_shards(job);
 }
 
 static size_t count_records_of_copy(struct job *job)
 {
-    return source_keyspace(job) != NULL && keyspaces_are_enabled(job->admin);
+    return source_keyspace(job) != NULL;
 }
 
 static void restore_records(struct task *task)

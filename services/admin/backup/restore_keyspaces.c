@@ -5,6 +5,7 @@
 #include "common/base/hash.h"
 #include "common/base/keyspace_instance.h"
 #include "common/base/map.h"
+#include "common/registry/issuers.h"
 #include "common/registry/users.h"
 #include "proto/binary.h"
 #include "services/admin/backup/archive/archive.h"
@@ -70,33 +71,59 @@ size_t restore_keyspaces_add_records(struct admin *admin,
     return unmatched_count;
 }
 
-/* Returns whether a user of a backup still exists with the same keyspace and credential. */
+static bool has_same_certificate(const Norikv__V1__User *a, const Norikv__V1__User *b)
+{
+    bool shares_issuer = false;
+    for (size_t i = 0; i < a->n_issuers && !nk_user_is_unbound(a); i++) {
+        for (size_t k = 0; k < b->n_issuers; k++) {
+            shares_issuer |= nk_bytes_equal(nk_bytes_of_binary(a->issuers[i]->fingerprint),
+                                            nk_bytes_of_binary(b->issuers[k]->fingerprint));
+        }
+    }
+    return shares_issuer && strcmp(nk_user_common_name(a), nk_user_common_name(b)) == 0;
+}
+
+/* Returns whether a user of a backup still exists with the same keyspace and credential, and is
+ * confirmed on both sides. The name of a certificate is no credential without its issuer. */
 static bool is_current_tenant(const struct admin *admin, const Norikv__V1__User *user)
 {
     const Norikv__V1__User *current =
         user_index_find_user(system_record_index(admin->users), user->name);
-    return current != NULL && current->keyspace != NULL &&
+    return current != NULL && current->keyspace != NULL && !user->keyspace->unconfirmed &&
+           !current->keyspace->unconfirmed &&
            strcmp(current->keyspace->name, user->keyspace->name) == 0 &&
-           nk_bytes_equal(nk_bytes_of_binary(current->token_sha256),
-                          nk_bytes_of_binary(user->token_sha256));
+           (user->certificate ? has_same_certificate(user, current)
+                              : nk_bytes_equal(nk_bytes_of_binary(current->token_sha256),
+                                               nk_bytes_of_binary(user->token_sha256)));
 }
 
-/* Adds the keyspaces that have users in the backup, none of which is a current tenant. */
-static void collect_doubtful_names(const struct admin *admin,
-                                   const Norikv__Internal__V1__Manifest *manifest,
-                                   struct nk_map *names)
+/* Adds the keyspaces whose current users cannot receive the keys of another tenant. */
+static void collect_safe_names(const struct admin *admin,
+                               const Norikv__Internal__V1__Manifest *manifest, struct nk_map *names)
 {
+    /* Users without an instance cannot reach keys that have one. */
+    for (size_t i = 0; i < manifest->n_keyspaces; i++) {
+        keyspace_record *record = manifest->keyspaces[i];
+        if (record->id != 0) {
+            (void)nk_map_put(names, nk_bytes_of_string(record->name), record);
+        }
+    }
+
+    /* Unless it had a tenant, the default keyspace holds the keys of anonymous clients. */
+    bool has_default_tenant = false;
     for (size_t i = 0; i < manifest->n_users; i++) {
         Norikv__V1__User *user = manifest->users[i];
-        if (user->keyspace != NULL) {
+        if (user->keyspace == NULL) {
+            continue;
+        }
+        has_default_tenant |= strcmp(user->keyspace->name, NK_DEFAULT_KEYSPACE) == 0 &&
+                              strcmp(user->name, NK_USER_ANONYMOUS) != 0;
+        if (is_current_tenant(admin, user)) {
             (void)nk_map_put(names, nk_bytes_of_string(user->keyspace->name), user);
         }
     }
-    for (size_t i = 0; i < manifest->n_users; i++) {
-        const Norikv__V1__User *user = manifest->users[i];
-        if (user->keyspace != NULL && is_current_tenant(admin, user)) {
-            (void)nk_map_remove(names, nk_bytes_of_string(user->keyspace->name));
-        }
+    if (!has_default_tenant) {
+        (void)nk_map_put(names, nk_bytes_of_string(NK_DEFAULT_KEYSPACE), names);
     }
 }
 
@@ -105,25 +132,27 @@ size_t restore_keyspaces_unconfirm_users(struct admin *admin,
                                          const char *name, const uint32_t *shards,
                                          size_t shard_count)
 {
-    if (manifest->has_records) {
+    /* A name that this cluster has reused since it has had records has a new instance. */
+    if (manifest->has_records &&
+        archive_manifest_has_origin(manifest, admin->identity.cluster_id)) {
         return 0;
     }
-    struct nk_map doubtful;
-    nk_map_init(&doubtful);
-    collect_doubtful_names(admin, manifest, &doubtful);
+    struct nk_map safe;
+    nk_map_init(&safe);
+    collect_safe_names(admin, manifest, &safe);
     const Norikv__Internal__V1__UserList *list = system_record_value(admin->users);
     size_t count = 0;
     for (size_t i = 0; i < list->n_users; i++) {
         Norikv__V1__KeyspaceAccess *access = list->users[i]->keyspace;
         if (access != NULL && access->id == 0 && !access->unconfirmed &&
-            nk_map_get(&doubtful, nk_bytes_of_string(access->name)) != NULL &&
+            nk_map_get(&safe, nk_bytes_of_string(access->name)) == NULL &&
             (name != NULL ? strcmp(access->name, name) == 0
                           : is_in_shards(admin, access->name, shards, shard_count))) {
             access->unconfirmed = true;
             count++;
         }
     }
-    nk_map_deinit(&doubtful);
+    nk_map_deinit(&safe);
     return count;
 }
 

@@ -10,15 +10,16 @@ from support import clients, etcd, harness, keys, releases
 from support.cluster import Cluster
 
 
-@harness.long_only("revived-users")
-class ReusedName(unittest.TestCase):
+class ReusedNameTest(unittest.TestCase):
+    size = 1
+
     def setUp(self) -> None:
         """Gives the keyspace "shop" to a second tenant in the last release, while "blog" keeps its
         tenant. Both tenants of "shop" have the same user name."""
         self.keys = keys.Keys()
         self.directory = harness.make_directory(self._testMethodName[5:45])
         (self.directory / "backups").mkdir()
-        self.cluster = self.new_cluster(3)
+        self.cluster = self.new_cluster(self.size)
         for node in self.cluster.nodes:
             node.command_path = releases.last().server
         self.cluster.start().wait_healthy()
@@ -59,12 +60,20 @@ class ReusedName(unittest.TestCase):
         self.cluster.wait_for_success("cluster-version", "release", "--yes")
         self.cluster.wait_for_success("keyspace", "set", "shop")
 
-    def upgrade(self) -> None:
+    def replace_programs(self) -> None:
         self.cluster.kill()
         for node in self.cluster.nodes:
             node.command_path = releases.current().server
         self.cluster.start()
+
+    def upgrade(self) -> None:
+        self.replace_programs()
         self.finalize()
+
+
+@harness.long_only("revived-users")
+class Recovery(ReusedNameTest):
+    size = 3
 
     def test_a_user_that_a_recovery_revives_must_be_confirmed(self) -> None:
         survivor, *lost = self.cluster.nodes
@@ -101,6 +110,12 @@ class ReusedName(unittest.TestCase):
         self.assertEqual(self.read(added), b"second")
         self.assertFalse(self.is_reported())
 
+
+@harness.long_only("revived-users")
+class Restore(ReusedNameTest):
+    def replace_shop(self, backup: str) -> None:
+        self.cluster.json("restore", backup, "--keyspace", "shop", "--replace", "--yes")
+
     def test_a_restore_pairs_no_user_with_the_keys_of_another_tenant(self) -> None:
         second = self.reuse_name()
         second_backup = self.cluster.back_up()
@@ -120,6 +135,58 @@ class ReusedName(unittest.TestCase):
             self.cluster.json("restore", second_backup, "--keyspace", name, "--replace", "--yes")
         self.expect_unconfirmed(self.first)
         self.assertEqual(self.read(self.blog), b"blog")
+
+    def test_a_held_version_does_not_skip_the_check(self) -> None:
+        second = self.reuse_name()
+        self.cluster.json("cluster-version", "hold")
+        self.replace_programs()
+        self.cluster.wait_healthy()
+        self.replace_shop(self.first_backup)
+        self.expect_unconfirmed(second)
+        self.cluster.json("user", "set", "shop", "--confirm-keyspace")
+        self.assertEqual(self.read(second), b"first")
+        self.cluster.json("restore", self.first_backup, "--shards", "0", "--replace", "--yes")
+        self.expect_unconfirmed(second)
+        self.assertEqual(self.read(self.blog), b"blog")
+
+    def test_keys_that_had_no_user_in_the_backup_belong_to_nobody(self) -> None:
+        self.cluster.json("user", "remove", "shop")
+        backup = self.cluster.back_up()
+        self.cluster.json("keyspace", "delete", "shop", "--yes")
+        second = self.add_tenant("shop", b"second")
+        self.upgrade()
+        self.replace_shop(backup)
+        self.expect_unconfirmed(second)
+
+    def test_the_name_of_a_certificate_user_proves_nothing(self) -> None:
+        self.cluster.json("user", "add", "plane", "--keyspace", "shop", "--certificate")
+        backup = self.cluster.back_up()
+        self.cluster.json("user", "remove", "plane")
+        second = self.reuse_name()
+        self.cluster.json("user", "add", "plane", "--keyspace", "shop", "--certificate")
+        self.replace_programs()
+        self.cluster.wait_for_success("user", "bind", self.keys.ca)
+        self.finalize()
+        self.replace_shop(backup)
+        self.expect_unconfirmed(second)
+
+    def test_two_upgraded_clusters_can_have_the_same_name(self) -> None:
+        self.upgrade()
+        foreign_backup = self.cluster.back_up()
+        self.cluster.kill()
+        self.cluster = self.new_cluster(1)
+        self.cluster.nodes[0].command_path = releases.last().server
+        self.cluster.start().wait_healthy()
+        self.add_tenant("shop", b"second")
+        self.upgrade()
+
+        # Within one cluster, a name cannot have been reused since the upgrade without an ID.
+        own_backup = self.cluster.back_up()
+        second = self.cluster.json("user", "rotate", "shop")["token"]
+        self.replace_shop(own_backup)
+        self.assertEqual(self.read(second), b"second")
+        self.replace_shop(foreign_backup)
+        self.expect_unconfirmed(second)
 
 
 if __name__ == "__main__":
