@@ -358,8 +358,9 @@ static const struct advice_row rows[] = {
     {NK_PROBLEM(USERS_UNCONFIRMED), WARNING, "users",
      "warning: users have no access to their keyspaces after a recovery or a restore (users: "
      "{count})",
-     {{"Their keyspaces may have been given to other tenants. Find them with \"norikvctl user "
-       "list\", and remove those of former tenants. For each of the others, run",
+     {{"Their keyspaces may hold the keys of other tenants. Find the users with \"norikvctl user "
+       "list\", and inspect the keys with \"norikvctl keyspace scan\". Only if the keys are the "
+       "user's own, run",
        RUN("norikvctl user set NAME --confirm-keyspace")}}},
     {NK_PROBLEM(CERTIFICATE_EXPIRING), WARNING, "tls",
      "warning: on {nodes}, a certificate in {detail} is about to expire (days left: {count})",
