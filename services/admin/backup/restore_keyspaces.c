@@ -132,11 +132,10 @@ size_t restore_keyspaces_unconfirm_users(struct admin *admin,
                                          const char *name, const uint32_t *shards,
                                          size_t shard_count)
 {
-    /* A name that this cluster has reused since it has had records has a new instance. */
-    if (manifest->has_records &&
-        archive_manifest_has_origin(manifest, admin->identity.cluster_id)) {
-        return 0;
-    }
+    /* A name that this cluster has reused since it has had records has a new instance, except for
+     * the default keyspace. */
+    bool is_own =
+        manifest->has_records && archive_manifest_has_origin(manifest, admin->identity.cluster_id);
     struct nk_map safe;
     nk_map_init(&safe);
     collect_safe_names(admin, manifest, &safe);
@@ -145,6 +144,7 @@ size_t restore_keyspaces_unconfirm_users(struct admin *admin,
     for (size_t i = 0; i < list->n_users; i++) {
         Norikv__V1__KeyspaceAccess *access = list->users[i]->keyspace;
         if (access != NULL && access->id == 0 && !access->unconfirmed &&
+            (!is_own || strcmp(access->name, NK_DEFAULT_KEYSPACE) == 0) &&
             nk_map_get(&safe, nk_bytes_of_string(access->name)) == NULL &&
             (name != NULL ? strcmp(access->name, name) == 0
                           : is_in_shards(admin, access->name, shards, shard_count))) {

@@ -22,7 +22,8 @@ size_t restore_keyspaces_add_records(struct admin *admin,
 /* A backup without records, or from another cluster, cannot show that a keyspace with the instance
  * 0 belongs to the same tenant, except through a credential that it shares with this cluster. Makes
  * the users of the other keyspaces unconfirmed, and returns their number. Only the keyspace `name`
- * is considered or, if that is NULL, those of `shards` as above. */
+ * is considered or, if that is NULL, those of `shards` as above. No backup can show it
+ * for the default keyspace. */
 size_t restore_keyspaces_unconfirm_users(struct admin *admin,
                                          const Norikv__Internal__V1__Manifest *manifest,
                                          const char *name, const uint32_t *shards,

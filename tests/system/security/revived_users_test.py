@@ -170,6 +170,16 @@ class Restore(ReusedNameTest):
         self.replace_shop(backup)
         self.expect_unconfirmed(second)
 
+    def test_the_default_keyspace_has_no_id_at_any_version(self) -> None:
+        self.upgrade()
+        self.add_tenant("default", b"first")
+        backup = self.cluster.back_up()
+        self.cluster.json("user", "remove", "default")
+        self.cluster.json("keyspace", "delete", "default", "--yes")
+        second = self.add_tenant("default", b"second")
+        self.cluster.json("restore", backup, "--keyspace", "default", "--replace", "--yes")
+        self.expect_unconfirmed(second)
+
     def test_two_upgraded_clusters_can_have_the_same_name(self) -> None:
         self.upgrade()
         foreign_backup = self.cluster.back_up()
