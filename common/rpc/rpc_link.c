@@ -627,8 +627,7 @@ void nk_rpc_request_positions(struct nk_rpc_client *client, uint32_t target,
  * the basis of a probe. An admin process neither acknowledges batches nor reassembles fragments. */
 static bool has_send_window(const struct nk_rpc_link *link)
 {
-    return (link->acknowledged_batch != 0 || !is_direct(link)) && !link->target->is_admin &&
-           !nk_rpc_link_is_local(link);
+    return (link->acknowledged_batch != 0 || !is_direct(link)) && !link->target->is_admin;
 }
 
 static size_t payload_bytes(const shard_requests *batch)
@@ -783,6 +782,11 @@ static enum nk_err flush_link(struct nk_rpc_client *client, struct nk_rpc_link *
                                                     link->queued_bytes, link->outgoing.size > 0);
         if (lane == NK_SEND_SMALL || lane == NK_SEND_WHOLE) {
             add_to_batch(link, nk_send_queue_pop(&link->backlog, lane));
+        } else if (lane == NK_SEND_FRAGMENTED && nk_rpc_link_is_local(link)) {
+            /* A Unix socket is never so slow that a large frame could look like a failure. */
+            struct nk_send_item *item = nk_send_queue_pop(&link->backlog, lane);
+            nk_send_queue_count_fragment(&link->backlog, item->bytes);
+            add_to_batch(link, item);
         } else if (link->queued_bytes > 0 || link->canceled.size > 0) {
             err = send_queued(client, link, now_us);
         } else if (lane == NK_SEND_NONE) {
@@ -807,7 +811,9 @@ static enum nk_err flush_link(struct nk_rpc_client *client, struct nk_rpc_link *
 static size_t collect_batch(struct nk_rpc_client *client, const struct nk_rpc_link *link,
                             uint64_t now_us)
 {
-    size_t bytes_max = has_send_window(link) ? NK_FRAME_WINDOW_FRAME_BYTES : NK_FRAME_BYTES_SOFT;
+    size_t bytes_max = has_send_window(link) && !nk_rpc_link_is_local(link)
+                           ? NK_FRAME_WINDOW_FRAME_BYTES
+                           : NK_FRAME_BYTES_SOFT;
     size_t count = 0;
     size_t bytes = 0;
     nk_buf_clear(&client->scratch);

@@ -63,13 +63,16 @@ OPENING_PLANS = (
     "data value_bytes=2000 | etcdserverpb.KV/Range callers=600 key=first range_end=dataset",
     # Renewals that wait for the revocation of their lease.
     "data keys=600000 value_bytes=0 lease=1 | etcdserverpb.Lease/LeaseRevoke callers=1 rounds=1"
-    " | etcdserverpb.Lease/LeaseKeepAlive callers=80 connections=80 start_ms=200 messages=1000",
+    " | etcdserverpb.Lease/LeaseKeepAlive callers=300 start_ms=200 messages=1000",
     # A queue that is trimmed from its start.
     "data keys=150000 value_bytes=0 | etcdserverpb.KV/Put callers=3 pause_ms=20 key=new"
     " | etcdserverpb.KV/DeleteRange callers=3 key=first range_end=dataset",
     # Many streams that watch one prefix.
     "data | etcdserverpb.Watch/Watch callers=1000 node=2 key=first range_end=dataset"
     " | etcdserverpb.KV/Put callers=3 node=3 pause_ms=20",
+    # Large JSON transactions.
+    "data keys=10000 value_bytes=0 | etcdserverpb.KV/Txn via=http callers=600 node=1 success=64"
+    " success.case=request_txn success.success=64",
     # Scans and batches of the native API.
     "data value_bytes=2000 | norikv.v1.Kv/Scan | norikv.v1.Kv/Batch via=http callers=30 ops=128"
     " ops.case=put",

@@ -577,6 +577,30 @@ Test(rpc_link, tenants_share_the_send_window_by_bytes)
     }
 }
 
+Test(rpc_link, tenants_share_a_unix_socket_without_fragments)
+{
+    static uint8_t bytes[300000];
+    static struct nk_rpc_request busy[20];
+    struct fixture fixture;
+    open_client(&fixture);
+    set_address(&fixture, "ipc://run/shardhost.bus");
+    (void)check_after(&fixture, 0);
+    cr_expect_eq(receive_next_frame(&fixture, 1, (struct nk_bytes){0}), NK_RPC_FRAME_FIRST);
+    for (size_t i = 0; i < NK_COUNT_OF(busy); i++) {
+        busy[i] = (struct nk_rpc_request){.message = {bytes, sizeof bytes}, .item.tenant = 2};
+        enqueue(&fixture, &busy[i], UINT64_MAX);
+    }
+    cr_expect_gt(send_round(&fixture), sizeof bytes);
+    cr_expect_eq(fixture.link->outgoing.size, 0);
+
+    struct nk_rpc_request quiet = {.message = {bytes, 8000}, .item.tenant = 3};
+    enqueue(&fixture, &quiet, UINT64_MAX);
+    (void)send_round(&fixture);
+    cr_expect_eq(quiet.state, NK_RPC_SENT);
+    cr_expect_eq(busy[NK_COUNT_OF(busy) / 2].state, NK_RPC_QUEUED);
+    close_client(&fixture);
+}
+
 Test(rpc_link, small_requests_do_not_starve_a_fragmented_one)
 {
     static uint8_t bytes[300000];
