@@ -111,7 +111,6 @@ struct nk_list *fair_queue_find(struct fair_queue *queue,
                                 bool (*is_ready)(struct nk_list *item, void *context),
                                 void *context)
 {
-    (void)first_owner(queue);
     const struct nk_heap_node *best = NULL;
     struct nk_list *found = NULL;
     for (size_t i = 0; i < queue->by_usage.count; i++) {
@@ -126,6 +125,11 @@ struct nk_list *fair_queue_find(struct fair_queue *queue,
         }
     }
     return found;
+}
+
+void fair_queue_forget_idle(struct fair_queue *queue)
+{
+    (void)first_owner(queue);
 }
 
 void fair_queue_begin_turn(struct fair_queue *queue, struct nk_bytes key)
@@ -144,11 +148,13 @@ uint64_t fair_queue_debt(const struct fair_queue *queue, struct nk_bytes key)
     return owner != NULL ? nk_subtract_or_zero(owner->node.order, queue->virtual_time) : 0;
 }
 
-bool fair_queue_may_overtake(const struct fair_queue *queue, struct nk_bytes key, uint64_t cost)
+bool fair_queue_may_overtake(const struct fair_queue *queue, struct nk_bytes key, uint64_t cost,
+                             uint64_t allowance)
 {
     size_t count = queue->by_key.count + (nk_map_get(&queue->by_key, key) == NULL);
-    return fair_queue_debt(queue, key) + cost <
-           nk_subtract_or_zero(queue->highest_usage, queue->virtual_time) / count;
+    uint64_t debt = fair_queue_debt(queue, key);
+    uint64_t largest = nk_subtract_or_zero(queue->highest_usage, queue->virtual_time);
+    return debt < largest && debt + cost < nk_max_u64(largest, allowance) / count;
 }
 
 size_t fair_queue_owner_count(const struct fair_queue *queue)

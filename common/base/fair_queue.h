@@ -43,11 +43,15 @@ struct nk_list *fair_queue_first(struct fair_queue *queue);
 /* Removes and returns the next item, and charges one unit for it. Returns NULL if there is none. */
 struct nk_list *fair_queue_pop(struct fair_queue *queue);
 
-/* Returns the next item among those that `is_ready` accepts, or NULL. It begins no turn, and may
- * examine every item. */
+/* Returns the next item among those that `is_ready` accepts, or NULL. It may examine every item.
+ * It neither begins a turn nor frees idle owners. */
 struct nk_list *fair_queue_find(struct fair_queue *queue,
                                 bool (*is_ready)(struct nk_list *item, void *context),
                                 void *context);
+
+/* Frees the idle owners whose turn has come, and thereby cancels their debts. fair_queue_first and
+ * fair_queue_pop do that too. */
+void fair_queue_forget_idle(struct fair_queue *queue);
 
 /* Begins a turn of an owner, for an item that fair_queue_find has returned or that has not had to
  * wait. */
@@ -59,9 +63,11 @@ void fair_queue_charge(struct fair_queue *queue, struct nk_bytes key, uint64_t c
 /* Returns by how much the usage of an owner exceeds the virtual time. */
 uint64_t fair_queue_debt(const struct fair_queue *queue, struct nk_bytes key);
 
-/* Returns whether an owner could be charged `cost` and still owe no more than an equal share of the
- * largest debt. Such an item need not wait while the resource is working off that debt. */
-bool fair_queue_may_overtake(const struct fair_queue *queue, struct nk_bytes key, uint64_t cost);
+/* Returns whether an item need not wait while the resource is working off the debt of another
+ * owner. Its own owner must owe less, and could be charged `cost` and still owe no more than an
+ * equal share of that debt or of `allowance`, whichever is larger. */
+bool fair_queue_may_overtake(const struct fair_queue *queue, struct nk_bytes key, uint64_t cost,
+                             uint64_t allowance);
 
 /* Returns an upper bound on the number of owners that have items. */
 size_t fair_queue_owner_count(const struct fair_queue *queue);

@@ -40,6 +40,9 @@
  * counted. */
 #define COMMIT_ROUND_TRIPS 16
 
+/* The writes that overtake the LSM rate limit may together add this part of the write buffer. */
+#define OVERTAKING_DIVISOR 16
+
 struct write {
     /* Whether the host accepted no writes when the waiting ones were last resumed. New writes then
      * take their turns too. */
@@ -88,11 +91,15 @@ static enum admission check_backpressure(const struct request *write)
     if (!shard_accepts_write(replica) || !scheduler_admits(write, SCHEDULER_LOG)) {
         return WRITE_WAITS;
     }
-    if (replica->log.entry_bytes < replica->log.window.bytes && !replica->host->write->backlogged &&
-        host_accepts_write(replica->host)) {
-        return WRITE_HAS_TURN;
+    struct host *host = replica->host;
+    uint64_t allowance_bytes = 0;
+    if (replica->log.entry_bytes < replica->log.window.bytes) {
+        if (!host->write->backlogged && host_accepts_write(host)) {
+            return WRITE_HAS_TURN;
+        }
+        allowance_bytes = host->config->lsm.write_buffer_total_bytes / OVERTAKING_DIVISOR;
     }
-    return scheduler_write_may_overtake(write) ? WRITE_OVERTAKES : WRITE_WAITS;
+    return scheduler_write_may_overtake(write, allowance_bytes) ? WRITE_OVERTAKES : WRITE_WAITS;
 }
 
 /* Returns whether a write may be proposed now, and begins its turn. */
@@ -131,12 +138,17 @@ scheduler_write_check *write_last_check(const struct host *host)
     bool may_reject = host->stopping || disk_pressure_is_restricted(host) ||
                       tenant_margin_is_active(host) ||
                       group_commit_check_writable(host->group_commit, &message) != NK_OK;
-    return !host->write->backlogged || may_reject ? can_proceed : NULL;
+    return !host->write->backlogged || may_reject || scheduler_has_several_writers(host)
+               ? can_proceed
+               : NULL;
 }
 
 scheduler_write_check *write_select_check(struct host *host)
 {
     host->write->backlogged = !host_accepts_write(host);
+    if (!host->write->backlogged) {
+        scheduler_forget_idle_writers(host);
+    }
     return write_last_check(host);
 }
 

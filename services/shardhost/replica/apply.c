@@ -199,7 +199,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     batch->now_us = host_now_us(replica->host);
     replica->apply.entry_us += batch->now_us - started_us;
     if (err == NK_OK) {
-        scheduler_observe_result(replica, &result, replica->apply.entry_us);
+        scheduler_observe_result(replica, &result, command.size, replica->apply.entry_us);
         replica->apply.entry_us = 0;
     }
     return err;

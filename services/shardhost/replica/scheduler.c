@@ -242,9 +242,15 @@ static void select_instance(struct host *host, struct tenant *tenant, uint64_t i
 }
 
 void scheduler_observe_result(struct replica *replica, const struct kv_result *result,
-                              uint64_t duration_us)
+                              size_t entry_bytes, uint64_t duration_us)
 {
     struct host *host = replica->host;
+
+    /* A follower's tree fills the same write buffer, so it can cause the host's backpressure. */
+    if (!replica->is_leader) {
+        fair_queue_charge(&host->scheduler->by_bytes, result->keyspace_name,
+                          nk_max_size(entry_bytes, result->rewritten_bytes));
+    }
 
     /* A keyspace that still has data has rejected the deletion. */
     bool is_dropped =
@@ -328,10 +334,20 @@ static uint64_t write_cost(const struct request *write)
     return write->bytes.size + LOG_UNIT_BYTES;
 }
 
-bool scheduler_write_may_overtake(const struct request *write)
+bool scheduler_write_may_overtake(const struct request *write, uint64_t allowance_bytes)
 {
     return fair_queue_may_overtake(&write->replica->host->scheduler->by_bytes,
-                                   request_tenant(write), write_cost(write));
+                                   request_tenant(write), write_cost(write), allowance_bytes);
+}
+
+bool scheduler_has_several_writers(const struct host *host)
+{
+    return fair_queue_owner_count(&host->scheduler->by_bytes) > 1;
+}
+
+void scheduler_forget_idle_writers(struct host *host)
+{
+    fair_queue_forget_idle(&host->scheduler->by_bytes);
 }
 
 void scheduler_begin_write_turn(const struct request *write)
@@ -698,6 +714,9 @@ static struct pending_lane *find_lane(const struct host *host, scheduler_write_c
 {
     struct scheduler *scheduler = host->scheduler;
     for (;;) {
+        if (can_proceed == NULL) {
+            fair_queue_forget_idle(&scheduler->by_time);
+        }
         struct nk_list *turn =
             can_proceed != NULL
                 ? fair_queue_find(&scheduler->by_bytes, lane_is_ready, (void *)&can_proceed)

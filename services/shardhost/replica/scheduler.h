@@ -93,8 +93,16 @@ void scheduler_take_requests(struct replica *replica, struct nk_list *out_reques
 void scheduler_take_writes(struct replica *replica, struct nk_list *out_requests);
 
 /* Returns whether a write is so small, compared with what another tenant has written out of turn,
- * that it need not wait for the backpressure which that tenant has caused. */
-bool scheduler_write_may_overtake(const struct request *write);
+ * that it need not wait for the backpressure which that tenant has caused. The tenants may
+ * always share `allowance_bytes` for that. */
+bool scheduler_write_may_overtake(const struct request *write, uint64_t allowance_bytes);
+
+/* Returns false if at most one tenant has waiting writes or a debt, so that none can overtake. */
+bool scheduler_has_several_writers(const struct host *host);
+
+/* Cancels the debts of the tenants whose turn has come while they have no waiting write. Must be
+ * called whenever the host is found to accept writes. */
+void scheduler_forget_idle_writers(struct host *host);
 
 /* Records that a write has been admitted without overtaking. */
 void scheduler_begin_write_turn(const struct request *write);
@@ -111,10 +119,10 @@ void scheduler_add_entry(const struct request *write, raft_index index, size_t r
 /* Charges the time that a leader has taken to apply an entry. */
 void tenant_charge_entry(struct tenant *tenant, uint64_t duration_us);
 
-/* Charges an applied entry if the replica leads, and discards the counters of a keyspace that the
- * entry has deleted. Every replica must call it, because any of them can have counters. */
+/* Charges an applied entry, and discards the counters of a keyspace that the entry has deleted.
+ * Every replica must call it, but only a leader charges the time. */
 void scheduler_observe_result(struct replica *replica, const struct kv_result *result,
-                              uint64_t duration_us);
+                              size_t entry_bytes, uint64_t duration_us);
 
 /* Record the start and the end of a job for SCHEDULER_WORKER that looks up `key_count` keys. */
 void tenant_begin_job(struct tenant *tenant, size_t key_count);

@@ -103,11 +103,13 @@ Test(base_fair_queue, new_owners_do_not_starve_an_old_one)
 Test(base_fair_queue, only_a_share_of_the_largest_debt_may_overtake)
 {
     fair_queue_charge(&queue, key_of("a"), 99);
-    cr_assert_not(fair_queue_may_overtake(&queue, key_of("a"), 1));
-    cr_assert(fair_queue_may_overtake(&queue, key_of("b"), 49));
+    cr_assert_not(fair_queue_may_overtake(&queue, key_of("a"), 1, 0));
+    cr_assert(fair_queue_may_overtake(&queue, key_of("b"), 49, 0));
     fair_queue_charge(&queue, key_of("b"), 39);
-    cr_assert(fair_queue_may_overtake(&queue, key_of("b"), 9));
-    cr_assert_not(fair_queue_may_overtake(&queue, key_of("b"), 10));
+    cr_assert(fair_queue_may_overtake(&queue, key_of("b"), 9, 0));
+    cr_assert_not(fair_queue_may_overtake(&queue, key_of("b"), 10, 0));
+    cr_assert(fair_queue_may_overtake(&queue, key_of("b"), 10, 1000));
+    cr_assert_not(fair_queue_may_overtake(&queue, key_of("a"), 1, 1000));
 }
 
 static bool is_unblocked(struct nk_list *link, void *)

@@ -386,6 +386,28 @@ Test(shardhost_scheduler, kept_values_count_toward_the_rate_of_their_tenant)
     test_host_close(&node);
 }
 
+Test(shardhost_scheduler, a_waiting_write_overtakes_the_backpressure_of_followed_shards)
+{
+    struct test_host node;
+    test_host_open_leading(&node);
+    node.timeout_ms = 60000;
+    (void)count_proposals(&node, 1, WRITE({.put = "a", .value = "1"}));
+    struct host *host = node.role;
+    host->engine->debt_bytes += 8 * node.fake.config.lsm.memtable_bytes;
+    (void)lsm_engine_debt_wait_us(host->engine, node.fake.now_us);
+    lsm_engine_admit_write(host->engine, 100 * NK_MIB);
+    uint64_t light = send_writes(&node, "light", 1, WRITE({.put = "a", .value = "1"}));
+    test_host_settle(&node);
+    cr_assert_null(test_host_reply(&node, light));
+
+    struct replica follower = {.host = host};
+    const struct kv_result applied = {.keyspace_name = nk_bytes_of_string("remote")};
+    scheduler_observe_result(&follower, &applied, NK_MIB, 1);
+    test_host_settle(&node);
+    cr_expect_eq(count_replies(&node, light, 1, NK_OK), 1);
+    test_host_close(&node);
+}
+
 Test(shardhost_scheduler, waiting_renewals_leave_memory_to_other_tenants)
 {
     struct test_host node;
