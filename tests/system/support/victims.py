@@ -69,6 +69,12 @@ class GrpcApi:
     def count_listed(self):
         return len(self.client.call("Range", **etcd.prefix(b"listed")).kvs)
 
+    def revision(self):
+        return self.client.call("Range", key=b"none").header.revision
+
+    def compact(self, revision):
+        self.client.call("Compact", revision=revision)
+
     def watch(self, key):
         """Starts a watch, and returns an iterator over the values of its events."""
         stream = self.client.open("Watch")
@@ -136,6 +142,12 @@ class JsonApi:
 
     def count_listed(self):
         return len(self.call("kv/range", **etcd.prefix(b"listed")).get("kvs", ()))
+
+    def revision(self):
+        return self.call("kv/range", key=b"none")["header"]["revision"]
+
+    def compact(self, revision):
+        self.call("kv/compaction", revision=revision)
 
     def watch(self, key):
         # The connection ends when the nodes are killed.
@@ -269,7 +281,8 @@ class Activities:
 class Victim(Activities):
     def __init__(self, name, observer, apis):
         super().__init__(name, observer, self.use_keys, self.reconnect, self.keep_lease,
-                         self.abandon_lease, self.check_watches)
+                         self.abandon_lease, self.check_watches,
+                         *(() if isinstance(apis[0], NativeApi) else (self.compact_history,)))
         self.apis = apis
         self.turns = collections.defaultdict(lambda: itertools.cycle(apis))
         self.numbers = itertools.count()
@@ -327,6 +340,12 @@ class Victim(Activities):
         self.check(self.call("connect_and_get", b"listed/0") == self.value, "connect_and_get",
                    "returned another value")
         self.sleep(1)
+
+    def compact_history(self):
+        """The history would otherwise make the victim one of the largest tenants of a disk."""
+        revision = self.call("revision")
+        self.sleep(3 * WATCH_LAG_S)
+        self.call("compact", revision)
 
     def keep_lease(self):
         key = b"kept/%d" % time.monotonic_ns()
