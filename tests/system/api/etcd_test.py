@@ -223,7 +223,7 @@ class SmallBudget(harness.NodeTest, clients.Assertions):
 
         client.call("Put", key=b"big", value=bytes(MIB))
         reads = [{"request_range": {"key": b"big"}}] * 100
-        self.expect_status("RESOURCE_EXHAUSTED", "the request was executed", client.call, method="Txn",
+        self.expect_status("RESOURCE_EXHAUSTED", "request was executed", client.call, method="Txn",
                            success=[{"request_put": {"key": b"applied"}}, *reads])
         self.assertEqual(client.call("Range", key=b"applied").count, 1)
         status, error = etcd.JsonClient(self, self.node.http_address()).call(
