@@ -5,6 +5,7 @@ import contextlib
 import json
 import pathlib
 import re
+import ssl
 import unittest
 
 import grpc
@@ -49,7 +50,13 @@ class IssuersTest(unittest.TestCase):
         return page.get("name") or page["error"]
 
     def wait_for_user(self, pair: Pair, text: str) -> None:
-        harness.wait_for(lambda: self.whoami(pair).startswith(text), text)
+        def has_changed() -> bool:
+            # The awaited change closes the open connections of an authority that it removes.
+            try:
+                return self.whoami(pair).startswith(text)
+            except (ConnectionError, ssl.SSLEOFError):
+                return False
+        harness.wait_for(has_changed, text)
 
 
 class StoredIssuers(IssuersTest):
