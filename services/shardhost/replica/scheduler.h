@@ -19,7 +19,7 @@ enum scheduler_resource {
      * waits here while its started requests hold an eighth of memory.pending_bytes. */
     SCHEDULER_LOOP,
 
-    /* The same for the renewals of leases, which have their own turns and their own eighth. */
+    /* Time on the event loop for lease renewals, which have separate turns and memory. */
     SCHEDULER_RENEWAL,
 
     /* Space among the unapplied entries of a shard. The native tenant has a lane for each shard, so

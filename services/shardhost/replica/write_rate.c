@@ -2,7 +2,7 @@
 
 #include "services/shardhost/replica/replica_internal.h"
 
-/* Small writes are never limited by the window, however slow a disk or a link is. */
+/* Even a slow disk or link leaves space for a group commit of hundreds of small writes. */
 #define WINDOW_BYTES_MIN ((size_t)(256 * NK_KIB))
 
 void replica_charge_tree(struct replica *replica, size_t bytes)
