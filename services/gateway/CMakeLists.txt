@@ -3,7 +3,7 @@ nk_library(gateway LAYER 8
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     api/load.c api/problem_queries.c api/scan_merge.c api/scans.c
     etcd/calls.c etcd/elections.c etcd/errors.c etcd/feed.c etcd/keyspace_client.c
-    etcd/keyspace_change.c etcd/keyspace_states.c
+    etcd/keyspace_change.c etcd/keyspace_states.c etcd/range_stream.c
     etcd/keyspaces.c etcd/members.c etcd/txn.c etcd/txn_response.c etcd/watches.c
     etcd/usage_counters.c etcd/usage_meter.c etcd/usage_query.c
     locks/lock_queue.c locks/lock_waits.c

@@ -56,6 +56,7 @@ static const struct {
     enum http_format format;
     const char *route;
 } http_routes[] = {
+    {"/etcdserverpb.KV/RangeStream", HTTP_NONE, ""},
     {"/etcdserverpb.KV/Compact", HTTP_ETCD_JSON, "POST /v3/kv/compaction"},
     {"/etcdserverpb.Watch/Watch", HTTP_ETCD_JSON, "POST /v3/watch"},
     {"/etcdserverpb.Cluster/MemberList", HTTP_ETCD_JSON, "POST /v3/cluster/member/list"},

@@ -33,13 +33,13 @@ endforeach()
 # memory usage, or do not exercise threads.
 set(threaded_subjects backup gossip contract key_commands data_http http malformed_http2
   misconfiguration ops overload replication startup tls users cluster_view key_watch connections
-  lock_queue budget pipeline etcd etcd_json etcd_ports access_matrix)
+  lock_queue budget pipeline etcd etcd_json etcd_ports etcd_range_stream access_matrix)
 
 # These tests stress the gRPC, HTTP, TLS and ZeroMQ frontends, which the simulator replaces. .ci/run
 # therefore runs them under the sanitizers too.
 set(frontend_subjects access_matrix budget cluster_view connections contract data_http etcd
-  etcd_json etcd_ports hostile_traffic key_watch lock_queue malformed_http2 overload pipeline
-  security tls)
+  etcd_json etcd_ports etcd_range_stream hostile_traffic key_watch lock_queue malformed_http2
+  overload pipeline security tls)
 
 # These tests form the slow tier, which .ci/run omits in the debug build. Most of them wait for
 # faults and recoveries.
@@ -52,7 +52,7 @@ set(slow_subjects backup_clone backup_encryption backup_faults backup_target ban
 # .ci/run runs these frontend tests only under the sanitizers. Apart from the memory limits in
 # `budget`, they make the same checks in every build.
 list(APPEND slow_subjects access_matrix budget cluster_view connections etcd etcd_json etcd_ports
-  key_watch lock_queue malformed_http2 overload pipeline tls)
+  etcd_range_stream key_watch lock_queue malformed_http2 overload pipeline tls)
 
 file(GLOB test_files RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} CONFIGURE_DEPENDS */*_test.py)
 foreach(test_file ${test_files})

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/service/schema.h"
 #include "services/gateway/etcd/members.h"
+#include "services/gateway/etcd/range_stream.h"
 #include "services/gateway/etcd/txn.h"
 #include "services/gateway/etcd/watches.h"
 #include "services/gateway/request/status.h"
@@ -185,7 +186,9 @@ static void fail_with_invalid_response(struct call *call)
 
 static etcd_header header_of(const struct call *call)
 {
-    return keyspace_client_header(call->calls->client, call->first->revision,
+    const struct etcd_range_cursor *cursor = call->request->range_cursor;
+    return keyspace_client_header(call->calls->client,
+                                  cursor != NULL ? cursor->header_revision : call->first->revision,
                                   call->first->raft_term);
 }
 
@@ -417,6 +420,10 @@ static void start_txn(struct call *call)
 {
     struct etcd_error error =
         etcd_txn_init(&call->txn, call->message, &call->request_arena, &call->arena);
+    if (error.err == NK_OK && call->request->range_cursor != NULL) {
+        error =
+            etcd_range_stream_select_page(call->request->range_cursor, &call->tenant, &call->txn);
+    }
     if (error.err != NK_OK) {
         fail_call(call, error);
         return;
@@ -479,6 +486,23 @@ static void continue_txn(struct call *call, const keyspace_response *response)
         pack_txn_slice(call);
     } else if (reserve_response(call, remaining_bytes)) {
         read_txn(call, CALL_PAGING, next);
+    }
+}
+
+static void finish_range_page(struct call *call, const keyspace_response *response)
+{
+    if (!etcd_txn_add_results(&call->txn, response)) {
+        fail_with_invalid_response(call);
+        return;
+    }
+    struct etcd_error error =
+        etcd_range_stream_advance(call->request->range_cursor, response, &call->txn);
+    if (error.err == NK_OK) {
+        pack_txn_slice(call);
+    } else if (error.err == NK_CORRUPT) {
+        fail_with_invalid_response(call);
+    } else {
+        fail_call(call, error);
     }
 }
 
@@ -778,6 +802,7 @@ struct method {
 
 static const struct method methods[GATEWAY_OP_END] = {
     METHOD(RANGE, range, start_txn, continue_txn),
+    METHOD(RANGE_STREAM, range, start_txn, finish_range_page),
     METHOD(PUT, put, start_txn, continue_txn),
     METHOD(DELETE_RANGE, delete_range, start_txn, continue_txn),
     METHOD(TXN, txn, start_txn, continue_txn),

@@ -108,8 +108,7 @@ static struct etcd_txn_op *append_op(struct etcd_txn *txn, int32_t guard,
 static int64_t limit_before_sort(const etcd_range_request *range)
 {
     bool reads_all = range->sort_order != ETCD_PB(RANGE_REQUEST__SORT_ORDER__NONE) ||
-                     range->min_mod_revision != 0 || range->max_mod_revision != 0 ||
-                     range->min_create_revision != 0 || range->max_create_revision != 0;
+                     etcd_range_has_revision_bounds(range);
     return reads_all || range->limit <= 0 || range->limit == INT64_MAX ? 0 : range->limit + 1;
 }
 

@@ -44,6 +44,9 @@ struct etcd_txn_op {
     /* Set if the limit of a range has excluded a key. */
     bool has_more;
 
+    /* Set for a page of a RangeStream other than the last, whose response has only keys. */
+    bool is_partial;
+
     /* The size of the packed response, including the responses of nested operations. */
     size_t packed_bytes;
 };
@@ -66,6 +69,7 @@ struct etcd_txn {
     struct nk_arena *request_arena;
     struct nk_arena *arena;
     bool has_duplicate_key;
+    bool is_streamed;
     size_t comparison_count;
 
     /* Pointers to the `message` of each operation, in preorder. */
@@ -95,6 +99,16 @@ static inline bool etcd_range_needs_sort(const etcd_range_request *range)
            range->sort_order == ETCD_PB(RANGE_REQUEST__SORT_ORDER__DESCEND);
 }
 
+static inline bool etcd_range_has_revision_bounds(const etcd_range_request *range)
+{
+    return range->min_mod_revision != 0 || range->max_mod_revision != 0 ||
+           range->min_create_revision != 0 || range->max_create_revision != 0;
+}
+
+/* Changes the operation of a range so that it reads the page at `next_key`, which is borrowed.
+ * `key_count` is the number of keys in the earlier pages. */
+void etcd_continue_range(keyspace_op *op, ProtobufCBinaryData next_key, int64_t key_count);
+
 /* Validates a decoded request, and returns the error that etcd would return. Nested transactions
  * are decoded into `request_arena`, whose limit bounds their memory. All other memory comes from
  * `arena`, which must not have a limit. Call etcd_txn_deinit even after a failure. */
@@ -113,6 +127,10 @@ keyspace_txn etcd_txn_message(const struct etcd_txn *txn);
 /* Returns the read for the next missing page, or NULL if the results are complete. Writes the
  * size of what remains of the page's range, as far as the first page has reported it. */
 keyspace_txn *etcd_txn_next_page(struct etcd_txn *txn, size_t *out_remaining_bytes);
+
+/* Replaces step 3 for a RangeStream. The response is then a RangeStreamResponse with the one page
+ * that the range has received. `count` is used only if that page is the last. */
+void etcd_txn_end_at_page(struct etcd_txn *txn, int64_t count);
 
 /* Performs a few milliseconds of the work of sorting and packing the response, whose type
  * corresponds to that of the request. Returns true once all of it has been appended to `out`. Every

@@ -23,6 +23,7 @@ enum {
     FIELD_RANGE_KVS = 2,
     FIELD_RANGE_MORE = 3,
     FIELD_RANGE_COUNT = 4,
+    FIELD_STREAM_RANGE = 1,
     FIELD_PUT_PREV_KV = 2,
     FIELD_DELETION_DELETED = 2,
     FIELD_DELETION_PREV_KVS = 3,
@@ -115,6 +116,13 @@ static bool find_returned_range(const struct etcd_txn_op *op, etcd_range_request
     }
 }
 
+void etcd_continue_range(keyspace_op *op, ProtobufCBinaryData next_key, int64_t key_count)
+{
+    op->range->key = next_key;
+    op->range->limit -= op->range->limit > 0 ? key_count : 0;
+    op->skip_count = true;
+}
+
 static keyspace_txn *new_page_read(struct etcd_txn *txn, const struct etcd_txn_op *op,
                                    const etcd_range_request *range)
 {
@@ -125,15 +133,13 @@ static keyspace_txn *new_page_read(struct etcd_txn *txn, const struct etcd_txn_o
         etcd_range_request range;
     } *read = nk_arena_alloc(txn->arena, sizeof *read);
     read->range = *range;
-    if (op->page != NULL) {
-        read->range.key = op->page->next_key;
-        read->range.limit -= range->limit > 0 ? (int64_t)key_count_of(op) : 0;
-    }
     norikv__internal__v1__keyspace_op__init(&read->op);
     read->op.op_case = KEYSPACE_PB(OP__OP_RANGE);
     read->op.range = &read->range;
     read->op.position = op->result->position;
-    read->op.skip_count = op->page != NULL;
+    if (op->page != NULL) {
+        etcd_continue_range(&read->op, op->page->next_key, (int64_t)key_count_of(op));
+    }
     if (op->page == NULL || op->page->is_selection) {
         read->op.select_count = op->message.select_count - (uint32_t)key_count_of(op);
     }
@@ -156,6 +162,16 @@ keyspace_txn *etcd_txn_next_page(struct etcd_txn *txn, size_t *out_remaining_byt
         }
     }
     return NULL;
+}
+
+void etcd_txn_end_at_page(struct etcd_txn *txn, int64_t count)
+{
+    struct etcd_txn_op *op = etcd_txn_op_at(txn, 0);
+    NK_ASSERT(txn->op_count == 1 && op->page != NULL);
+    op->count = count;
+    op->is_partial = op->page->next_key.len > 0;
+    txn->is_streamed = true;
+    txn->complete_count = 1;
 }
 
 /* ---- Sorting ---- */
@@ -263,6 +279,9 @@ static size_t put_number(uint8_t *out, uint32_t field, uint64_t number)
 static size_t put_leading_fields(const struct etcd_txn_op *op, const etcd_header *header,
                                  uint8_t out[static FIELDS_BYTES_MAX])
 {
+    if (op->is_partial) {
+        return 0;
+    }
     bool is_txn = op->message.op_case == KEYSPACE_PB(OP__OP_CONDITION);
     etcd_header nested = ETCD_PB(RESPONSE_HEADER__INIT);
     nested.revision = is_txn ? 0 : op->result->revision;
@@ -282,7 +301,7 @@ static size_t put_leading_fields(const struct etcd_txn_op *op, const etcd_header
 static size_t put_trailing_fields(const struct etcd_txn_op *op,
                                   uint8_t out[static FIELDS_BYTES_MAX])
 {
-    if (op->message.op_case != KEYSPACE_PB(OP__OP_RANGE)) {
+    if (op->message.op_case != KEYSPACE_PB(OP__OP_RANGE) || op->is_partial) {
         return 0;
     }
     size_t size = put_number(out, FIELD_RANGE_MORE, op->has_more);
@@ -349,7 +368,10 @@ static bool write_response(struct etcd_txn *txn, size_t index, const etcd_header
     uint8_t fields[FIELDS_BYTES_MAX];
     if (txn->key_index == 0) {
         if (index == 0) {
-            nk_buf_reserve(out, op->packed_bytes + WIRE_HEADER_BYTES_MAX);
+            nk_buf_reserve(out, op->packed_bytes + 2 * WIRE_HEADER_BYTES_MAX);
+            if (txn->is_streamed) {
+                wire_add_header(out, FIELD_STREAM_RANGE, WIRE_BYTES, op->packed_bytes);
+            }
         } else {
             wire_add_header(out, FIELD_TXN_RESPONSES, WIRE_BYTES, field_bytes_of(op->packed_bytes));
             wire_add_header(out, fields_by_kind[op->message.op_case].response, WIRE_BYTES,

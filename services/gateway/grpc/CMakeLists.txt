@@ -13,7 +13,7 @@ add_custom_command(
 
 nk_library(gateway_grpc LAYER 9
   SOURCES batch.c call.c cluster_check.c cluster_watch.c descriptors.c etcd_stream.c health.c log.c
-    pipeline.c reflection.c server.c stream.c unary.c watches.c worker.c
+    pipeline.c range_stream.c reflection.c server.c stream.c unary.c watches.c worker.c
     transport/connections.c transport/field_counter.c transport/frames.c
   DEPS gateway nk_accounts nk_bridge nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
   SYSTEM grpc gpr pthread)

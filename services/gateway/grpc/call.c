@@ -558,7 +558,7 @@ static void reauthorize_call(struct gateway *gateway, struct frontend_call *call
         if (gateway_identify(gateway, &call->caller) && connection != NULL) {
             connection->caller = call->caller;
         }
-        if (call->method->op == GATEWAY_OP_NONE) {
+        if (call->method->handler->stream_ops != NULL) {
             gateway_caller_forget_proof(&call->caller);
         }
     } else if (err != NK_UNAVAILABLE) {

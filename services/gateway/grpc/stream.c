@@ -340,6 +340,9 @@ static void free_stream(struct frontend_stream *stream)
     if (stream->ops->close != NULL) {
         stream->ops->close(stream);
     }
+    if (stream->ops->lends_charge) {
+        frontend_call_finish(&stream->call);
+    }
     grpc_slice_unref(stream->status_text);
     frontend_call_free(&stream->call);
 }
@@ -379,6 +382,10 @@ static void update_stream(struct gateway_step *turn)
         stream->has_output_changed = false;
         stream->call.unsent_bytes = atomic_load(&stream->output_bytes) + stream->buffered_bytes;
         nk_charge_set_output(&stream->call.frames.charge, stream->call.unsent_bytes);
+    }
+    if (stream->state == FRONTEND_STREAM_OPEN && ops->produce != NULL && !stream->is_sending &&
+        nk_list_empty(&stream->tasks)) {
+        ops->produce(stream);
     }
     if (stream->state == FRONTEND_STREAM_OPEN && ops->receive != NULL && !stream->is_receiving &&
         (ops->can_receive == NULL || ops->can_receive(stream))) {
@@ -427,7 +434,9 @@ static void handle_closed(struct frontend_tag *tag, bool)
     frontend_stream_fail(stream, NK_CANCELLED, CANCELED_TEXT);
     stream->state = FRONTEND_STREAM_CLOSED;
     stream->call.worker->streams.ending_count--;
-    frontend_call_finish(&stream->call);
+    if (!stream->ops->lends_charge) {
+        frontend_call_finish(&stream->call);
+    }
     frontend_stream_mark_changed(stream);
 }
 

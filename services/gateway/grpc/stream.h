@@ -97,6 +97,10 @@ struct frontend_stream_ops {
      * the stream is receiving, so returning false makes the client wait. */
     bool (*can_receive)(const struct frontend_stream *stream);
 
+    /* Called when an open stream has no task and has sent all of its messages. It must start a
+     * task, queue a message or end the stream. */
+    void (*produce)(struct frontend_stream *stream);
+
     /* Returns the contents of a message that has no buffer and is about to be sent. */
     grpc_byte_buffer *(*pack)(struct frontend_stream *stream, struct frontend_message *message);
 
@@ -105,6 +109,11 @@ struct frontend_stream_ops {
 
     /* Called before the stream is freed. It has no tasks or messages left. */
     void (*close)(struct frontend_stream *stream);
+
+    /* Set if the tasks use the charge and the account of the call, which then remain open until the
+     * stream is freed. Only `produce` may start such a task, because the stream itself sets the
+     * output of the charge while it has messages. */
+    bool lends_charge;
 };
 
 /* A stream passes through these states in order, but may skip some. */
@@ -120,7 +129,7 @@ enum frontend_stream_state {
     /* The status has been passed to gRPC. */
     FRONTEND_STREAM_FINISHED,
 
-    /* gRPC has closed the call, which no longer has a charge or an account. */
+    /* gRPC has closed the call, which no longer has a charge or an account unless it lends them. */
     FRONTEND_STREAM_CLOSED,
 };
 

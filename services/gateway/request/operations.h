@@ -230,8 +230,10 @@ struct gateway_operation {
     ROW(WATCH_WAKE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_WAKE)) \
     \
     /* The etcd API. ETCD_WATCH and ETCD_LEASE_KEEP_ALIVE are the messages of its two streams. */ \
+    /* ETCD_RANGE_STREAM is one page of a RangeStream. */ \
     ROW(ETCD_RANGE, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(KV, Range), \
         .metric_label = "etcd_range", .found_field = 4) \
+    ROW(ETCD_RANGE_STREAM, KEYSPACE, IDEMPOTENT, ETCD, .metric_label = "etcd_range_stream") \
     ROW(ETCD_PUT, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(KV, Put), \
         .metric_label = "etcd_put") \
     ROW(ETCD_DELETE_RANGE, KEYSPACE, NEEDS_KEY, ETCD, GATEWAY_ETCD_METHOD(KV, DeleteRange), \

@@ -156,6 +156,9 @@ struct gateway_request {
      * NK_OK as soon as it has no watches. */
     bool is_half_close;
 
+    /* For GATEWAY_OP_ETCD_RANGE_STREAM, the progress of the stream, which the request advances. */
+    struct etcd_range_cursor *range_cursor;
+
     /* The open charge of the request, or NULL if the request is not charged. The frontend charges
      * GATEWAY_REQUEST_BYTES and the copies of the message. The gateway adds its own state, and sets
      * the output to the size of the response before `done`. The frontend closes the charge when it

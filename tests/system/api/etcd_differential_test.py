@@ -4,12 +4,19 @@ The comparison ignores member IDs, terms, remaining TTLs, the grouping of events
 the lists that etcd takes from hash tables. The requests come in rounds. Watches are created and
 canceled before a round, and their events are compared after it. Only then is the history compacted,
 because a concurrent compaction would remove previous values from etcd's events. The calls to NoriKV
-alternate between its two ports."""
+alternate between its two ports.
+
+RangeStream is compared with that of the etcd in PATH if its version is at least 3.7, and otherwise
+with the Range of etcd 3.5."""
 
 import collections
 import itertools
+import pathlib
 import queue
 import random
+import re
+import shutil
+import subprocess
 import unittest
 
 import grpc
@@ -195,14 +202,17 @@ class Store:
         return responses
 
 
-class Differential(unittest.TestCase):
+class Comparison(unittest.TestCase):
+    def start_etcd(self):
+        return Store(self, etcd.start_server(self, "etcd"))
+
     def setUp(self):
         harness.print_replay_command()
         node = harness.Node(harness.make_directory("node"), "--total-shards", "1")
         self.addCleanup(node.kill)
         node.start()
         self.norikv = Store(self, node.http_address(), node.rpc_address)
-        self.etcd = Store(self, etcd.start_server(self, "etcd"))
+        self.etcd = self.start_etcd()
         self.generator = Generator()
         self.watch_ids = []
         self.counts = collections.Counter()
@@ -226,6 +236,8 @@ class Differential(unittest.TestCase):
             self.generator.revision = actual.header.revision
         return actual
 
+
+class Differential(Comparison):
     def create_watch(self, fields):
         response = self.on_both(lambda store: store.control(create_request=fields), fields)
         return [] if response.canceled else [response.watch_id]
@@ -348,6 +360,53 @@ class Differential(unittest.TestCase):
             for revision in (before, 0):
                 self.send("Range", {**LARGE_PREFIX, "limit": 10, "revision": revision})
             self.compare_events()
+
+
+class StoreWithoutRangeStream(Store):
+    """Derives the results of RangeStream from Range."""
+
+    def call(self, method, fields):
+        if method != "RangeStream":
+            return super().call(method, fields)
+        order = fields.get("sort_order", 0)
+        if fields["key"] and (order == 2 or order == 1 and fields.get("sort_target")):
+            return Failure("UNIMPLEMENTED", "RangeStream does not support custom sort orders")
+        if fields["key"] and any(fields[name] for name in fields if name.endswith("_revision")):
+            return Failure("UNIMPLEMENTED", "RangeStream does not support revision filters")
+        return super().call("Range", fields)
+
+
+class RangeStream(Comparison):
+    def start_etcd(self):
+        program = shutil.which("etcd")
+        version = program and re.search(rb"Version: (\d+)\.(\d+)",
+                                        subprocess.check_output([program, "--version"]))
+        if not version or tuple(map(int, version.groups())) < (3, 7):
+            return StoreWithoutRangeStream(self, etcd.start_server(self, "etcd"))
+        print(f"comparing with {program}")
+        return Store(self, etcd.Member(self, "etcd", "--unsafe-no-fsync",
+                                       directory=pathlib.Path(program).parent).address)
+
+    def test_streams_are_those_of_etcd(self):
+        """No key has a lease, which etcd 3.7 omits from a range with `keys_only`."""
+        generator = self.generator
+        for number in range(REQUESTS // 10):
+            self.send("Put", {"key": generator.key(),
+                              "value": generator.rng.choice((b"", b"x", b"y" * 400_000))})
+            if generator.chance(0.1):
+                self.send("DeleteRange", {"key": generator.key()})
+            if number % 50 == 49:
+                generator.compacted = generator.revision - 5
+                self.send("Compact", {"revision": generator.compacted, "physical": True})
+            for _ in range(3):
+                fields = generator.range()
+
+                # etcd sorts each message separately if a request has only a sort target.
+                if not fields.get("sort_order"):
+                    fields.pop("sort_target", None)
+                self.send("RangeStream", fields)
+        for name, count in self.counts.most_common():
+            print(f"{count:7} {name}")
 
 
 if __name__ == "__main__":

@@ -88,6 +88,7 @@ LEADER = {"leader": {**KEY, "rev": 1, "lease": 7}}
 # Each row of the etcd API has the gRPC method, the JSON routes, the callers and the fields.
 ETCD = (
     ("KV/Range", "kv/range", KEYSPACE_READERS, KEY),
+    ("KV/RangeStream", "", KEYSPACE_READERS, KEY),
     ("KV/Put", "kv/put", KEYSPACE_WRITERS, KEY),
     ("KV/Put", "kv/put", KEYSPACE_OWNERS, {**KEY, "prev_kv": True}),
     ("KV/DeleteRange", "kv/deleterange", KEYSPACE_WRITERS, KEY),
@@ -481,13 +482,15 @@ class Matrix(UsersTest):
 
     def open_streams(self, caller, role):
         """Opens every kind of stream that requires a permission and admits the role. Returns the
-        gRPC streams by method name, and the HTTP response. A half-closed stream of calls does not
-        stay open, so budget_test.py and etcd_test.py test its revocation."""
+        gRPC streams by method name, and the HTTP response. A half-closed stream of calls and a
+        RangeStream do not stay open, so budget_test.py, etcd_test.py and etcd_range_stream_test.py
+        test their revocation."""
+        lasting = STREAMING - {"Pipeline", "LeaseKeepAlive", "RangeStream"}
+
         # The streams have no deadline, because they stay open while the whole matrix is checked.
         streams = {name: caller.start_grpc(name, fields, timeout=None)
                    for name, admitted, fields in GRPC
-                   if METHODS[name].name in STREAMING - {"Pipeline", "LeaseKeepAlive"}
-                   and admitted != EVERYONE and role in admitted}
+                   if METHODS[name].name in lasting and admitted != EVERYONE and role in admitted}
         for name, stream in streams.items():
             response = next(stream)
             self.assertFalse(name == "Kv/MultiWatch" and response.HasField("end"), response)

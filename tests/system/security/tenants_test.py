@@ -59,6 +59,7 @@ class Tenants(clients.Assertions):
                                                  ("VALUE", "value", b""))]
         probes = (
             ("Range", ALL_KEYS), ("Range", {"key": b"k"}), ("Range", {"key": b"k", "revision": 3}),
+            ("RangeStream", ALL_KEYS),
             ("Range", {**ALL_KEYS, "count_only": True, "serializable": True}),
             *(("Txn", {"compare": [{**compare, **bounds}]})
               for compare in compares for bounds in ({}, ALL_KEYS)),

@@ -30,6 +30,14 @@ def prefix(key):
     return {"key": key + b"/", "range_end": key + b"0"}
 
 
+def merge_pages(pages):
+    """Returns the RangeResponse that the messages of a RangeStream add up to."""
+    merged = rpc.RangeResponse()
+    for page in pages:
+        merged.MergeFrom(page.range_response)
+    return merged
+
+
 def fetch(version, *packages):
     """Returns a directory with the files of Debian's packages for a version of etcd. They are
     downloaded once into the build directory, because a system can install only one version."""
@@ -158,16 +166,25 @@ class Client:
                 request, response = (getattr(module, each.name)
                                      for each in (method.input_type, method.output_type))
                 make = self.channel.stream_stream if method.name in STREAMS else \
+                    self.channel.unary_stream if method.name == "RangeStream" else \
                     self.channel.unary_unary
                 self._methods[method.name] = request, make(
                     f"/{service.full_name}/{method.name}", request.SerializeToString,
                     response.FromString)
 
     def call(self, method, **fields):
-        """Sends one request, also to a streaming method, and returns the first response."""
+        """Sends one request, also to a streaming method, and returns the first response. The
+        responses of RangeStream are merged instead."""
+        if method == "RangeStream":
+            return merge_pages(self.stream_range(**fields))
         request, function = self._methods[method]
         if method in STREAMS:
             return next(function(iter([request(**fields)]), self.timeout_s, self.metadata))
+        return function(request(**fields), self.timeout_s, self.metadata)
+
+    def stream_range(self, **fields):
+        """Starts a RangeStream, and returns the iterator of its messages."""
+        request, function = self._methods["RangeStream"]
         return function(request(**fields), self.timeout_s, self.metadata)
 
     def start(self, method, **fields):

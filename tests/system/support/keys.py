@@ -109,13 +109,14 @@ class Keys:
             shell=True, cwd=self.directory, capture_output=True, check=True)
         return self.directory / f"{name}.pem", self.directory / f"{user}.key"
 
-    def channel(self, address, token=None, cert_and_key=()):
+    def channel(self, address, token=None, cert_and_key=(), options=()):
         credentials = grpc.ssl_channel_credentials(
             self.ca.read_bytes(), *(file.read_bytes() for file in reversed(cert_and_key)))
         if token is not None:
             credentials = grpc.composite_channel_credentials(
                 credentials, grpc.access_token_call_credentials(token))
-        return grpc.secure_channel(address, credentials, options=clients.CHANNEL_OPTIONS)
+        return grpc.secure_channel(address, credentials,
+                                   options=(*clients.CHANNEL_OPTIONS, *options))
 
     def root_channel(self, address):
         return self.channel(address, self.root)

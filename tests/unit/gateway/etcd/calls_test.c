@@ -3,6 +3,7 @@
 
 #include <criterion/criterion.h>
 
+#include "services/gateway/etcd/range_stream.h"
 #include "services/gateway/request/status.h"
 #include "tests/unit/gateway/etcd/rig.h"
 
@@ -139,6 +140,85 @@ Test(etcd_calls, reads_further_pages_at_the_position_of_the_first)
     expect_keys(response->kvs, response->n_kvs, "abdef");
     cr_expect_eq(response->count, 9);
     cr_expect_eq(response->header->revision, 7);
+}
+
+/* Requests the next page of a RangeStream for the keys from "a" to "z". */
+static void request_page(struct etcd_range_cursor *cursor, int64_t limit)
+{
+    etcd_range_request request = range_request();
+    request.limit = limit;
+    struct nk_charge *charge = call.request.charge;
+    etcd_rig_end(&call);
+    call.request.charge = charge;
+    call.request.range_cursor = cursor;
+    etcd_rig_start(&rig, &call, GATEWAY_OP_ETCD_RANGE_STREAM, &request.base);
+}
+
+static const Etcdserverpb__RangeResponse *expect_page(const char *keys)
+{
+    const Etcdserverpb__RangeStreamResponse *response =
+        response_as(&etcdserverpb__range_stream_response__descriptor);
+    expect_keys(response->range_response->kvs, response->range_response->n_kvs, keys);
+    return response->range_response;
+}
+
+Test(etcd_calls, a_stream_without_a_limit_needs_no_count_from_the_shardhost)
+{
+    struct etcd_range_cursor cursor = {};
+    request_page(&cursor, 0);
+    cr_expect(requested_op()->skip_count);
+    reply_with_page((struct page){.keys = "ab", .next_key = "c"});
+    cr_expect_null(expect_page("ab")->header);
+    request_page(&cursor, 0);
+    reply_with_page((struct page){.keys = "", .next_key = "d"});
+    cr_expect_eq(expect_page("")->count, 0);
+    cr_expect_not(cursor.is_complete);
+    request_page(&cursor, 0);
+    cr_expect_eq(requested_op()->range->revision, 7);
+    cr_expect_eq(requested_op()->range->key.data[0], 'd');
+    reply_with_page((struct page){.keys = "d"});
+    cr_expect_eq(expect_page("d")->count, 3);
+    cr_expect(cursor.is_complete);
+}
+
+Test(etcd_calls, a_stream_with_a_limit_counts_its_range_once)
+{
+    struct etcd_range_cursor cursor = {};
+    request_page(&cursor, 3);
+    cr_expect_not(requested_op()->skip_count);
+    reply_with_page((struct page){.keys = "ab", .next_key = "c", .count = 9});
+    request_page(&cursor, 3);
+    cr_expect(requested_op()->skip_count);
+    cr_expect_eq(requested_op()->range->limit, 1);
+    reply_with_page((struct page){.keys = "c"});
+    cr_expect_eq(expect_page("c")->count, 9);
+}
+
+Test(etcd_calls, a_stream_does_not_continue_in_another_keyspace)
+{
+    struct etcd_range_cursor cursor = {};
+    request_page(&cursor, 0);
+    reply_with_page((struct page){.keys = "a", .next_key = "b"});
+    struct etcd_range_cursor other_name = cursor;
+    other_name.keyspace[0] = 'x';
+    request_page(&other_name, 0);
+    expect_error(NK_DENIED, "etcdserver: permission denied");
+    cursor.keyspace_id++;
+    request_page(&cursor, 0);
+    expect_error(NK_DENIED, "etcdserver: permission denied");
+}
+
+Test(etcd_calls, a_stream_rejects_an_invalid_page)
+{
+    char long_key[NK_KEYSPACE_KEY_BYTES_MAX + 2] = {};
+    memset(long_key, 'k', sizeof long_key - 1);
+    const struct page pages[] = {{.keys = NULL}, {.keys = "a", .next_key = long_key}};
+    for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {
+        struct etcd_range_cursor cursor = {};
+        request_page(&cursor, 0);
+        reply_with_page(pages[i]);
+        cr_expect(call.is_done && call.request.err == NK_CORRUPT);
+    }
 }
 
 Test(etcd_calls, sorts_all_pages_before_it_applies_the_limit)
