@@ -75,13 +75,14 @@ struct connection {
      * protocol. */
     struct nk_buf input;
 
-    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread`, in a queue for input
-     * and in `writable`. */
+    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread`, in a queue for input,
+     * in `writable` and in `discarding`. */
     struct nk_mpsc_node added_node;
     struct nk_list link;
     struct nk_list unread_link;
     struct nk_list queue_link;
     struct nk_list output_link;
+    struct nk_list discard_link;
 
     /* Set if the poller has reported input while the connection was already queued for it. */
     bool is_muted;
@@ -129,6 +130,11 @@ struct nk_bridge {
      * last tick began. No connection waits unless that has reached OUTPUT_TICK_BYTES. */
     struct fair_queue writable;
     size_t tick_output_bytes;
+
+    /* The connection whose input is being read only to be discarded, or NULL, and the connections
+     * that wait to be next. */
+    struct connection *discarder;
+    struct fair_queue discarding;
 
     /* The tenant that has had the last turn, and how many more of its turns end the sharing. */
     nk_user_id last_tenant;
@@ -290,7 +296,7 @@ static bool is_lingering(const struct connection *connection)
 static bool wants_input(const struct connection *connection)
 {
     return is_open(&connection->client) && !connection->has_ended &&
-           !is_blocked(&connection->server) &&
+           !is_blocked(&connection->server) && !nk_list_linked(&connection->discard_link) &&
            (is_open(&connection->server) || !connection->is_attached || is_lingering(connection));
 }
 
@@ -464,6 +470,19 @@ static void send_to_client(struct connection *connection, struct nk_bytes bytes)
     connection->has_progressed |= send_data(&connection->client, bytes) > 0;
 }
 
+/* Takes, awaits or releases the turn for reading input that is discarded. */
+static void update_discarding(struct connection *connection)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    if (!is_open(&connection->client) || connection->has_ended ||
+        !(connection->base.discards || is_lingering(connection))) {
+        nk_list_remove(&connection->discard_link);
+        bridge->discarder = bridge->discarder != connection ? bridge->discarder : NULL;
+    } else if (bridge->discarder != connection && !nk_list_linked(&connection->discard_link)) {
+        enqueue_for_tenant(&bridge->discarding, connection, &connection->discard_link);
+    }
+}
+
 /* Completes any change of a connection. It applies the new state to the budget and the poller, or
  * schedules the connection to be freed. */
 static void update_connection(struct connection *connection)
@@ -473,6 +492,7 @@ static void update_connection(struct connection *connection)
         (connection->is_attached || connection->has_ended)) {
         flush_client(connection);
     }
+    update_discarding(connection);
     if (!is_open(&connection->client) && !is_open(&connection->server)) {
         nk_list_remove(&connection->link);
         nk_list_append(&connection->bridge->closed, &connection->link);
@@ -837,6 +857,7 @@ struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options)
     nk_list_init(&bridge->unread);
     fair_queue_init(&bridge->readable, SHARED_QUEUE_SOCKET_READS);
     fair_queue_init(&bridge->writable, SHARED_QUEUE_SOCKET_WRITES);
+    fair_queue_init(&bridge->discarding, SHARED_QUEUE_DISCARDED_INPUT);
     fair_queue_init(&bridge->started_handshakes, SHARED_QUEUE_HANDSHAKES);
     fair_queue_init(&bridge->new_handshakes, SHARED_QUEUE_HANDSHAKES);
     return bridge;
@@ -865,6 +886,7 @@ static void start_connection(struct nk_bridge *bridge, struct connection *connec
     nk_list_init(&connection->unread_link);
     nk_list_init(&connection->queue_link);
     nk_list_init(&connection->output_link);
+    nk_list_init(&connection->discard_link);
     nk_list_append(&bridge->open, &connection->link);
     connection->progress_us = nk_mono_us(&options->clock);
     int fd = connection->client.base.fd;
@@ -902,6 +924,7 @@ static void free_connections(struct nk_bridge *bridge, struct nk_list *connectio
         close_client(connection);
         close_socket(connection->bridge, &connection->server);
         set_unread(connection, false);
+        update_discarding(connection);
         nk_list_remove(&connection->link);
         nk_list_remove(&connection->output_link);
         if (connection->is_attached && bridge->options.protocol->closed != NULL) {
@@ -922,6 +945,7 @@ void nk_bridge_free(struct nk_bridge *bridge)
     free_connections(bridge, &bridge->closed);
     fair_queue_deinit(&bridge->readable);
     fair_queue_deinit(&bridge->writable);
+    fair_queue_deinit(&bridge->discarding);
     fair_queue_deinit(&bridge->started_handshakes);
     fair_queue_deinit(&bridge->new_handshakes);
     nk_buf_deinit(&bridge->plaintext);
@@ -979,10 +1003,22 @@ void nk_bridge_tick(struct nk_bridge *bridge)
         update_connection(connection);
     }
     free_connections(bridge, &bridge->closed);
+    struct nk_list *next = bridge->discarder == NULL ? fair_queue_pop(&bridge->discarding) : NULL;
+    if (next != NULL) {
+        bridge->discarder = NK_CONTAINER_OF(next, struct connection, discard_link);
+        update_connection(bridge->discarder);
+        nk_poller_wake(bridge->options.poller);
+    }
 }
 
 void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
 {
+    /* A slow client must not keep the others from receiving their errors. */
+    struct connection *discarder = bridge->discarder;
+    if (discarder != NULL) {
+        bridge->discarder = NULL;
+        update_discarding(discarder);
+    }
     NK_LIST_FOR_EACH (struct connection, connection, &bridge->open, link) {
         measure_queued_output(connection);
         update_charge(connection);

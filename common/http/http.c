@@ -253,14 +253,14 @@ static enum nk_err start_daemon(struct http_server *http)
 
 /* ---- The HTTP thread ---- */
 
-static void run_daemon(struct http_server *http)
+static void run_daemon(struct http_server *http, bool has_transferred)
 {
     struct nk_charge *charge;
     while ((charge = nk_reclaim_queue_take(&http->exchanges.reclaimed)) != NULL) {
         exchange_cancel(NK_CONTAINER_OF(charge, struct exchange, charge));
     }
     (void)MHD_run(http->daemon);
-    if (turns_run_slice(&http->exchanges.turns)) {
+    if (turns_run_slice(&http->exchanges.turns, has_transferred)) {
         nk_poller_wake(&http->exchanges.poller);
     }
     NK_LIST_FOR_EACH (struct link, link, &http->ended, node) {
@@ -331,12 +331,12 @@ static void run_iteration(struct http_server *http)
     if (atomic_load(&http->is_stopped)) {
         nk_listener_close(&http->listener);
     }
-    (void)nk_poller_dispatch(poller);
+    size_t socket_count = nk_poller_dispatch(poller);
     while (nk_bridge_read_next(http->bridge)) {
     }
     nk_bridge_tick(http->bridge);
     if (http->daemon != NULL) {
-        run_daemon(http);
+        run_daemon(http, socket_count > 0);
     }
 }
 
@@ -354,7 +354,7 @@ static void *run_http_thread(void *ctx)
     while (!nk_list_empty(&http->open_exchanges) && nk_mono_us(clock) < deadline_us) {
         run_iteration(http);
     }
-    while (turns_run_slice(&http->exchanges.turns)) {
+    while (turns_run_slice(&http->exchanges.turns, false)) {
     }
     nk_poller_remove(&http->exchanges.poller, &http->daemon_socket);
     MHD_stop_daemon(http->daemon);
@@ -564,6 +564,13 @@ static bool check_trailers(struct exchange *exchange)
     return true;
 }
 
+static void set_discarding(struct exchange *exchange, bool discards)
+{
+    if (exchange->link->client != NULL) {
+        exchange->link->client->discards = discards;
+    }
+}
+
 static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connection, const char *,
                                       const char *method, const char *version, const char *upload,
                                       size_t *upload_size, void **exchange_p)
@@ -588,6 +595,7 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
         *upload_size = 0;
         return proceed ? MHD_YES : MHD_NO;
     }
+    set_discarding(exchange, false);
     if (exchange->stage == EXCHANGE_BODY && !check_trailers(exchange)) {
         return MHD_NO;
     }
@@ -660,6 +668,7 @@ static bool consume_body(struct exchange *exchange, struct nk_bytes chunk)
         return true;
     }
     exchange->discarded_bytes += chunk.size;
+    set_discarding(exchange, exchange->discarded_bytes > NK_BRIDGE_READ_BYTES);
     return exchange->discarded_bytes <= DISCARD_BYTES_MAX;
 }
 

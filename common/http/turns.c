@@ -26,7 +26,17 @@ bool turns_take(struct turns *turns, struct turn *turn, void (*run)(struct turn 
         turns->used_us += run_turn(turns, turn);
         return true;
     }
-    nk_list_append(fair_queue_items(&turns->waiting, nk_map_key_u64(&turn->tenant)), &turn->link);
+    nk_user_id tenant = turn->tenant;
+    struct nk_bytes key = nk_map_key_u64(&tenant);
+    struct nk_list *items = fair_queue_items(&turns->waiting, key);
+    if (turns->used_us < TURNS_SLICE_US && nk_list_empty(items) &&
+        fair_queue_debt(&turns->waiting, key) < TURNS_SLICE_US) {
+        uint64_t duration_us = run_turn(turns, turn);
+        turns->used_us += duration_us;
+        fair_queue_charge(&turns->waiting, key, duration_us);
+        return true;
+    }
+    nk_list_append(items, &turn->link);
     return false;
 }
 
@@ -45,13 +55,18 @@ void turns_expedite(struct turns *turns, struct turn *turn)
     }
 }
 
-bool turns_run_slice(struct turns *turns)
+bool turns_run_slice(struct turns *turns, bool has_transferred)
 {
     turns->used_us = 0;
+    struct nk_list *next = fair_queue_first(&turns->waiting);
+    if (next == NULL || (has_transferred && nk_mono_us(&turns->clock) < turns->yields_until_us)) {
+        return next != NULL;
+    }
     uint64_t used_us = 0;
-    struct nk_list *next;
-    while ((next = fair_queue_first(&turns->waiting)) != NULL && used_us < TURNS_SLICE_US) {
+    for (; next != NULL && used_us < TURNS_SLICE_US; next = fair_queue_first(&turns->waiting)) {
         used_us += run_waiting_turn(turns, NK_CONTAINER_OF(next, struct turn, link));
     }
+    turns->yields_until_us =
+        nk_mono_us(&turns->clock) + nk_subtract_or_zero(used_us, TURNS_SLICE_US);
     return next != NULL;
 }

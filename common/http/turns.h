@@ -3,7 +3,7 @@
 /* Divides the HTTP thread among the tenants by measured time.
  *
  * Parsing a request, encoding a response and producing a chunk of a stream are *turns*. A turn runs
- * at once unless the current iteration of the thread has used up its slice. It then waits in its
+ * at once unless the iteration has used up its slice, or its tenant is busy. It then waits in its
  * tenant's queue, while its connection is suspended. Each iteration runs one slice of waiting
  * turns, so the thread keeps serving its sockets and the health probes, which need no turn.
  *
@@ -30,6 +30,9 @@ struct turns {
 
     /* The time of the turns that have run at once in this iteration. */
     uint64_t used_us;
+
+    /* The monotonic time until which the sockets may keep the thread from the next slice. */
+    uint64_t yields_until_us;
 };
 
 void turns_init(struct turns *turns, struct nk_clock clock);
@@ -44,5 +47,8 @@ bool turns_take(struct turns *turns, struct turn *turn, void (*run)(struct turn 
 /* Runs a turn at once if it is waiting. */
 void turns_expedite(struct turns *turns, struct turn *turn);
 
-/* Ends an iteration with a slice of waiting turns. Returns whether more turns are waiting. */
-bool turns_run_slice(struct turns *turns);
+/* Ends an iteration with a slice of waiting turns. Returns whether more turns are waiting.
+ *
+ * A request needs several iterations. If `has_transferred` is set, because this one has moved data,
+ * the slice is therefore omitted for as long as the previous one has exceeded its time. */
+bool turns_run_slice(struct turns *turns, bool has_transferred);
