@@ -73,6 +73,15 @@ OPENING_PLANS = (
     # Large JSON transactions.
     "data keys=10000 value_bytes=0 | etcdserverpb.KV/Txn via=http callers=600 node=1 success=64"
     " success.case=request_txn success.success=64",
+    # Many uploads that are rejected for their size.
+    "data keys=40 key_bytes=4096 value_bytes=500000 | etcdserverpb.KV/Txn via=http callers=600"
+    " node=1 compare=128 success=64 success.case=request_txn success.success=64",
+    # Large puts that wait for a revocation.
+    "data keys=600000 value_bytes=0 lease=1 | etcdserverpb.Lease/LeaseRevoke callers=1 rounds=1"
+    " | etcdserverpb.KV/Put start_ms=200 value=500000 lease=0",
+    # Many responses of the victims' size, beside large ones.
+    "data value_bytes=8000 | etcdserverpb.KV/Range callers=4000 key=first range_end=dataset limit=2"
+    " | etcdserverpb.KV/Range callers=300 key=first range_end=100",
     # Scans and batches of the native API.
     "data value_bytes=2000 | norikv.v1.Kv/Scan | norikv.v1.Kv/Batch via=http callers=30 ops=128"
     " ops.case=put",
