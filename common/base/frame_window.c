@@ -11,6 +11,10 @@
 #define RPC_BYTES_MIN      ((size_t)(8 * NK_KIB))
 #define RPC_INITIAL_BYTES  ((size_t)(16 * NK_KIB))
 
+/* A Unix socket shares no bottleneck, so its window is large enough that an occasional large
+ * response costs no acknowledgment. */
+#define LOCAL_BYTES_MIN    (4 * NK_FRAME_BYTES_SOFT)
+
 /* On a connection with little traffic, the round-trip time is sampled at this interval to measure
  * the latency of the unloaded network path. */
 #define SAMPLE_INTERVAL_US NK_US_PER_SEC
@@ -26,6 +30,8 @@ void nk_frame_window_reset_limit(struct nk_frame_window *window)
 {
     if (window->kind == NK_FRAME_WINDOW_RPC) {
         nk_send_window_init(&window->limit, RPC_BYTES_MIN, RPC_INITIAL_BYTES, NK_FRAME_BYTES_MAX);
+    } else if (window->kind == NK_FRAME_WINDOW_LOCAL) {
+        nk_send_window_init(&window->limit, LOCAL_BYTES_MIN, LOCAL_BYTES_MIN, NK_FRAME_BYTES_MAX);
     } else {
         nk_send_window_init(&window->limit, NK_SEND_WINDOW_DEFAULT_BYTES,
                             NK_SEND_WINDOW_DEFAULT_BYTES, NK_PEER_BYTES_MAX);

@@ -22,6 +22,8 @@
 enum nk_frame_window_kind {
     /* One direction of a link between a gateway and a shardhost. */
     NK_FRAME_WINDOW_RPC,
+    /* The replies on a Unix socket. */
+    NK_FRAME_WINDOW_LOCAL,
     /* The stream from one shardhost to another. */
     NK_FRAME_WINDOW_REPLICATION,
 };
@@ -71,7 +73,8 @@ void nk_frame_window_discard(struct nk_frame_window *window);
  * requested an acknowledgment, so the window will eventually reopen. */
 bool nk_frame_window_is_open(const struct nk_frame_window *window);
 
-/* Returns the normal size of a fragment, which is at most NK_FRAME_WINDOW_FRAME_BYTES. */
+/* Returns the normal size of a fragment, which is at most NK_FRAME_WINDOW_FRAME_BYTES unless
+ * the window is local. */
 size_t nk_frame_window_fragment_bytes(const struct nk_frame_window *window);
 
 /* Returns the size of the next fragment. The fragment is shortened to fit into the window, but not

@@ -53,13 +53,12 @@ void nk_send_queue_init(struct nk_send_queue *queue, enum shared_queue id);
 /* The queue must have no messages. */
 void nk_send_queue_deinit(struct nk_send_queue *queue);
 
-/* Returns whether a message of `bytes` may be added to the next frame without being queued. */
+/* Returns whether a message that needs no fragments may be added to the next frame without being
+ * queued. */
 static inline bool nk_send_queue_admits(const struct nk_send_queue *queue,
-                                        const struct nk_frame_window *window, size_t framed_bytes,
-                                        size_t bytes)
+                                        const struct nk_frame_window *window, size_t framed_bytes)
 {
-    return !queue->is_active && bytes <= NK_FRAME_WINDOW_FRAME_BYTES &&
-           window->in_flight + framed_bytes < window->limit.bytes;
+    return !queue->is_active && window->in_flight + framed_bytes < window->limit.bytes;
 }
 
 void nk_send_queue_push(struct nk_send_queue *queue, struct nk_send_item *item);

@@ -508,7 +508,9 @@ void nk_rpc_enqueue(struct nk_rpc_client *client, uint32_t target, struct nk_rpc
     struct nk_send_item *item = &request->item;
     item->bytes =
         request->message.size + REQUEST_OVERHEAD_BYTES + (request->token != 0 ? TOKEN_BYTES : 0);
-    if (nk_send_queue_admits(&link->backlog, &link->window, link->queued_bytes, item->bytes) ||
+    bool needs_fragments = item->bytes > NK_FRAME_WINDOW_FRAME_BYTES && !nk_rpc_link_is_local(link);
+    if ((!needs_fragments &&
+         nk_send_queue_admits(&link->backlog, &link->window, link->queued_bytes)) ||
         !has_send_window(link)) {
         add_to_batch(link, item);
     } else {
@@ -670,7 +672,7 @@ static enum nk_err send_requests(struct nk_rpc_client *client, struct nk_rpc_lin
                               : link->incarnation;
     message.number = link->sent_batch + 1;
     message.accepts_fragments = !nk_rpc_link_is_local(link);
-    message.acknowledged = message.accepts_fragments ? link->frame_number : 0;
+    message.acknowledged = link->frame_number;
     size_t bytes = has_send_window(link) ? payload_bytes(batch) : 0;
     message.acknowledgment_requested =
         bytes > 0 && nk_frame_window_needs_acknowledgment(&link->window, bytes, now_us);

@@ -47,7 +47,11 @@ struct outbox {
     uint64_t number;
     uint64_t acknowledged;
 
-    /* Set if the gateway is remote. A gateway on a Unix socket receives whole messages. */
+    /* A gateway on a Unix socket receives whole messages. It has reserved the memory of its
+     * responses on this node, so its backlog does not count toward memory.reply_bytes. */
+    bool is_remote;
+
+    /* Set once the gateway acknowledges frames. A local gateway of 0.12.0 never does. */
     bool has_send_window;
 
     /* Set while the gateway waits for an acknowledgment that it has requested. */
@@ -97,7 +101,7 @@ struct replies {
     /* The outboxes that the next replies_flush must visit. */
     struct nk_list unflushed;
 
-    /* The total size of the backlogs. */
+    /* The total size of the backlogs of the remote gateways. */
     size_t backlog_bytes;
 
     /* When the next heartbeats are due. */
@@ -173,7 +177,7 @@ static bool make_backlog_space(struct replies *replies, struct outbox *outbox, s
                                size_t bytes)
 {
     size_t limit = replies->context->config->memory.reply_bytes;
-    while (outbox->backlog_bytes > 0 && bytes > NK_SEND_SMALL_BYTES &&
+    while (outbox->is_remote && outbox->backlog_bytes > 0 && bytes > NK_SEND_SMALL_BYTES &&
            replies->backlog_bytes + outbox->backlog_bytes + bytes > limit) {
         const struct backlog_share *own =
             nk_map_get(&outbox->shares, nk_map_key_u64(&caller.tenant));
@@ -197,14 +201,16 @@ static void add_reply(struct replies *replies, struct outbox *outbox, struct cal
                       Norikv__Internal__V1__ShardReply *reply)
 {
     size_t bytes = REPLY_OVERHEAD_BYTES + reply->response.len + strlen(reply->message);
-    size_t bytes_max = outbox->has_send_window ? NK_FRAME_WINDOW_FRAME_BYTES : NK_FRAME_BYTES_SOFT;
+    size_t bytes_max = outbox->is_remote ? NK_FRAME_WINDOW_FRAME_BYTES : NK_FRAME_BYTES_SOFT;
 
     /* A reply without a response is no larger than its request, which has passed a send window. The
      * cluster's own replies, such as health reports, wait only if they have to be fragmented. */
     bool is_exempt =
         reply->response.len == 0 || (caller.tenant == NK_SEND_TENANT_CLUSTER && bytes <= bytes_max);
+    bool needs_fragments = outbox->is_remote && bytes > bytes_max;
     if (outbox->has_send_window && !is_exempt &&
-        !nk_send_queue_admits(&outbox->backlog, &outbox->window, outbox->bytes, bytes)) {
+        (needs_fragments ||
+         !nk_send_queue_admits(&outbox->backlog, &outbox->window, outbox->bytes))) {
         queue_reply(replies, outbox, caller, reply);
         return;
     }
@@ -321,7 +327,12 @@ void replies_accept_batch(struct replies *replies, nk_peer gateway,
         batch->acknowledgment_requested || (outbox->idle_until_us != 0 && !batch->idle);
     uint64_t now_us = nk_mono_us(&replies->context->env->clock);
     outbox->idle_until_us = batch->idle ? now_us + IDLE_HEARTBEAT_US : 0;
-    outbox->has_send_window = batch->accepts_fragments;
+    if (!outbox->has_send_window && (batch->accepts_fragments || batch->acknowledged != 0)) {
+        outbox->has_send_window = true;
+        outbox->is_remote = batch->accepts_fragments;
+        nk_frame_window_init(&outbox->window,
+                             outbox->is_remote ? NK_FRAME_WINDOW_RPC : NK_FRAME_WINDOW_LOCAL);
+    }
     nk_frame_window_acknowledge(&outbox->window, batch->acknowledged, now_us);
 }
 
@@ -371,7 +382,7 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
 {
     message->incarnation = replies->context->incarnation;
     message->acknowledged = outbox->acknowledged;
-    message->peers_on_time = replies->peers_on_time && !outbox->has_send_window;
+    message->peers_on_time = replies->peers_on_time && !outbox->is_remote;
 
     /* The number is consumed even if the send fails, so that the gateway detects the loss. */
     message->number = ++outbox->number;
@@ -420,7 +431,7 @@ static void queue_reply(struct replies *replies, struct outbox *outbox, struct c
     nk_list_append(&share->replies, &queued->share_link);
     share->bytes += bytes;
     outbox->backlog_bytes += bytes;
-    replies->backlog_bytes += bytes;
+    replies->backlog_bytes += outbox->is_remote ? bytes : 0;
 }
 
 static void free_queued_reply(struct replies *replies, struct outbox *outbox,
@@ -432,7 +443,7 @@ static void free_queued_reply(struct replies *replies, struct outbox *outbox,
     nk_list_remove(&queued->share_link);
     share->bytes -= queued->item.bytes;
     outbox->backlog_bytes -= queued->item.bytes;
-    replies->backlog_bytes -= queued->item.bytes;
+    replies->backlog_bytes -= outbox->is_remote ? queued->item.bytes : 0;
     if (share->bytes == 0) {
         nk_free(nk_map_remove(&outbox->shares, tenant));
     }
@@ -503,9 +514,12 @@ static void send_backlog(struct replies *replies, struct outbox *outbox)
         enum nk_send_lane lane = nk_send_queue_next(&outbox->backlog, &outbox->window, framed_bytes,
                                                     outbox->outgoing != NULL);
         enum nk_err err = NK_OK;
-        if ((lane == NK_SEND_SMALL || lane == NK_SEND_WHOLE) &&
-            framed_bytes < nk_frame_window_fragment_bytes(&outbox->window)) {
+        bool is_whole = lane != NK_SEND_NONE && (lane != NK_SEND_FRAGMENTED || !outbox->is_remote);
+        if (is_whole && framed_bytes < nk_frame_window_fragment_bytes(&outbox->window)) {
             struct queued_reply *queued = pop_reply(outbox, lane);
+            if (lane == NK_SEND_FRAGMENTED) {
+                nk_send_queue_count_fragment(&outbox->backlog, queued->item.bytes);
+            }
             nk_frame_add_bytes(&replies->frame, nk_bytes_of(queued->packed, queued->item.bytes));
             framed_bytes += queued->item.bytes;
             free_queued_reply(replies, outbox, queued);

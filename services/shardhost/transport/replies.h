@@ -5,9 +5,8 @@
  * All output for a gateway is batched into one frame per tick, unless the responses reach
  * NK_FRAME_BYTES_SOFT earlier. Frames are numbered, so that a gateway can detect losses.
  *
- * Replies to a remote gateway wait in a backlog while the send window is full, and the tenants
- * share that window (send_queue.h). The backlogs of all gateways share memory.reply_bytes. A local
- * gateway needs no backlog, because it limits the responses that it requests.
+ * Replies wait in a backlog while the gateway's send window is full, and the tenants share that
+ * window (send_queue.h). The backlogs of the remote gateways share memory.reply_bytes.
  *
  * All functions must be called on the event loop thread. */
 

@@ -1,4 +1,4 @@
-/* Tests the replies that wait for the send window of a remote gateway. */
+/* Tests the replies that wait for the send window of a gateway. */
 
 #include <criterion/criterion.h>
 
@@ -122,11 +122,12 @@ Test(shardhost_replies, a_full_backlog_withholds_new_reads_and_drops_nothing)
     test_host_close(&node);
 }
 
-/* A remote gateway, and the replies that it has received. */
+/* A gateway, and the replies that it has received. */
 struct remote {
     struct test_host node;
     struct replies *replies;
     nk_peer peer;
+    bool uses_unix_socket;
     uint64_t last_id;
 
     /* The position of each ID among the responses, from 1, and its error. */
@@ -138,14 +139,14 @@ struct remote {
 static void acknowledge_frames(struct remote *remote)
 {
     Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
-    batch.accepts_fragments = true;
+    batch.accepts_fragments = !remote->uses_unix_socket;
     batch.acknowledged = UINT64_MAX;
     replies_accept_batch(remote->replies, remote->peer, &batch);
 }
 
-static void open_remote(struct remote *remote)
+static void open_remote(struct remote *remote, bool uses_unix_socket)
 {
-    *remote = (struct remote){0};
+    *remote = (struct remote){.uses_unix_socket = uses_unix_socket};
     test_host_open_leading(&remote->node);
     remote->replies = ((struct host *)remote->node.role)->replies;
     remote->peer = fake_env_inbound_peer(&remote->node.fake);
@@ -218,7 +219,7 @@ Test(shardhost_replies, tenants_share_the_send_window)
     } cases[] = {{300000, 8000, 1}, {300000, 300000, 2}, {8000, 8000, 5}, {3000, 3000, 30}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct remote remote;
-        open_remote(&remote);
+        open_remote(&remote, false);
         (void)add_responses(&remote, 2, 60, cases[i].busy_bytes, true);
         uint64_t quiet = add_responses(&remote, 3, 1, cases[i].quiet_bytes, true);
         drain_remote(&remote);
@@ -227,11 +228,25 @@ Test(shardhost_replies, tenants_share_the_send_window)
     }
 }
 
+Test(shardhost_replies, tenants_share_a_unix_socket_without_a_limit_on_the_backlog)
+{
+    struct remote remote;
+    open_remote(&remote, true);
+    remote.node.fake.config.memory.reply_bytes = NK_MIB;
+    (void)add_responses(&remote, 2, 60, 500000, true);
+    uint64_t small = add_responses(&remote, 3, 1, 8000, true);
+    uint64_t large = add_responses(&remote, 4, 1, 500000, true);
+    drain_remote(&remote);
+    cr_expect_eq(remote.response_count, 62);
+    cr_expect_leq(remote.positions[small], 5);
+    cr_expect_leq(remote.positions[large], 7);
+}
+
 Test(shardhost_replies, a_full_backlog_rejects_only_the_tenant_that_holds_the_most)
 {
     for (size_t is_read = 0; is_read <= 1; is_read++) {
         struct remote remote;
-        open_remote(&remote);
+        open_remote(&remote, false);
         remote.node.fake.config.memory.reply_bytes = 4 * NK_MIB;
         uint64_t busy = add_responses(&remote, 2, 100, 100000, is_read);
         uint64_t quiet = add_responses(&remote, 3, 5, 100000, true);
