@@ -6,6 +6,8 @@
 #include <stdio.h>
 #include <unistd.h>
 
+#include "common/http/turns.h"
+
 #include "fixture.h"
 
 #define CLIENT_COUNT 41
@@ -186,4 +188,51 @@ Test(turns, a_probe_does_not_wait_for_the_queue)
     cr_expect_neq(reply.status, 0);
     (void)close(probe);
     expect_early_turn();
+}
+
+TestSuite(turn_slices, .timeout = 60);
+
+static uint64_t now_us;
+
+static uint64_t read_clock(void *)
+{
+    return now_us;
+}
+
+static void run_for_five_slices(struct turn *)
+{
+    now_us += 5 * TURNS_SLICE_US;
+}
+
+static void run_briefly(struct turn *)
+{
+    now_us++;
+}
+
+Test(turn_slices, sockets_and_light_tenants_precede_the_next_long_turn)
+{
+    static const struct nk_clock_ops ops = {.mono_us = read_clock};
+    struct turns turns;
+    turns_init(&turns, (struct nk_clock){.ops = &ops});
+    struct turn heavy[4];
+    for (size_t i = 0; i < NK_COUNT_OF(heavy); i++) {
+        heavy[i] = (struct turn){.tenant = 2};
+        nk_list_init(&heavy[i].link);
+        cr_expect_eq(turns_take(&turns, &heavy[i], run_for_five_slices), i == 0);
+    }
+    cr_expect(turns_run_slice(&turns, true));
+    cr_expect_not(nk_list_linked(&heavy[1].link));
+
+    struct turn light = {.tenant = 3};
+    nk_list_init(&light.link);
+    cr_expect(turns_take(&turns, &light, run_briefly));
+    cr_expect(turns_run_slice(&turns, true));
+    cr_expect(nk_list_linked(&heavy[2].link));
+
+    /* The next turn runs when the sockets have had as much time, or when they are idle. */
+    now_us += 4 * TURNS_SLICE_US;
+    cr_expect(turns_run_slice(&turns, true));
+    cr_expect_not(nk_list_linked(&heavy[2].link));
+    cr_expect_not(turns_run_slice(&turns, false));
+    turns_deinit(&turns);
 }
