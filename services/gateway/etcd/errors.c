@@ -9,8 +9,7 @@ struct etcd_error etcd_error_of_response(const keyspace_response *response)
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_NONE):
         return ETCD_OK;
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_COMPACTED):
-        return ETCD_ERROR(NK_OUT_OF_RANGE,
-                          "etcdserver: mvcc: required revision has been compacted");
+        return ETCD_ERROR(NK_OUT_OF_RANGE, ETCD_COMPACTED_TEXT);
     case KEYSPACE_PB(ERROR__KEYSPACE_ERROR_FUTURE_REVISION):
         return ETCD_ERROR(NK_OUT_OF_RANGE,
                           "etcdserver: mvcc: required revision is a future revision");
@@ -97,7 +96,7 @@ static const struct {
     {"/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "use norikvctl backup create"},
     {"/etcdserverpb.Maintenance/Hash", "maintenance/hash", "use norikvctl compare"},
     {"/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer", "use norikvctl transfer"},
-    {"/etcdserverpb.", "", "NoriKV serves version 3.6 of the KV, Watch and Lease services"},
+    {"/etcdserverpb.", "", "NoriKV serves version 3.7 of the KV, Watch and Lease services"},
 };
 
 const char *etcd_alternative_to(struct nk_bytes path)

@@ -28,6 +28,7 @@ struct etcd_error {
 #define ETCD_NO_SUCH_KEYSPACE   ETCD_ERROR(NK_NOT_FOUND, "no such keyspace")
 
 #define ETCD_TOO_MANY_OPS_TEXT  "etcdserver: too many operations in txn request"
+#define ETCD_COMPACTED_TEXT     "etcdserver: mvcc: required revision has been compacted"
 #define ETCD_DUPLICATE_KEY_TEXT "etcdserver: duplicate key given in txn request"
 
 /* The start of the message for a response that exceeds the limit. */

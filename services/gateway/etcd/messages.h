@@ -9,8 +9,8 @@
 
 /* The versions that the gateway reports. Clients such as kube-apiserver and Patroni select features
  * by them. */
-#define ETCD_API_VERSION     "3.6.5"
-#define ETCD_CLUSTER_VERSION "3.6.0"
+#define ETCD_API_VERSION     "3.7.5"
+#define ETCD_CLUSTER_VERSION "3.7.0"
 
 typedef Etcdserverpb__ResponseHeader etcd_header;
 typedef Etcdserverpb__RangeRequest etcd_range_request;

@@ -634,6 +634,9 @@ static struct etcd_watch *new_watch(struct etcd_stream *stream,
 static const char *admit_watch(struct etcd_watch *watch)
 {
     struct etcd_stream *stream = watch->stream;
+    if (watch->start_revision < 0) {
+        return ETCD_COMPACTED_TEXT;
+    }
     if (authorize_range(stream, watch->node.range, (char[GATEWAY_TEXT_BYTES_MAX]){0}) != NK_OK) {
         return "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
     }
@@ -673,7 +676,7 @@ static void create_watch(struct etcd_stream *stream,
     send_response(stream, response, reason != NULL ? NO_WATCH_ID : watch->id, status->revision);
     if (reason != NULL) {
         nk_free(watch);
-    } else if (watch->next_revision < status->compacted_revision || watch->next_revision < 0) {
+    } else if (watch->next_revision < status->compacted_revision) {
         end_watch(watch, status->compacted_revision, "");
     } else {
         if (watch->start_revision > status->revision + 1) {

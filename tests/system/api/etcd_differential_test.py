@@ -1,4 +1,4 @@
-"""Sends the same random requests to NoriKV and to etcd 3.5, and compares all responses and events.
+"""Sends the same random requests to NoriKV and to etcd, and compares all responses and events.
 
 The comparison ignores member IDs, terms, remaining TTLs, the grouping of events, and the order of
 the lists that etcd takes from hash tables. The requests come in rounds. Watches are created and
@@ -6,8 +6,8 @@ canceled before a round, and their events are compared after it. Only then is th
 because a concurrent compaction would remove previous values from etcd's events. The calls to NoriKV
 alternate between its two ports.
 
-RangeStream is compared with that of the etcd in PATH if its version is at least 3.7, and otherwise
-with the Range of etcd 3.5."""
+The reference is the etcd in PATH if its version is at least 3.7, and otherwise etcd 3.5, whose
+Range then stands in for RangeStream."""
 
 import collections
 import itertools
@@ -34,8 +34,15 @@ LEASES = (1, 2, 3, -4)
 LARGE_KEYS = 12_000
 LARGE_PREFIX = etcd.prefix(b"big")
 
+READ_REQUESTS = {"Range": etcd.rpc.RangeRequest, "RangeStream": etcd.rpc.RangeRequest,
+                 "Txn": etcd.rpc.TxnRequest}
+
 Failure = collections.namedtuple("Failure", "code text")
 DUPLICATE_KEY = Failure("INVALID_ARGUMENT", "etcdserver: duplicate key given in txn request")
+STATE_FAILURES = (Failure("INVALID_ARGUMENT", "etcdserver: key not found"),
+                  Failure("NOT_FOUND", "etcdserver: requested lease not found"),
+                  *(Failure("OUT_OF_RANGE", f"etcdserver: mvcc: required revision {problem}")
+                    for problem in ("is a future revision", "has been compacted")))
 
 
 class Generator:
@@ -150,8 +157,26 @@ def normalize(response):
     return response
 
 
+def omit_leases(request, response):
+    """Removes the leases from the ranges with `keys_only`, because etcd 3.7 usually omits them."""
+    if isinstance(request, etcd.rpc.TxnRequest):
+        branch = request.success if response.succeeded else request.failure
+        for operation, result in zip(branch, response.responses):
+            if operation.HasField("request_range"):
+                omit_leases(operation.request_range, result.response_range)
+            elif operation.HasField("request_txn"):
+                nested = etcd.rpc.TxnResponse.FromString(result.response_txn)
+                omit_leases(etcd.rpc.TxnRequest.FromString(operation.request_txn), nested)
+                result.response_txn = nested.SerializeToString()
+    elif request.keys_only:
+        for pair in response.kvs:
+            pair.lease = 0
+
+
 class Store:
     """One of the two servers, with a Watch stream that collects the events of each watch."""
+
+    has_version_3_7 = True
 
     def __init__(self, case, *addresses):
         self.clients = itertools.cycle([etcd.Client(case, address) for address in addresses])
@@ -202,9 +227,32 @@ class Store:
         return responses
 
 
+class StoreWithoutRangeStream(Store):
+    """Derives the results of RangeStream from Range."""
+
+    has_version_3_7 = False
+
+    def call(self, method, fields):
+        if method != "RangeStream":
+            return super().call(method, fields)
+        order = fields.get("sort_order", 0)
+        if fields["key"] and (order == 2 or order == 1 and fields.get("sort_target")):
+            return Failure("UNIMPLEMENTED", "RangeStream does not support custom sort orders")
+        if fields["key"] and any(fields[name] for name in fields if name.endswith("_revision")):
+            return Failure("UNIMPLEMENTED", "RangeStream does not support revision filters")
+        return super().call("Range", fields)
+
+
 class Comparison(unittest.TestCase):
     def start_etcd(self):
-        return Store(self, etcd.start_server(self, "etcd"))
+        program = shutil.which("etcd")
+        version = program and re.search(rb"Version: (\d+)\.(\d+)",
+                                        subprocess.check_output([program, "--version"]))
+        if not version or tuple(map(int, version.groups())) < (3, 7):
+            return StoreWithoutRangeStream(self, etcd.start_server(self, "etcd"))
+        print(f"comparing with {program}")
+        return Store(self, etcd.Member(self, "etcd", "--unsafe-no-fsync",
+                                       directory=pathlib.Path(program).parent).address)
 
     def setUp(self):
         harness.print_replay_command()
@@ -229,7 +277,17 @@ class Comparison(unittest.TestCase):
         actual = self.norikv.call(method, fields)
         if actual == DUPLICATE_KEY and self.generator.may_hide_duplicate:
             return actual
-        self.expect_equal(actual, self.etcd.call(method, fields), (method, fields))
+        expected = self.etcd.call(method, fields)
+
+        # Of several such errors in one request, NoriKV reports the one that etcd 3.5 reports.
+        if (self.etcd.has_version_3_7 and method in ("Put", "Txn") and actual in STATE_FAILURES
+                and expected in STATE_FAILURES):
+            expected = actual
+        if self.etcd.has_version_3_7 and method in READ_REQUESTS:
+            for response in (actual, expected):
+                if not isinstance(response, Failure):
+                    omit_leases(READ_REQUESTS[method](**fields), response)
+        self.expect_equal(actual, expected, (method, fields))
         self.counts["requests"] += 1
         self.counts[actual.text if isinstance(actual, Failure) else method] += 1
         if not isinstance(actual, Failure):
@@ -303,6 +361,14 @@ class Differential(Comparison):
         for name, count in self.counts.most_common():
             print(f"{count:7} {name}")
 
+    def test_a_watch_with_a_negative_revision_is_rejected(self):
+        request = {"key": b"a", "start_revision": -1}
+        response = self.norikv.control(create_request=request)
+        self.assertEqual((response.created, response.canceled, response.cancel_reason),
+                         (True, True, "etcdserver: mvcc: required revision has been compacted"))
+        if self.etcd.has_version_3_7:
+            self.assertEqual(response, self.etcd.control(create_request=request))
+
     def fill_prefix(self, count, **fields):
         for first in range(0, count, 128):
             self.send("Txn", {"success": [
@@ -362,33 +428,8 @@ class Differential(Comparison):
             self.compare_events()
 
 
-class StoreWithoutRangeStream(Store):
-    """Derives the results of RangeStream from Range."""
-
-    def call(self, method, fields):
-        if method != "RangeStream":
-            return super().call(method, fields)
-        order = fields.get("sort_order", 0)
-        if fields["key"] and (order == 2 or order == 1 and fields.get("sort_target")):
-            return Failure("UNIMPLEMENTED", "RangeStream does not support custom sort orders")
-        if fields["key"] and any(fields[name] for name in fields if name.endswith("_revision")):
-            return Failure("UNIMPLEMENTED", "RangeStream does not support revision filters")
-        return super().call("Range", fields)
-
-
 class RangeStream(Comparison):
-    def start_etcd(self):
-        program = shutil.which("etcd")
-        version = program and re.search(rb"Version: (\d+)\.(\d+)",
-                                        subprocess.check_output([program, "--version"]))
-        if not version or tuple(map(int, version.groups())) < (3, 7):
-            return StoreWithoutRangeStream(self, etcd.start_server(self, "etcd"))
-        print(f"comparing with {program}")
-        return Store(self, etcd.Member(self, "etcd", "--unsafe-no-fsync",
-                                       directory=pathlib.Path(program).parent).address)
-
     def test_streams_are_those_of_etcd(self):
-        """No key has a lease, which etcd 3.7 omits from a range with `keys_only`."""
         generator = self.generator
         for number in range(REQUESTS // 10):
             self.send("Put", {"key": generator.key(),

@@ -139,7 +139,7 @@ class Comparison(harness.NodeTest):
         reference = etcd.start_server(self, f"{type(self).__name__}-etcd")
         servers = [etcd.JsonClient(self, address) for address in (self.address(), reference)]
         self.assertEqual(servers[0].call("/version", {}, method="GET"),
-                         [200, {"etcdserver": "3.6.5", "etcdcluster": "3.6.0", "storage": "3.6.0"}])
+                         [200, {"etcdserver": "3.7.5", "etcdcluster": "3.7.0", "storage": "3.7.0"}])
         self.assertEqual(*(server.call("/health", method="GET")[1]["health"] for server in servers))
         for request in REQUESTS:
             with self.subTest(str(request)[:200]):
@@ -188,7 +188,7 @@ class OneNode(harness.NodeTest):
         for route, command in (("cluster/member/add", "norikvctl nodes"),
                                ("auth/user/add", "norikvctl user"),
                                ("maintenance/snapshot", "norikvctl backup create"),
-                               ("unknown", "version 3.6")):
+                               ("unknown", "version 3.7")):
             status, body = self.client.call(f"/v3/{route}", {})
             self.assertEqual((status, body["code"]), (501, 12))
             self.assertIn(command, body["error"])
@@ -262,7 +262,7 @@ class OneNode(harness.NodeTest):
 
     def test_the_status_has_the_fields_of_etcd_3_6(self):
         _, body = self.client.call("/v3/maintenance/status")
-        self.assertEqual((body["storageVersion"], body["downgradeInfo"]), ("3.6.0", {}))
+        self.assertEqual((body["storageVersion"], body["downgradeInfo"]), ("3.7.0", {}))
 
     def test_a_lease_lists_its_keys(self):
         lease = self.client.call("/v3/lease/grant", {"TTL": 600})[1]["ID"]

@@ -145,7 +145,7 @@ class Commands:
         (endpoint,) = self.json("endpoint", "status", "--cluster")
         self.assertEqual((endpoint["Status"]["version"], endpoint["Status"]["leader"],
                           endpoint["Status"]["header"]["member_id"]),
-                         ("3.6.5", member["ID"], member["ID"]))
+                         ("3.7.5", member["ID"], member["ID"]))
         self.assertIn("is healthy", self.run_etcdctl("endpoint", "health"))
         self.assertEqual(self.run_etcdctl("alarm", "list"), "")
         self.assertIn("Finished defragmenting", self.run_etcdctl("defrag"))
