@@ -686,6 +686,37 @@ enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authori
     return authenticate_and_authorize(authorizer, &check, text);
 }
 
+enum nk_err gateway_authorizer_check_keys_from(struct gateway_authorizer *authorizer,
+                                               const struct gateway_caller *caller,
+                                               const char *keyspace,
+                                               enum gateway_permission permission,
+                                               struct nk_bytes key, struct nk_key_bound *storage,
+                                               struct nk_bytes *out_end, struct nk_text *text)
+{
+    NK_ASSERT(permission == GATEWAY_PERMISSION_KEYSPACE_READ ||
+              permission == GATEWAY_PERMISSION_KEYSPACE_WRITE);
+    struct access_check check = {.caller = caller,
+                                 .permission = permission,
+                                 .key = key,
+                                 .keyspace = keyspace,
+                                 .action = actions[permission]};
+    struct gateway_identity identity = {0};
+    enum nk_err err = authenticate(authorizer, &check, &identity, text);
+    if (err != NK_OK) {
+        return err;
+    }
+    err = authorize_user(authorizer, &check, &identity.ref, text);
+    if (err == NK_OK) {
+        struct nk_key_range granted;
+        bool is_granted =
+            gateway_user_find_granted_range(identity.ref.user, permission, key, storage, &granted);
+        NK_ASSERT(is_granted);
+        *out_end = granted.end;
+    }
+    gateway_identity_release(&identity);
+    return err;
+}
+
 /* ---- Requests ---- */
 
 /* Returns the permission that a Restore call requires. Anonymous clients may neither start a full

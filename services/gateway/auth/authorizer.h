@@ -111,6 +111,15 @@ enum nk_err gateway_authorizer_check_keyspace(struct gateway_authorizer *authori
                                               enum gateway_permission permission,
                                               struct nk_key_range range, struct nk_text *text);
 
+/* Works like gateway_authorizer_check_keyspace for a single key. The same permission then holds for
+ * all later keys before *out_end, which borrows `storage`, and is empty if it is unbounded. */
+enum nk_err gateway_authorizer_check_keys_from(struct gateway_authorizer *authorizer,
+                                               const struct gateway_caller *caller,
+                                               const char *keyspace,
+                                               enum gateway_permission permission,
+                                               struct nk_bytes key, struct nk_key_bound *storage,
+                                               struct nk_bytes *out_end, struct nk_text *text);
+
 /* Returns the table of users and records, which has the lifetime of the authorizer. */
 struct gateway_user_table *gateway_authorizer_table(const struct gateway_authorizer *authorizer);
 

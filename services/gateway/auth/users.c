@@ -202,6 +202,18 @@ bool gateway_user_has_permission(const struct gateway_user *user,
     return false;
 }
 
+bool gateway_user_find_granted_range(const struct gateway_user *user,
+                                     enum gateway_permission permission, struct nk_bytes key,
+                                     struct nk_key_bound *storage, struct nk_key_range *out_range)
+{
+    struct nk_bytes prefix = nk_bytes_of("", 0);
+    if (!user->admin && !find_grant(user, permission, &key, &prefix)) {
+        return false;
+    }
+    *out_range = nk_key_range_of_prefix(prefix, storage);
+    return true;
+}
+
 /* Each iteration removes the keys of one grant from the start of the range. The start only
  * increases, so no grant is used twice. */
 bool gateway_user_may_access_range(const struct gateway_user *user,
@@ -211,9 +223,9 @@ bool gateway_user_may_access_range(const struct gateway_user *user,
         return gateway_user_has_permission(user, GATEWAY_PERMISSION_VIEW, range.start);
     }
     struct nk_key_bound storage;
-    struct nk_bytes prefix;
-    while (find_grant(user, permission, &range.start, &prefix)) {
-        range.start = nk_key_range_of_prefix(prefix, &storage).end;
+    struct nk_key_range granted;
+    while (gateway_user_find_granted_range(user, permission, range.start, &storage, &granted)) {
+        range.start = granted.end;
         if (range.start.size == 0 || nk_key_range_is_empty(range)) {
             return true;
         }

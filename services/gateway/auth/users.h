@@ -84,6 +84,12 @@ const char *gateway_user_keyspace(const struct gateway_user *user);
 /* Appends the user's name, role and prefixes to `out`, in the format of /meta/user. */
 void gateway_user_json(const struct gateway_user *user, struct nk_buf *out);
 
+/* Finds a range that includes `key`, and in which the user may read or write every key. The range
+ * borrows the user and `storage`. Returns false if the user has no such permission for `key`. */
+bool gateway_user_find_granted_range(const struct gateway_user *user,
+                                     enum gateway_permission permission, struct nk_bytes key,
+                                     struct nk_key_bound *storage, struct nk_key_range *out_range);
+
 /* Returns whether the user has a permission to read or write for every possible key in `range`.
  * Several adjacent grants may cover the range together. An empty range requires only the permission
  * to view the cluster. */

@@ -304,14 +304,32 @@ static bool authorize_op(struct call *call, const keyspace_op *op)
     }
 }
 
+/* Authorizes keys in ascending order, with one check for each of the user's prefixes among them.
+ * All keys from the last one to just before *out_end are then permitted too. That bound borrows
+ * `storage`, and is empty if all later keys are permitted or there are no keys. */
 static bool authorize_lease_keys(struct call *call, enum gateway_permission permission,
-                                 const Norikv__Internal__V1__KeyspaceLease *lease)
+                                 const Norikv__Internal__V1__KeyspaceLease *lease,
+                                 struct nk_key_bound *storage, struct nk_bytes *out_end)
 {
-    for (size_t i = 0; i < lease->n_keys; i++) {
-        if (!authorize_range(call, permission, lease->keys[i], (ProtobufCBinaryData){0})) {
+    struct nk_key_range permitted = {0};
+    for (size_t i = 0; call->tenant.is_restricted && i < lease->n_keys; i++) {
+        struct nk_bytes key = nk_bytes_of_binary(lease->keys[i]);
+        if (i > 0 && nk_key_range_contains(permitted, key)) {
+            continue;
+        }
+        char reason[GATEWAY_TEXT_BYTES_MAX];
+        struct nk_text text;
+        nk_text_init(&text, reason, sizeof reason);
+        permitted.start = key;
+        enum nk_err err = gateway_authorizer_check_keys_from(
+            call->calls->authorizer, &call->request->caller, call->tenant.keyspace, permission, key,
+            storage, &permitted.end, &text);
+        if (err != NK_OK) {
+            fail_call(call, ETCD_ERROR(err, reason));
             return false;
         }
     }
+    *out_end = permitted.end;
     return true;
 }
 
@@ -341,7 +359,35 @@ static void read_lease(struct call *call, enum call_state state, bool with_keys,
     keyspace_read read = KEYSPACE_PB(READ__INIT);
     read.query_case = KEYSPACE_PB(READ__QUERY_LEASE);
     read.lease = &query;
+
+    /* An authorization skips the rest of a prefix, so it needs only enough keys to finish a small
+     * lease in one read. */
+    read.page_bytes = state == CALL_AUTHORIZING ? GATEWAY_SMALL_RESPONSE_BYTES : 0;
     send_read(call, state, &read);
+}
+
+/* Checks that the caller may write a page of the keys of `lease_id`. Returns true if it may write
+ * all of them. Otherwise, fails the call or reads the next page.
+ *
+ * The next page starts after the prefix that has permitted the last key. A lease of any size thus
+ * takes at most one page for each of the user's prefixes, and one more. */
+static bool authorize_lease(struct call *call, const Norikv__Internal__V1__KeyspaceLease *lease)
+{
+    if (lease->n_keys == 0 && lease->next_key.len > 0) {
+        fail_with_invalid_response(call);
+        return false;
+    }
+    struct nk_key_bound storage;
+    struct nk_bytes end;
+    if (!authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, lease, &storage, &end) ||
+        !reserve_memory(call, 0)) {
+        return false;
+    }
+    if (lease->next_key.len == 0 || end.size == 0) {
+        return true;
+    }
+    read_lease(call, CALL_AUTHORIZING, true, nk_binary_of(end));
+    return false;
 }
 
 static keyspace_write new_write(Norikv__Internal__V1__KeyspaceWrite__CommandCase command)
@@ -401,21 +447,6 @@ static void write_txn(struct call *call)
     send_write(call, &write);
 }
 
-/* `lease` is NULL if the lease does not exist, which fails the put only if it is executed. */
-static void authorize_leased_put(struct call *call,
-                                 const Norikv__Internal__V1__KeyspaceLease *lease)
-{
-    if ((lease != NULL && !authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, lease)) ||
-        !reserve_memory(call, 0)) {
-        return;
-    }
-    if (lease != NULL && lease->next_key.len > 0) {
-        read_lease(call, CALL_AUTHORIZING, true, lease->next_key);
-    } else {
-        write_txn(call);
-    }
-}
-
 static void start_txn(struct call *call)
 {
     struct etcd_error error =
@@ -472,7 +503,10 @@ static void resume_packing(struct gateway_step *step)
 static void continue_txn(struct call *call, const keyspace_response *response)
 {
     if (call->state == CALL_AUTHORIZING) {
-        authorize_leased_put(call, response->lease);
+        /* A missing lease fails the put only if the put is executed. */
+        if (response->lease == NULL || authorize_lease(call, response->lease)) {
+            write_txn(call);
+        }
         return;
     }
     if (call->state == CALL_EXECUTED ? !etcd_txn_add_results(&call->txn, response)
@@ -603,12 +637,8 @@ static void continue_revoke(struct call *call, const keyspace_response *result)
         respond_with_header(call, result);
     } else if (result->lease == NULL) {
         fail_with_invalid_response(call);
-    } else if (!authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_WRITE, result->lease)) {
-        return;
-    } else if (result->lease->next_key.len == 0) {
+    } else if (authorize_lease(call, result->lease)) {
         send_revocation(call);
-    } else if (reserve_response(call, 0)) {
-        read_lease(call, CALL_AUTHORIZING, true, result->lease->next_key);
     }
 }
 
@@ -645,7 +675,8 @@ static void continue_time_to_live(struct call *call, const keyspace_response *re
     Etcdserverpb__LeaseTimeToLiveResponse response = ETCD_PB(LEASE_TIME_TO_LIVE_RESPONSE__INIT);
     if (lease == NULL) {
         nk_buf_clear(&call->response);
-    } else if (authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_READ, lease)) {
+    } else if (authorize_lease_keys(call, GATEWAY_PERMISSION_KEYSPACE_READ, lease,
+                                    &(struct nk_key_bound){0}, &(struct nk_bytes){0})) {
         response.keys = lease->keys;
         response.n_keys = lease->n_keys;
     } else {

@@ -94,6 +94,23 @@ class Tenants(clients.Assertions):
         self.assertEqual([each.value for each in stored[1].kvs], [b"secret"])
         self.cluster.expect_acknowledged_writes()
 
+    def test_every_key_of_a_large_lease_must_be_permitted(self) -> None:
+        owner = self.add_tenant("fleet")
+        client = self.add_tenant("agent", "--write", "b/", "--write", "d/", keyspace="fleet")
+        lease = client.call("LeaseGrant", TTL=600).ID
+        for start in (b"b/", b"d/"):
+            client.call("Txn", success=[{"request_put": {"key": start + b"%d" % i, "lease": lease}}
+                                        for i in range(128)])
+        put, revocation = {"key": b"b/new", "lease": lease}, {"ID": lease}
+        for other in (b"a", b"b0", b"c", b"d0"):
+            owner.call("Put", key=other, lease=lease)
+            self.assertEqual(outcome(client, "Put", put), DENIED, other)
+            self.assertEqual(outcome(client, "LeaseRevoke", revocation), DENIED, other)
+            owner.call("DeleteRange", key=other)
+            client.call("Put", **put)
+        client.call("LeaseRevoke", **revocation)
+        self.assertEqual(owner.call("Range", **ALL_KEYS).count, 0)
+
     def test_prefixes_apply_within_the_keyspace(self):
         owner = self.add_tenant("shared")
         client = self.add_tenant("limited", "--read", "a/", "--read", "r/", "--write", "a/",

@@ -3,7 +3,7 @@ nk_unit_test(gateway
     api/batch_test.c api/cluster_watch_test.c api/scans_test.c api/scan_snapshots_test.c
     api/scan_merge_test.c auth/users_test.c request/token_test.c
     etcd/calls_test.c etcd/elections_test.c etcd/rig.c etcd/txn_test.c etcd/watches_test.c
-    etcd/keyspace_change_test.c etcd/usage_meter_test.c
+    etcd/keyspace_change_test.c etcd/lease_access_test.c etcd/usage_meter_test.c
     health/cluster_health_test.c health/monitor_test.c health/reports.c
     routing/dispatcher_test.c routing/inflight_test.c
     routing/retry_policy_test.c routing/router_test.c
