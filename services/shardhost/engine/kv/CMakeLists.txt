@@ -6,5 +6,5 @@ nk_library(kv LAYER 3
     keyspace/import.c keyspace/lease.c keyspace/lookahead.c keyspace/maintenance.c
     keyspace/outline.c keyspace/output.c
     keyspace/plan.c keyspace/query.c keyspace/range.c keyspace/records.c keyspace/request.c
-    keyspace/scanner.c keyspace/selection.c keyspace/txn.c keyspace/view.c
+    keyspace/rewind.c keyspace/scanner.c keyspace/selection.c keyspace/txn.c keyspace/view.c
   DEPS lsm nk_proto nk_base nk_env)

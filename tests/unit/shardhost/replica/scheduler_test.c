@@ -73,17 +73,23 @@ static size_t count_proposals(struct test_host *node, size_t count, write_messag
     return proposed;
 }
 
-/* Puts 2,000 keys, which a query cannot count on the event loop. */
-static void fill_keyspace(struct test_host *node, const char *keyspace, int64_t lease)
+/* Puts 2,000 keys, which are numbered from `first` on. */
+static void put_keys(struct test_host *node, const char *keyspace, size_t first, int64_t lease)
 {
     static struct test_op ops[2000];
     for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
-        ops[i] =
-            (struct test_op){.put = test_keyspace_printf("k%zu", i), .value = "", .lease = lease};
+        ops[i] = (struct test_op){
+            .put = test_keyspace_printf("k%zu", first + i), .value = "", .lease = lease};
     }
     uint64_t id = send_writes(node, keyspace, 1, test_write_txn(ops, NK_COUNT_OF(ops)));
     test_host_settle(node);
     cr_assert_eq(response_of(node, id)->error, KEYSPACE_ERROR(NONE));
+}
+
+/* Puts more keys than a query can count on the event loop. */
+static void fill_keyspace(struct test_host *node, const char *keyspace, int64_t lease)
+{
+    put_keys(node, keyspace, 0, lease);
 }
 
 Test(shardhost_scheduler, light_tenants_overtake_a_backlog_on_the_event_loop)
@@ -228,13 +234,13 @@ Test(shardhost_scheduler, a_tenant_with_several_slots_gives_one_to_a_tenant_with
         fill_keyspace(&node, names[i], 0);
     }
 
-    /* Each key is rewound through many events, so that a single range takes many slices. */
+    /* A single range takes many slices to count these keys. */
     for (size_t i = 0; i < 3 * 20; i++) {
-        fill_keyspace(&node, names[i % 3], 0);
+        put_keys(&node, names[i % 3], 2000 * (1 + i / 3), 0);
     }
     fake_env_advance(&node.fake, 10000);
     test_host_settle(&node);
-    read_message *count = READ({.get = "k", .end = "", .limit = 1, .revision = 2});
+    read_message *count = READ({.get = "k", .end = "", .limit = 1});
     uint64_t first = send_reads(&node, "first", 2, count);
     (void)send_reads(&node, "second", 1, count);
     (void)send_reads(&node, "third", 1, count);

@@ -41,6 +41,7 @@ bool keyspace_range_open(struct keyspace_range *range, struct keyspace_view *vie
     bool may_select = request.limit <= 0 && !request.count_only &&
                       request.sort_target != ETCDSERVERPB__RANGE_REQUEST__SORT_TARGET__VALUE;
     range->selection.count_max = may_select ? op->select_count : 0;
+    keyspace_rewind_init(&range->rewind, position, nk_bytes_of_binary(request.range_end));
     start_scan(range, view);
     return true;
 }
@@ -49,6 +50,7 @@ void keyspace_range_close(struct keyspace_range *range)
 {
     keyspace_cursor_close(&range->cursor);
     keyspace_selection_clear(&range->selection);
+    keyspace_rewind_deinit(&range->rewind);
     nk_buf_deinit(&range->next_key);
 }
 
@@ -164,28 +166,6 @@ static void report_count(struct keyspace_range *range)
 
 /* ---- Keys ---- */
 
-/* Visits one event on the way from the key's head to its state at the position. */
-static enum nk_err rewind_key(struct keyspace_range *range)
-{
-    struct keyspace_event event;
-    enum nk_err err = keyspace_get_event(range->cursor.view, range->head.position, &event);
-    if (err != NK_OK) {
-        return err;
-    }
-    if (keyspace_is_before(event.head.position, range->position)) {
-        range->head = event.head;
-        range->is_rewinding = false;
-    } else if (keyspace_is_before(event.previous, range->position) && event.previous_bytes == 0) {
-        /* The key did not exist. Its deletion, if there was one, may have been collected. */
-        range->head = (struct keyspace_head){0};
-        range->is_rewinding = false;
-    } else {
-        NK_ASSERT(keyspace_is_before(event.previous, range->head.position));
-        range->head.position = event.previous;
-    }
-    return NK_OK;
-}
-
 static bool is_within(int64_t revision, int64_t min, int64_t max)
 {
     return revision >= min && (max == 0 || revision <= max);
@@ -254,17 +234,36 @@ static enum nk_err visit_key(struct keyspace_range *range)
     return NK_OK;
 }
 
-/* Visits the next head, or one event of the current key. */
+/* Handles a key that has changed since the position. A live key that was created before the
+ * position has existed ever since, so it needs no rewind if it is only counted. */
+static void visit_changed_key(struct keyspace_range *range)
+{
+    if ((range->request.count_only || range->page->more) && range->head.version != 0 &&
+        range->head.create_revision < range->position.revision) {
+        range->page->count += !range->skips_count;
+    } else {
+        range->is_rewinding = true;
+        keyspace_rewind_start(&range->rewind, range->key, range->head.position);
+    }
+}
+
+/* Visits the next head, or takes one step toward the state of the current key at the position. */
 static enum nk_err scan_record(struct keyspace_range *range)
 {
     enum nk_err err;
     if (range->is_rewinding) {
-        err = rewind_key(range);
+        bool is_done = false;
+        err = keyspace_rewind_step(&range->rewind, range->cursor.view, range->key, &range->head,
+                                   &is_done);
+        range->is_rewinding = !is_done;
     } else if ((err = keyspace_step_head(&range->cursor, &range->key, &range->head)) == NK_OK) {
-        range->is_rewinding = !keyspace_is_before(range->head.position, range->position);
         if (range->uses_known && range->count_before_known < 0 &&
             nk_bytes_compare(range->key, nk_buf_bytes(&range->counting->known.start)) >= 0) {
             range->count_before_known = range->page->count;
+        }
+        if (!keyspace_is_before(range->head.position, range->position)) {
+            visit_changed_key(range);
+            return NK_OK;
         }
     }
     return err == NK_OK && !range->is_rewinding && range->head.version != 0 ? visit_key(range)
@@ -328,5 +327,6 @@ enum nk_err keyspace_range_run(struct keyspace_range *range)
     }
     range->stage = err == NK_OK ? range->stage : KEYSPACE_RANGE_FAILED;
     keyspace_selection_clear(&range->selection);
+    keyspace_rewind_deinit(&range->rewind);
     return keyspace_cursor_finish(&range->cursor, err);
 }

@@ -6,6 +6,7 @@
 
 #include "counts.h"
 #include "output.h"
+#include "rewind.h"
 #include "selection.h"
 #include "view.h"
 
@@ -52,11 +53,11 @@ struct keyspace_range {
     struct keyspace_selection selection;
     size_t added_count;
 
-    /* The current key. While `is_rewinding` is set, only head.position is valid, and names the next
-     * event to visit. */
+    /* The current key. While `is_rewinding` is set, `head` is still its newest state. */
     struct nk_bytes key;
     struct keyspace_head head;
     bool is_rewinding;
+    struct keyspace_rewind rewind;
 
     /* Whether the range is suspended, and the key at which its cursor then continues. */
     bool is_suspended;

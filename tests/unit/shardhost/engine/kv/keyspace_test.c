@@ -352,15 +352,6 @@ KEYSPACE_TEST(later_pages_continue_at_the_same_position)
     EXPECT_READ(rest, "COMPACTED");
 }
 
-KEYSPACE_TEST(long_reads_run_in_slices)
-{
-    for (size_t i = 0; i < 10000; i++) {
-        (void)put("a", i == 0 ? "first" : "later");
-    }
-    EXPECT_READ(READ_ALL(2), "10001: [a=first@2]");
-    cr_expect_geq(slice_count, 3);
-}
-
 static void change_keys(void)
 {
     (void)apply_write(
@@ -1257,6 +1248,110 @@ KEYSPACE_TEST(every_revision_remains_readable_until_it_is_compacted)
         }
     }
     cr_expect_gt(deferred_count, 0);
+}
+
+/* Nothing is compacted, so the chains are long enough for probes. Writes to another key separate
+ * the bursts of writes. */
+KEYSPACE_TEST(every_revision_of_a_long_history_is_readable)
+{
+    struct nk_prng prng;
+    nk_prng_init(&prng, 2);
+    int64_t revision = 1;
+    for (size_t step = 0; step < MODEL_STEPS; step++) {
+        if (step / 300 % 3 == 1) {
+            memcpy(model[revision + 1], model[revision], sizeof model[0]);
+            revision = put("A", "outside of the range");
+        } else {
+            revision = write_randomly(&prng, revision);
+        }
+    }
+    for (int64_t at = 1; at <= revision; at++) {
+        expect_model(at);
+    }
+}
+
+/* ---- Keys that are written often ---- */
+
+/* Puts the keys "h00" to "h99" in each of `count` revisions. */
+static void overwrite_hot_keys(size_t count, const char *value)
+{
+    struct test_op ops[100];
+    for (size_t i = 0; i < NK_COUNT_OF(ops); i++) {
+        ops[i] = (struct test_op){.put = test_keyspace_printf("h%02zu", i), .value = value};
+    }
+    const write_message *request = test_write_txn(ops, NK_COUNT_OF(ops));
+    for (size_t i = 0; i < count; i++) {
+        cr_assert_eq(apply_write(request)->error, 0);
+    }
+}
+
+static void expect_first_values_of_hot_keys(void)
+{
+    const page_message *page =
+        run_read(READ({.get = "h", .end = "i", .revision = 2}))->results[0]->page;
+    cr_assert_eq(page->n_kvs, 100);
+    for (size_t i = 0; i < page->n_kvs; i++) {
+        cr_assert(page->kvs[i]->mod_revision == 2 && page->kvs[i]->version == 1);
+        cr_assert(
+            nk_bytes_equal(nk_bytes_of_binary(page->kvs[i]->value), nk_bytes_of_string("first")));
+    }
+}
+
+/* A slice reads 4,096 records, so following the chains in these tests would take ten slices. */
+KEYSPACE_TEST(a_read_at_an_old_revision_skips_the_later_overwrites)
+{
+    overwrite_hot_keys(1, "first");
+    overwrite_hot_keys(400, "later");
+    expect_first_values_of_hot_keys();
+    cr_expect_leq(slice_count, 1);
+}
+
+KEYSPACE_TEST(a_read_at_an_old_revision_skips_overwrites_that_began_much_later)
+{
+    overwrite_hot_keys(1, "first");
+    put_many(20000, 0);
+    overwrite_hot_keys(400, "later");
+    expect_first_values_of_hot_keys();
+    cr_expect_leq(slice_count, 2);
+}
+
+KEYSPACE_TEST(keys_that_are_only_counted_are_not_rewound)
+{
+    put_many(10000, 0);
+    (void)apply_write(WRITE({.remove = "n05000"}, {.remove = "n05001"}));
+    put_many(10000, 0);
+    (void)apply_write(WRITE({.remove = "n06000"}, {.put = "n07000x", .value = "new"}));
+    (void)run_read(READ({.get = "n", .end = "o", .limit = 1}));
+    size_t current_slice_count = slice_count;
+    for (int64_t revision = 11; revision <= 12; revision++) {
+        const response_message *response =
+            run_read(READ({.get = "n", .end = "o", .limit = 1, .revision = revision}));
+        cr_expect_str_eq(test_keyspace_format(response), "23: [n00000=v@2 more]");
+        cr_expect_eq(response->results[0]->page->count, revision == 11 ? 10000 : 9998);
+        cr_expect_leq(slice_count, current_slice_count + 1);
+    }
+}
+
+static void overwrite_many_keys(void)
+{
+    put_many(3000, 0);
+}
+
+KEYSPACE_TEST(a_rewind_continues_in_later_snapshots)
+{
+    for (size_t i = 0; i < 9; i++) {
+        overwrite_many_keys();
+    }
+    const page_message *page =
+        run_interrupted_read(READ({.get = "n", .end = "o", .revision = 4}), overwrite_many_keys)
+            ->results[0]
+            ->page;
+    cr_expect_geq(slice_count, 3);
+    cr_assert_eq(page->n_kvs, 3000);
+    for (size_t i = 0; i < page->n_kvs; i++) {
+        cr_assert(page->kvs[i]->mod_revision == 2 + (int64_t)i / 1000 &&
+                  page->kvs[i]->version == 1);
+    }
 }
 
 /* ---- Large deletions ---- */
