@@ -156,8 +156,10 @@ class ApiServer:
                 if all(f'{label}="{wanted}"' in found for label, wanted in labels.items())}
 
     def storage_lists(self, resource):
-        """Returns the number of pages of the resource that the server has read from its storage."""
-        return sum(self.series("etcd_requests_total", operation="list", resource=resource).values())
+        """Returns how many pages and streams of the resource the server has read from storage."""
+        counts = self.series("etcd_requests_total", resource=resource)
+        return sum(count for labels, count in counts.items()
+                   if re.search(r'operation="list(Stream)?"', labels))
 
     def cache_initializations(self):
         """Returns for each resource how often the server has filled its watch cache."""
