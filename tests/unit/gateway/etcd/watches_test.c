@@ -49,6 +49,7 @@ struct client {
     /* The number of responses, the highest revision in any of them, and the last answer to a
      * progress request. */
     size_t response_count;
+    size_t rejection_count;
     int64_t highest_revision;
     int64_t progress_revision;
     bool is_stalled;
@@ -123,7 +124,10 @@ static void receive_response(struct gateway_watch *stream, struct nk_bytes packe
     cr_assert(!client->is_fragmented || response->watch_id == client->last_id);
     client->is_fragmented = response->fragment;
     client->last_id = response->watch_id;
-    if (response->watch_id < 0) {
+    if (response->created && response->canceled) {
+        cr_assert_str_eq(response->cancel_reason, ETCD_COMPACTED_TEXT);
+        client->rejection_count++;
+    } else if (response->watch_id < 0) {
         check_progress(client, response->header->revision);
     } else if (response->created) {
         cr_assert_eq((size_t)response->watch_id, client->watch_count);
@@ -691,11 +695,12 @@ Test(etcd_watches, reports_no_progress_that_would_rewind_a_watch)
     cr_expect_eq(clients[0].progress_revision, revision);
 }
 
-Test(etcd_watches, a_watch_of_a_negative_revision_ends_with_a_compact_revision)
+Test(etcd_watches, a_watch_of_a_negative_revision_is_rejected)
 {
-    compacted_revision = 0;
-    const struct model_watch *watch = watch_all(&clients[0], -5);
-    cr_expect(!watch->is_open && watch->compact_revision != 0);
+    create_watch(&clients[0], (struct model_watch){.first_key = 'a', 'z', true, -5}, true);
+    serve_all(8);
+    cr_expect_eq(clients[0].rejection_count, 1);
+    cr_expect_eq(clients[0].watch_count, 0);
 }
 
 Test(etcd_watches, an_outage_ends_only_the_streams_that_require_a_leader)
