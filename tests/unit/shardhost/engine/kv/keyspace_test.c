@@ -1591,6 +1591,285 @@ KEYSPACE_TEST(reads_wait_for_a_deletion_that_a_recovery_has_interrupted)
     cr_expect_eq(store_count(&store, 'e'), 3);
 }
 
+/* ---- Random reads of long histories ---- */
+
+#define HISTORY_KEYS_MAX 1200
+
+/* The state of a key after an event. The value is the decimal number `serial`, followed by spaces
+ * if the number is a multiple of 64. */
+struct key_state {
+    struct keyspace_position position;
+    int64_t mod_revision;
+    int64_t create_revision;
+    int64_t version;
+    size_t serial;
+};
+
+static struct {
+    struct nk_prng prng;
+    size_t key_count;
+    const char *keys[HISTORY_KEYS_MAX + 1];
+
+    /* The states of each key, oldest first, including those of a deletion in progress. */
+    struct nk_buf states[HISTORY_KEYS_MAX];
+    size_t serial;
+    int64_t revision;
+    int64_t compacted;
+
+    /* The keys that receive most writes. */
+    size_t hot_first;
+    size_t hot_count;
+} history;
+
+static size_t random_below(size_t bound)
+{
+    return nk_prng_below(&history.prng, bound);
+}
+
+static int64_t random_revision(int64_t first, int64_t last)
+{
+    return first + (int64_t)random_below((size_t)(last - first + 1));
+}
+
+static struct key_state state_before(size_t key, struct keyspace_position position)
+{
+    const struct key_state *states = (const void *)history.states[key].data;
+    size_t count = history.states[key].size / sizeof *states;
+    while (count > 0 && !keyspace_is_before(states[count - 1].position, position)) {
+        count--;
+    }
+    return count > 0 ? states[count - 1] : (struct key_state){};
+}
+
+static const char *value_of(size_t serial)
+{
+    return test_keyspace_printf("%-*zu", serial % 64 == 0 ? 5000 : 1, serial);
+}
+
+/* Records a put or a deletion at *next, and advances *next unless there is nothing to delete. */
+static void record_event(size_t key, bool is_put, struct keyspace_position *next)
+{
+    struct key_state old = state_before(key, *next);
+    struct key_state state = {.position = *next, .mod_revision = next->revision};
+    if (is_put) {
+        state.create_revision = old.version != 0 ? old.create_revision : next->revision;
+        state.version = old.version + 1;
+        state.serial = ++history.serial;
+    }
+    if (is_put || old.version != 0) {
+        nk_buf_append(&history.states[key], nk_bytes_of(&state, sizeof state));
+        next->event++;
+    }
+}
+
+/* Applies a transaction, or the first or next step of a large deletion. */
+static void extend_history(void)
+{
+    if (kv_deletion_count(store.kv) > 0) {
+        (void)apply_step(4, UINT64_MAX);
+        history.revision = run_read(test_read_status())->revision;
+        return;
+    }
+    bool is_hot = random_below(10) != 0;
+    size_t first = is_hot ? history.hot_first : random_below(history.key_count);
+    size_t end = nk_min_size(first + (is_hot ? history.hot_count : 100), history.key_count);
+    struct keyspace_position next = {history.revision + 1, 0};
+    static struct test_op ops[HISTORY_KEYS_MAX];
+    size_t count = 0;
+    bool is_large_deletion = random_below(50) == 0;
+    for (size_t key = first; key < end; key++) {
+        size_t choice = is_large_deletion ? 0 : random_below(20);
+        if (choice < 15) {
+            record_event(key, choice != 0, &next);
+            ops[count++] = choice != 0 ? (struct test_op){.put = history.keys[key],
+                                                          .value = value_of(history.serial)}
+                                       : (struct test_op){.remove = history.keys[key]};
+        }
+    }
+    if (count > 0) {
+        const response_message *response = apply_write(
+            is_large_deletion
+                ? in_steps(WRITE({.remove = history.keys[first], .end = history.keys[end]}), 4)
+                : test_write_txn(ops, count));
+        cr_assert_eq(response->error, 0);
+        history.revision = run_read(test_read_status())->revision;
+    }
+}
+
+/* Changes the keyspace, or compacts it up to at most `readable_revision`, or collects one batch. */
+static void disturb_history(int64_t readable_revision)
+{
+    size_t choice = kv_deletion_count(store.kv) > 0 ? 3 : random_below(60);
+    if (choice == 0 && readable_revision > history.compacted) {
+        history.compacted = random_revision(history.compacted + 1, readable_revision);
+        cr_assert_eq(apply_write(COMMAND(COMPACT, history.compacted))->error, 0);
+    } else if (choice == 1) {
+        store.stamp.time.log_ms += KV_COLLECTION_DELAY_MS;
+        (void)apply_write(COMMAND(COLLECT, 0));
+    } else if (choice == 2) {
+        store_flush(&store);
+        flush_follower();
+    } else {
+        extend_history();
+    }
+}
+
+/* Starts a new history with the same keys, as a recovery or a restore does. */
+static void restart_history(bool is_recovery)
+{
+    while (kv_deletion_count(store.kv) > 0) {
+        extend_history();
+    }
+    if (is_recovery) {
+        apply_restore(STEP(RAISE_FLOOR), 0, nullptr);
+    } else {
+        struct backup backup = create_backup();
+        uint64_t key_count = run_read(test_read_status())->status->keys;
+        uint64_t id = (uint64_t)history.revision;
+        (void)apply_write(START(id, true));
+        cr_assert_eq(fill_copy(&backup, id), 0);
+        cr_assert_eq(apply_write(FINISH(id, true, key_count))->error, 0);
+    }
+    history.revision = history.compacted = run_read(test_read_status())->revision;
+    for (size_t key = 0; is_recovery && key < history.key_count; key++) {
+        struct key_state state = state_before(key, (struct keyspace_position){history.revision, 0});
+        state.mod_revision = history.revision;
+        nk_buf_append(&history.states[key], nk_bytes_of(&state, sizeof state));
+    }
+}
+
+/* Reads from the replica with or without a block cache, and disturbs the read after each slice. */
+static const page_message *run_disturbed_read(const read_message *request, int64_t revision)
+{
+    struct kv *kv = random_below(2) == 0 ? store.kv : follower.kv;
+    struct kv_query *query;
+    cr_assert_eq(kv_query_open(test_keyspace_pack(request), &query), NK_OK);
+    kv_query_recall_count(query, kv);
+    enum nk_err err = NK_WOULD_BLOCK;
+    for (size_t slice = 0; err == NK_WOULD_BLOCK; slice++) {
+        cr_assert_lt(slice, 1000);
+        if (slice > 0) {
+            disturb_history(revision);
+        }
+        struct kv_reader reader;
+        kv_reader_acquire(kv, &reader);
+        err = kv_query_run(query, &reader, slice == 0 ? LSM_MEMORY : LSM_DISK);
+        kv_reader_release(&reader);
+    }
+    cr_assert_eq(err, NK_OK);
+    kv_query_remember_count(query, kv, 2);
+    const response_message *response = take_response(query);
+    cr_assert_eq(response->error, 0);
+    return response->results[0]->page;
+}
+
+static void expect_state(const Mvccpb__KeyValue *kv, size_t key, struct key_state state,
+                         bool has_value)
+{
+    cr_assert(nk_bytes_equal(nk_bytes_of_binary(kv->key), nk_bytes_of_string(history.keys[key])) &&
+                  kv->mod_revision == state.mod_revision && kv->version == state.version &&
+                  kv->create_revision == state.create_revision &&
+                  nk_bytes_equal(nk_bytes_of_binary(kv->value),
+                                 nk_bytes_of_string(has_value ? value_of(state.serial) : "")),
+              "%s", history.keys[key]);
+}
+
+static void expect_random_read(void)
+{
+    size_t first = random_below(2) == 0 ? history.hot_first : random_below(history.key_count);
+    size_t shape = random_below(4);
+    first = shape == 0 ? 0 : first;
+    size_t end = shape <= 1   ? history.key_count
+                 : shape == 2 ? first + 1 + random_below(history.key_count - first)
+                              : first + 1;
+    int64_t revision = random_revision(history.compacted, history.revision);
+    read_message *request = READ({.get = history.keys[first],
+                                  .end = shape == 0   ? ""
+                                         : shape == 3 ? nullptr
+                                                      : history.keys[end],
+                                  .revision = revision,
+                                  .limit = random_below(2) == 0 ? random_revision(1, 50) : 0});
+    op_message *op = request->txn->ops[0];
+    Etcdserverpb__RangeRequest *range = op->range;
+    range->keys_only = random_below(4) == 0;
+    range->count_only = random_below(6) == 0;
+    range->min_mod_revision = random_below(6) == 0 ? revision - 20 : 0;
+    op->skip_count = random_below(6) == 0;
+
+    /* This selection consists of the last keys. */
+    if (range->limit == 0 && random_below(3) == 0) {
+        range->sort_order = ETCDSERVERPB__RANGE_REQUEST__SORT_ORDER__DESCEND;
+        op->select_count = 1 + (uint32_t)random_below(50);
+    }
+    position_message position = NORIKV__INTERNAL__V1__KEYSPACE_POSITION__INIT;
+    position.revision = revision + 1;
+    if (revision < history.revision && random_below(3) == 0) {
+        position.event = (uint32_t)random_below(history.hot_count + 1);
+        op->position = &position;
+    }
+    const page_message *page = run_disturbed_read(request, revision);
+
+    static struct key_state states[HISTORY_KEYS_MAX];
+    static size_t matches[HISTORY_KEYS_MAX];
+    size_t match_count = 0;
+    int64_t count = 0;
+    for (size_t key = first; key < end; key++) {
+        states[key] =
+            state_before(key, (struct keyspace_position){position.revision, position.event});
+        count += states[key].version != 0;
+        if (states[key].version != 0 && !range->count_only &&
+            states[key].mod_revision >= range->min_mod_revision) {
+            matches[match_count++] = key;
+        }
+    }
+    size_t limit = range->limit > 0 ? (size_t)range->limit : op->select_count;
+    size_t returned_count = limit > 0 ? nk_min_size(limit, match_count) : match_count;
+    cr_assert_eq(page->count, op->skip_count ? 0 : count);
+    cr_assert_eq(page->n_kvs, returned_count);
+    cr_assert_eq(page->more, range->limit > 0 && match_count > limit);
+    for (size_t i = 0; i < returned_count; i++) {
+        size_t key = matches[op->select_count > 0 ? match_count - returned_count + i : i];
+        expect_state(page->kvs[i], key, states[key], !range->keys_only);
+    }
+}
+
+/* Each round writes a burst to other keys, so that both kinds of probes find shortcuts. */
+static void read_random_history(uint64_t seed)
+{
+    static const size_t key_counts[] = {8, 150, HISTORY_KEYS_MAX};
+    start_stores();
+    history = (typeof(history)){
+        .key_count = key_counts[seed % NK_COUNT_OF(key_counts)], .revision = 1, .compacted = 1};
+    nk_prng_init(&history.prng, seed);
+    for (size_t key = 0; key <= history.key_count; key++) {
+        history.keys[key] = test_keyspace_printf("k%04zu", key);
+    }
+    for (size_t round = 0; round < 12; round++) {
+        history.hot_first = random_below(history.key_count);
+        history.hot_count = 1 + random_below(random_below(2) == 0 ? 4 : 150);
+        for (size_t i = nk_min_size(3000 / history.hot_count, 300); i > 0; i--) {
+            disturb_history(history.compacted + (history.revision - history.compacted) / 10);
+        }
+        for (size_t i = 0; i < 40; i++) {
+            expect_random_read();
+        }
+        if (round % 6 == 2) {
+            restart_history(random_below(2) == 0);
+        }
+    }
+    for (size_t key = 0; key < history.key_count; key++) {
+        nk_buf_deinit(&history.states[key]);
+    }
+    stop_stores();
+}
+
+Test(kv_keyspace, random_reads_of_long_histories_match_a_model)
+{
+    for (uint64_t seed = 0; seed < 3; seed++) {
+        read_random_history(seed);
+    }
+}
+
 /* ---- Large ranges ---- */
 
 static const page_message *read_page(const char *start, int64_t limit, int64_t revision)
