@@ -28,6 +28,7 @@
 #include "common/registry/user_list.h"
 #include "common/registry/users.h"
 #include "common/service/cluster_id.h"
+#include "common/service/version.h"
 #include "proto/norikv/internal/v1/keyspace.pb-c.h"
 #include "services/admin/backup/exposure.h"
 #include "services/admin/backup/restore_keyspaces.h"
@@ -595,6 +596,45 @@ static bool check_name_is_not_reused(struct job *job)
     return false;
 }
 
+/* Returns pointers to the KeyspaceAccess of the users that the restore must make unconfirmed. The
+ * caller must release the buffer. */
+static struct nk_buf find_doubtful_users(struct job *job)
+{
+    const struct restore *restore = job->state;
+    const Norikv__Internal__V1__RestoreShardsRequest *selection = selection_of(job);
+    bool has_named_target =
+        source_keyspace(job) != NULL && job->record->restore->new_keyspace[0] != '\0';
+
+    /* A full restore that resumes may find the users that it has added itself. */
+    bool has_added_users =
+        is_full_restore(job) && users_stored(job->admin)->restored_through >= job->operation->id;
+    struct nk_buf users = {0};
+    if (!has_named_target && !has_added_users) {
+        restore_keyspaces_find_doubtful_users(job->admin, restore->manifest, source_keyspace(job),
+                                              selection != NULL ? selection->shards : NULL,
+                                              selection != NULL ? selection->n_shards : 0, &users);
+    }
+    return users;
+}
+
+/* Returns a node whose gateway would admit a user that the restore makes unconfirmed, or NULL.
+ * Version 0.12.0 ignores that state. */
+static const char *find_unsafe_gateway(struct job *job)
+{
+    struct nk_buf doubtful = find_doubtful_users(job);
+    bool is_at_risk = doubtful.size > 0 && !keyspaces_are_enabled(job->admin);
+    nk_buf_deinit(&doubtful);
+    const struct nk_cluster *cluster = nk_gossip_client_cluster(job->admin->gossip_client);
+    for (size_t i = 0; is_at_risk && i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (strcmp(member->role, "gateway") == 0 && member->version != NK_VERSION_UNKNOWN &&
+            member->version < NK_VERSION_0_13) {
+            return member->node_id;
+        }
+    }
+    return NULL;
+}
+
 static void reject_exposure(struct task *task)
 {
     struct job *job = task->job;
@@ -610,6 +650,11 @@ static void reject_exposure(struct task *task)
         job_fail(job,
                  "%s has keyspaces that need cluster version 0.13.0; complete the upgrade first",
                  job->operation->backup_id);
+    } else if (find_unsafe_gateway(job) != NULL) {
+        job_fail(job,
+                 "%s may have the keys of former tenants, which the gateway of %s would serve to "
+                 "the current ones; upgrade or remove that node, and repeat the restore",
+                 job->operation->backup_id, find_unsafe_gateway(job));
     } else if (source_keyspace(job) != NULL) {
         (void)check_name_is_not_reused(job);
     } else if (is_full_restore(job) && job->record->stage == STAGE_CHECK_EMPTY &&
@@ -1380,15 +1425,14 @@ static void add_restored_keyspaces(struct task *task)
     keyspaces_migrate(admin);
     const uint32_t *shards = selection != NULL ? selection->shards : NULL;
     size_t shard_count = selection != NULL ? selection->n_shards : 0;
-    bool has_named_target =
-        source_keyspace(job) != NULL && job->record->restore->new_keyspace[0] != '\0';
-
-    /* A full restore that resumes may find the users that it has added itself. */
-    bool has_added_users =
-        is_full_restore(job) && users_stored(admin)->restored_through >= job->operation->id;
-    if (!has_named_target && !has_added_users &&
-        restore_keyspaces_unconfirm_users(admin, restore->manifest, source_keyspace(job), shards,
-                                          shard_count) > 0) {
+    struct nk_buf doubtful = find_doubtful_users(job);
+    Norikv__V1__KeyspaceAccess **accesses = (Norikv__V1__KeyspaceAccess **)(void *)doubtful.data;
+    size_t doubtful_count = doubtful.size / sizeof(Norikv__V1__KeyspaceAccess *);
+    for (size_t i = 0; i < doubtful_count; i++) {
+        accesses[i]->unconfirmed = true;
+    }
+    nk_buf_deinit(&doubtful);
+    if (doubtful_count > 0) {
         append_warning(job,
                        "some users are unconfirmed and have no access, because the restored keys "
                        "may belong to other tenants; for the remedy, run",

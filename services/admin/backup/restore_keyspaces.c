@@ -127,10 +127,10 @@ static void collect_safe_names(const struct admin *admin,
     }
 }
 
-size_t restore_keyspaces_unconfirm_users(struct admin *admin,
-                                         const Norikv__Internal__V1__Manifest *manifest,
-                                         const char *name, const uint32_t *shards,
-                                         size_t shard_count)
+void restore_keyspaces_find_doubtful_users(struct admin *admin,
+                                           const Norikv__Internal__V1__Manifest *manifest,
+                                           const char *name, const uint32_t *shards,
+                                           size_t shard_count, struct nk_buf *out)
 {
     /* A name that this cluster has reused since it has had records has a new instance, except for
      * the default keyspace. */
@@ -140,7 +140,6 @@ size_t restore_keyspaces_unconfirm_users(struct admin *admin,
     nk_map_init(&safe);
     collect_safe_names(admin, manifest, &safe);
     const Norikv__Internal__V1__UserList *list = system_record_value(admin->users);
-    size_t count = 0;
     for (size_t i = 0; i < list->n_users; i++) {
         Norikv__V1__KeyspaceAccess *access = list->users[i]->keyspace;
         if (access != NULL && access->id == 0 && !access->unconfirmed &&
@@ -148,12 +147,10 @@ size_t restore_keyspaces_unconfirm_users(struct admin *admin,
             nk_map_get(&safe, nk_bytes_of_string(access->name)) == NULL &&
             (name != NULL ? strcmp(access->name, name) == 0
                           : is_in_shards(admin, access->name, shards, shard_count))) {
-            access->unconfirmed = true;
-            count++;
+            nk_buf_append(out, nk_bytes_of(&access, sizeof(Norikv__V1__KeyspaceAccess *)));
         }
     }
     nk_map_deinit(&safe);
-    return count;
 }
 
 bool restore_keyspaces_is_reused(const struct admin *admin,

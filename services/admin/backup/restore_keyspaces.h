@@ -20,14 +20,14 @@ size_t restore_keyspaces_add_records(struct admin *admin,
                                      const uint32_t *shards, size_t shard_count);
 
 /* A backup without records, or from another cluster, cannot show that a keyspace with the instance
- * 0 belongs to the same tenant, except through a credential that it shares with this cluster. Makes
- * the users of the other keyspaces unconfirmed, and returns their number. Only the keyspace `name`
- * is considered or, if that is NULL, those of `shards` as above. No backup can show it
- * for the default keyspace. */
-size_t restore_keyspaces_unconfirm_users(struct admin *admin,
-                                         const Norikv__Internal__V1__Manifest *manifest,
-                                         const char *name, const uint32_t *shards,
-                                         size_t shard_count);
+ * 0 belongs to the same tenant, except through a credential that it shares with this cluster.
+ * Appends to `out` a pointer to the KeyspaceAccess of each user of the other keyspaces. Only the
+ * keyspace `name` is considered or, if that is NULL, those of `shards` as above. No backup can show
+ * it for the default keyspace. */
+void restore_keyspaces_find_doubtful_users(struct admin *admin,
+                                           const Norikv__Internal__V1__Manifest *manifest,
+                                           const char *name, const uint32_t *shards,
+                                           size_t shard_count, struct nk_buf *out);
 
 /* Returns whether the name belongs to another keyspace than in the backup. The origin of the backup
  * does not matter, because this cluster may have been restored from that origin. */

@@ -112,6 +112,37 @@ class Recovery(ReusedNameTest):
 
 
 @harness.long_only("revived-users")
+class RollingUpgrade(ReusedNameTest):
+    size = 3
+
+    def upgrade_node(self, node: harness.Node) -> None:
+        node.command_path = releases.current().server
+        self.cluster.start(node)
+
+    def test_a_restore_is_rejected_while_a_gateway_would_ignore_the_state(self) -> None:
+        second = self.reuse_name()
+        self.cluster.json("cluster-version", "hold")
+        *upgraded, last = self.cluster.nodes
+        for node in upgraded:
+            self.cluster.stop(node)
+            self.upgrade_node(node)
+            self.cluster.wait_healthy()
+
+        # The active admin process is then one of this release.
+        self.cluster.stop(last)
+        self.cluster.wait_for_success("backup", "list")
+        restore = ("restore", self.first_backup, "--keyspace", "shop", "--replace", "--yes")
+        result = self.cluster.ctl(*restore)
+        self.assertIn(f"the gateway of {last.node_id}", result.stdout + result.stderr)
+        self.assertEqual(self.read(second), b"second")
+
+        self.upgrade_node(last)
+        self.cluster.wait_healthy()
+        self.cluster.json(*restore)
+        self.expect_unconfirmed(second)
+
+
+@harness.long_only("revived-users")
 class Restore(ReusedNameTest):
     def replace_shop(self, backup: str) -> None:
         self.cluster.json("restore", backup, "--keyspace", "shop", "--replace", "--yes")
