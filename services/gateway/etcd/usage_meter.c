@@ -16,7 +16,7 @@
  * are the CPU time beyond the measured time that a saturated node with TLS needs for each get, for
  * each response of a watch, and for large responses. tests/bench/usage measures them. */
 #define REQUEST_US        ((uint64_t)100)
-#define WATCH_RESPONSE_US ((uint64_t)19)
+#define WATCH_RESPONSE_US ((uint64_t)8)
 #define READ_BYTES_PER_US ((uint64_t)500)
 
 struct tally_key {
