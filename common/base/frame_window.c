@@ -11,9 +11,9 @@
 #define RPC_BYTES_MIN      ((size_t)(8 * NK_KIB))
 #define RPC_INITIAL_BYTES  ((size_t)(16 * NK_KIB))
 
-/* A Unix socket shares no bottleneck, so its window is large enough that an occasional large
- * response costs no acknowledgment. */
-#define LOCAL_BYTES_MIN    (4 * NK_FRAME_BYTES_SOFT)
+/* A Unix socket has no bottleneck to share. With this minimum, a frame and the interval between two
+ * samples have the size of an ordinary batch. */
+#define LOCAL_BYTES_MIN    (2 * NK_FRAME_BYTES_SOFT)
 
 /* On a connection with little traffic, the round-trip time is sampled at this interval to measure
  * the latency of the unloaded network path. */

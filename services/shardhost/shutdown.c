@@ -256,6 +256,7 @@ void shutdown_close(struct host *host)
 void shutdown_start(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
+    replies_stop(host->replies);
 
     /* A leadership transfer takes one round trip to bring the successor's log up to date, and two
      * more to elect the successor. */

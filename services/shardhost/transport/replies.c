@@ -107,6 +107,7 @@ struct replies {
     /* When the next heartbeats are due. */
     uint64_t heartbeat_us;
     bool peers_on_time;
+    bool is_stopping;
 
     /* Indexed by shard ID, including the system shard. */
     struct shard_term *shard_terms;
@@ -579,6 +580,11 @@ void replies_set_peers_on_time(struct replies *replies, bool on_time)
     replies->peers_on_time = on_time;
 }
 
+void replies_stop(struct replies *replies)
+{
+    replies->is_stopping = true;
+}
+
 uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_us)
 {
     bool heartbeat_due = replies_heartbeat_is_due(replies, now_us);
@@ -605,6 +611,10 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
             continue;
         }
         send_backlog(replies, outbox);
+        while (replies->is_stopping && !outbox->is_remote && outbox->backlog.is_active) {
+            nk_frame_window_discard(&outbox->window);
+            send_backlog(replies, outbox);
+        }
         if (!outbox->backlog.is_active) {
             nk_list_remove(&outbox->unflushed);
         }

@@ -88,6 +88,10 @@ bool replies_heartbeat_is_due(const struct replies *replies, uint64_t now_us);
 /* Sets ShardReplies.peers_on_time for the following frames. */
 void replies_set_peers_on_time(struct replies *replies, bool on_time);
 
+/* Makes every later flush send the whole backlog of a local gateway, because the process is about
+ * to exit. The outcome of those writes would otherwise be unknown to their clients. */
+void replies_stop(struct replies *replies);
+
 /* Sends the queued output and the heartbeats that are due. Returns the time of the next heartbeat,
  * or UINT64_MAX if no gateway is connected. Heartbeats are sent up to half an interval early if the
  * host will wake up at `wake_us` anyway, so that gateway and peer heartbeats share a wakeup. */

@@ -4,6 +4,7 @@
 
 #include "common/base/units.h"
 #include "services/shardhost/host/host.h"
+#include "services/shardhost/shutdown.h"
 #include "services/shardhost/transport/replies.h"
 
 #include "tests/unit/shardhost/test_host.h"
@@ -240,6 +241,23 @@ Test(shardhost_replies, tenants_share_a_unix_socket_without_a_limit_on_the_backl
     cr_expect_eq(remote.response_count, 62);
     cr_expect_leq(remote.positions[small], 5);
     cr_expect_leq(remote.positions[large], 7);
+}
+
+Test(shardhost_replies, a_shutdown_sends_the_backlog_of_a_local_gateway)
+{
+    struct remote remote;
+    open_remote(&remote, true);
+    (void)add_responses(&remote, 2, 60, 100000, false);
+    struct fake_env *fake = &remote.node.fake;
+    shutdown_start((struct host *)remote.node.role);
+    (void)replies_flush(remote.replies, fake->now_us, UINT64_MAX);
+    for (size_t i = 0; i < fake->frame_count; i++) {
+        if (fake->frames[i].to == remote.peer) {
+            record_replies(&remote, (const void *)fake_env_message(fake, &fake->frames[i]));
+        }
+    }
+    cr_expect_eq(remote.response_count, 60);
+    test_host_close(&remote.node);
 }
 
 Test(shardhost_replies, a_full_backlog_rejects_only_the_tenant_that_holds_the_most)
