@@ -845,14 +845,18 @@ static void resume_granted_reads(struct gateway_dispatcher *dispatcher)
 }
 
 /* Repeats a read whose response was withheld, if the owner allows a response of that size. Returns
- * false if the request was not repeated. */
+ * false if the request has failed. */
 static bool fetch_withheld_response(struct gateway_dispatcher *dispatcher,
                                     struct gateway_entry *entry, const shard_reply *reply)
 {
     struct gateway_internal_request *internal = entry->internal;
     uint32_t bytes = reply->withheld_bytes;
-    if (entry->rpc.response_bytes_max == 0 || bytes <= entry->rpc.response_bytes_max) {
+    if (entry->rpc.response_bytes_max == 0 || bytes == 0) {
         return false;
+    }
+    if (bytes <= entry->rpc.response_bytes_max) {
+        /* The reply belongs to an earlier attempt, which had a lower limit. */
+        return true;
     }
     if (entry->response_bytes_max != 0 && bytes > entry->response_bytes_max) {
         if (internal->allow_response == NULL || !internal->allow_response(internal, bytes)) {

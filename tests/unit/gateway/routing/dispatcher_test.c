@@ -1693,6 +1693,21 @@ Test(gateway_dispatcher, a_withheld_read_is_repeated_when_both_processes_have_me
     close_dispatcher(&fixture);
 }
 
+/* A read is sent twice on one link if that link has been silent for a moment. */
+Test(gateway_dispatcher, a_read_ignores_that_an_earlier_attempt_was_withheld)
+{
+    struct fixture fixture;
+    open_single(&fixture);
+    struct test_request get = get_request();
+    release_charge(&fixture, withhold_get(&fixture, &get));
+    reply_withheld(&fixture, NK_RESPONSE_FULL);
+    cr_expect_eq(get.completions, 0);
+    reply_to_last(&fixture, "n1", &(struct canned_reply){.response = "value"});
+    cr_expect_str_eq(get.response, "value");
+    cr_expect_eq(batches(&fixture), 2);
+    close_dispatcher(&fixture);
+}
+
 Test(gateway_dispatcher, reads_are_repeated_in_the_order_in_which_they_were_withheld)
 {
     struct fixture fixture;
