@@ -245,8 +245,12 @@ class SmallBudget(harness.NodeTest, clients.Assertions):
         connection.send(http2.call(1, "/etcdserverpb.Lease/LeaseKeepAlive", renewal, end=False))
         connection.read_messages(1, 1)
         connection.socket.settimeout(harness.TIMEOUT_S)
+
+        # The gateway disconnects a client that has not read for 30 seconds, and with a sanitizer,
+        # it needs longer for the full burst.
+        count = 30_000 if harness.SANITIZED else 100_000
         connection.socket.sendall(http2.for_streams(
-            100_000, lambda stream: http2.call(stream + 2, "/etcdserverpb.KV/Put", put)))
+            count, lambda stream: http2.call(stream + 2, "/etcdserverpb.KV/Put", put)))
         connection.socket.setblocking(False)
         connection.send(http2.frame(http2.DATA, 0, 1, renewal))
         connection.read_messages(1, 2)
