@@ -104,6 +104,9 @@ struct nk_budget_metrics {
     struct nk_gauge waiting;
     struct nk_counter rejected;
     struct nk_counter reclaimed;
+
+    /* The number of times that a bridge has paused a connection (common/bridge/pacer.h). */
+    struct nk_counter paced;
 };
 
 /* Creates a budget. Both limits must be positive. `audit` may be NULL, and is borrowed. */

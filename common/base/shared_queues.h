@@ -21,8 +21,8 @@
       "tests/unit/gateway/grpc/bridge_test.c")                                                     \
     X(SOCKET_WRITES, "tenant", "bytes", "common/bridge/bridge.c",                                  \
       "tests/unit/gateway/grpc/bridge_test.c")                                                     \
-    X(DISCARDED_INPUT, "tenant", "turns", "common/bridge/bridge.c",                                \
-      "tests/unit/http/server_test.c")                                                             \
+    X(INCOMING_LINK, "tenant", "packet losses", "common/bridge/pacer.c",                           \
+      "tests/unit/gateway/grpc/pacer_test.c")                                                      \
     X(GATEWAY_BUDGET, "tenant", "bytes and connections", "common/accounts/accounts.c",             \
       "tests/unit/accounts/accounts_test.c")                                                       \
                                                                                                    \

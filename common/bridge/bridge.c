@@ -7,8 +7,8 @@
 
 #include <errno.h>
 #include <linux/sockios.h>
+#include <linux/tcp.h>
 #include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <sys/epoll.h>
 #include <sys/ioctl.h>
 #include <sys/socket.h>
@@ -16,7 +16,9 @@
 
 #include "common/base/alloc.h"
 #include "common/base/fair_queue.h"
+#include "common/base/heap.h"
 #include "common/base/mpsc.h"
+#include "common/bridge/pacer.h"
 #include "common/service/audit.h"
 
 /* The bridge is no longer shared after this many consecutive turns of one tenant. */
@@ -76,13 +78,17 @@ struct connection {
     struct nk_buf input;
 
     /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread`, in a queue for input,
-     * in `writable` and in `discarding`. */
+     * in `writable` and in `paused`. */
     struct nk_mpsc_node added_node;
     struct nk_list link;
     struct nk_list unread_link;
     struct nk_list queue_link;
     struct nk_list output_link;
-    struct nk_list discard_link;
+    struct nk_heap_node pause;
+
+    /* The input since the last check, and the result of count_lost_packets at that check. */
+    uint64_t received_bytes;
+    uint32_t lost_count;
 
     /* Set if the poller has reported input while the connection was already queued for it. */
     bool is_muted;
@@ -131,10 +137,11 @@ struct nk_bridge {
     struct fair_queue writable;
     size_t tick_output_bytes;
 
-    /* The connection whose input is being read only to be discarded, or NULL, and the connections
-     * that wait to be next. */
-    struct connection *discarder;
-    struct fair_queue discarding;
+    /* The connections that the pacer has paused, ordered by the end of the pause, and the time of
+     * the last check. */
+    struct nk_pacer pacer;
+    struct nk_heap paused;
+    uint64_t checked_us;
 
     /* The tenant that has had the last turn, and how many more of its turns end the sharing. */
     nk_user_id last_tenant;
@@ -296,7 +303,7 @@ static bool is_lingering(const struct connection *connection)
 static bool wants_input(const struct connection *connection)
 {
     return is_open(&connection->client) && !connection->has_ended &&
-           !is_blocked(&connection->server) && !nk_list_linked(&connection->discard_link) &&
+           !is_blocked(&connection->server) && !nk_heap_contains(&connection->pause) &&
            (is_open(&connection->server) || !connection->is_attached || is_lingering(connection));
 }
 
@@ -397,6 +404,7 @@ static void close_client(struct connection *connection)
 {
     end_input(connection);
     nk_list_remove(&connection->queue_link);
+    nk_heap_remove(&connection->bridge->paused, &connection->pause);
     measure_queued_output(connection);
     if (connection->queued_bytes > 0 && !connection->bridge->is_stopping) {
         (void)setsockopt(connection->client.base.fd, SOL_SOCKET, SO_LINGER,
@@ -470,19 +478,6 @@ static void send_to_client(struct connection *connection, struct nk_bytes bytes)
     connection->has_progressed |= send_data(&connection->client, bytes) > 0;
 }
 
-/* Takes, awaits or releases the turn for reading input that is discarded. */
-static void update_discarding(struct connection *connection)
-{
-    struct nk_bridge *bridge = connection->bridge;
-    if (!is_open(&connection->client) || connection->has_ended ||
-        !(connection->base.discards || is_lingering(connection))) {
-        nk_list_remove(&connection->discard_link);
-        bridge->discarder = bridge->discarder != connection ? bridge->discarder : NULL;
-    } else if (bridge->discarder != connection && !nk_list_linked(&connection->discard_link)) {
-        enqueue_for_tenant(&bridge->discarding, connection, &connection->discard_link);
-    }
-}
-
 /* Completes any change of a connection. It applies the new state to the budget and the poller, or
  * schedules the connection to be freed. */
 static void update_connection(struct connection *connection)
@@ -492,7 +487,6 @@ static void update_connection(struct connection *connection)
         (connection->is_attached || connection->has_ended)) {
         flush_client(connection);
     }
-    update_discarding(connection);
     if (!is_open(&connection->client) && !is_open(&connection->server)) {
         nk_list_remove(&connection->link);
         nk_list_append(&connection->bridge->closed, &connection->link);
@@ -639,6 +633,61 @@ static void forward_input(struct connection *connection, struct nk_bytes input)
     bridge->progress.input_count++;
 }
 
+/* Returns a number that grows whenever a packet from the client is lost, because the following
+ * packets then arrive out of order. Kernels before Linux 5.4 report 0. */
+static uint32_t count_lost_packets(const struct connection *connection)
+{
+    struct tcp_info info = {0};
+    socklen_t size = sizeof info;
+    (void)getsockopt(connection->client.base.fd, IPPROTO_TCP, TCP_INFO, &info, &size);
+    return info.tcpi_rcv_ooopack;
+}
+
+/* Counts a read, and pauses the connection if the pacer requires that. A connection that has never
+ * lost a packet does not use the congested link. */
+static void pace_input(struct connection *connection, size_t bytes)
+{
+    struct nk_bridge *bridge = connection->bridge;
+    connection->received_bytes += bytes;
+    uint64_t pause_us =
+        nk_pacer_pause_us(&bridge->pacer, nk_account_user(connection->base.account), bytes);
+    if (pause_us > 0 && count_lost_packets(connection) > 0) {
+        connection->pause.order = nk_mono_us(&bridge->options.clock) + pause_us;
+        nk_heap_push(&bridge->paused, &connection->pause);
+        nk_counter_add(&nk_budget_metrics(bridge->options.budget)->paced, 1);
+    }
+}
+
+/* Reports the input of a connection since the last check to the pacer. */
+static void record_input(struct connection *connection)
+{
+    if (connection->received_bytes > 0 && is_open(&connection->client)) {
+        uint32_t lost_count = count_lost_packets(connection);
+        if (lost_count > 0) {
+            nk_pacer_record(&connection->bridge->pacer, nk_account_user(connection->base.account),
+                            connection->received_bytes, lost_count != connection->lost_count);
+        }
+        connection->lost_count = lost_count;
+    }
+    connection->received_bytes = 0;
+}
+
+static void resume_paused_connections(struct nk_bridge *bridge)
+{
+    if (nk_heap_peek(&bridge->paused) == NULL) {
+        return;
+    }
+    uint64_t now_us = nk_mono_us(&bridge->options.clock);
+    struct nk_heap_node *next;
+    while ((next = nk_heap_peek(&bridge->paused)) != NULL && next->order <= now_us) {
+        nk_heap_remove(&bridge->paused, next);
+        update_connection(NK_CONTAINER_OF(next, struct connection, pause));
+    }
+    if (next != NULL) {
+        nk_poller_set_deadline(bridge->options.poller, next->order, now_us);
+    }
+}
+
 static void read_client(struct connection *connection)
 {
     struct nk_bytes bytes;
@@ -650,7 +699,11 @@ static void read_client(struct connection *connection)
         audit_abandoned_handshake(connection);
         end_input(connection);
     }
-    if (err != NK_OK || is_lingering(connection)) {
+    if (err != NK_OK) {
+        return;
+    }
+    pace_input(connection, bytes.size);
+    if (is_lingering(connection)) {
         return;
     }
     connection->has_received = true;
@@ -857,9 +910,11 @@ struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options)
     nk_list_init(&bridge->unread);
     fair_queue_init(&bridge->readable, SHARED_QUEUE_SOCKET_READS);
     fair_queue_init(&bridge->writable, SHARED_QUEUE_SOCKET_WRITES);
-    fair_queue_init(&bridge->discarding, SHARED_QUEUE_DISCARDED_INPUT);
     fair_queue_init(&bridge->started_handshakes, SHARED_QUEUE_HANDSHAKES);
     fair_queue_init(&bridge->new_handshakes, SHARED_QUEUE_HANDSHAKES);
+    nk_pacer_init(&bridge->pacer);
+    nk_heap_init(&bridge->paused);
+    bridge->checked_us = nk_mono_us(&options->clock);
     return bridge;
 }
 
@@ -886,7 +941,6 @@ static void start_connection(struct nk_bridge *bridge, struct connection *connec
     nk_list_init(&connection->unread_link);
     nk_list_init(&connection->queue_link);
     nk_list_init(&connection->output_link);
-    nk_list_init(&connection->discard_link);
     nk_list_append(&bridge->open, &connection->link);
     connection->progress_us = nk_mono_us(&options->clock);
     int fd = connection->client.base.fd;
@@ -924,7 +978,6 @@ static void free_connections(struct nk_bridge *bridge, struct nk_list *connectio
         close_client(connection);
         close_socket(connection->bridge, &connection->server);
         set_unread(connection, false);
-        update_discarding(connection);
         nk_list_remove(&connection->link);
         nk_list_remove(&connection->output_link);
         if (connection->is_attached && bridge->options.protocol->closed != NULL) {
@@ -945,7 +998,8 @@ void nk_bridge_free(struct nk_bridge *bridge)
     free_connections(bridge, &bridge->closed);
     fair_queue_deinit(&bridge->readable);
     fair_queue_deinit(&bridge->writable);
-    fair_queue_deinit(&bridge->discarding);
+    nk_pacer_deinit(&bridge->pacer);
+    nk_heap_deinit(&bridge->paused);
     fair_queue_deinit(&bridge->started_handshakes);
     fair_queue_deinit(&bridge->new_handshakes);
     nk_buf_deinit(&bridge->plaintext);
@@ -990,6 +1044,7 @@ static bool continue_handshakes(struct nk_bridge *bridge)
 void nk_bridge_tick(struct nk_bridge *bridge)
 {
     start_added_connections(bridge);
+    resume_paused_connections(bridge);
     bool has_output = forward_waiting_output(bridge);
     if (continue_handshakes(bridge) || has_output ||
         fair_queue_owner_count(&bridge->readable) > 0) {
@@ -1003,23 +1058,12 @@ void nk_bridge_tick(struct nk_bridge *bridge)
         update_connection(connection);
     }
     free_connections(bridge, &bridge->closed);
-    struct nk_list *next = bridge->discarder == NULL ? fair_queue_pop(&bridge->discarding) : NULL;
-    if (next != NULL) {
-        bridge->discarder = NK_CONTAINER_OF(next, struct connection, discard_link);
-        update_connection(bridge->discarder);
-        nk_poller_wake(bridge->options.poller);
-    }
 }
 
 void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
 {
-    /* A slow client must not keep the others from receiving their errors. */
-    struct connection *discarder = bridge->discarder;
-    if (discarder != NULL) {
-        bridge->discarder = NULL;
-        update_discarding(discarder);
-    }
     NK_LIST_FOR_EACH (struct connection, connection, &bridge->open, link) {
+        record_input(connection);
         measure_queued_output(connection);
         update_charge(connection);
         request_events(connection);
@@ -1027,7 +1071,8 @@ void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
             connection->is_attached ? connection->base.need : NK_CONNECTION_NEEDS_INPUT;
         if (is_blocked(&connection->client) || connection->is_flushing) {
             need = NK_CONNECTION_NEEDS_INPUT;
-        } else if (nk_list_linked(&connection->queue_link)) {
+        } else if (nk_list_linked(&connection->queue_link) ||
+                   nk_heap_contains(&connection->pause)) {
             need = NK_CONNECTION_NEEDS_NOTHING;
         }
         if (connection->has_progressed || need == NK_CONNECTION_NEEDS_NOTHING) {
@@ -1042,6 +1087,8 @@ void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
         }
         nk_charge_set_stall(&connection->charge, waited_us);
     }
+    nk_pacer_adjust(&bridge->pacer, nk_max_u64(nk_subtract_or_zero(now_us, bridge->checked_us), 1));
+    bridge->checked_us = now_us;
 }
 
 void nk_bridge_stop(struct nk_bridge *bridge)

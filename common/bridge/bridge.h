@@ -74,10 +74,6 @@ struct nk_connection {
     /* Set if the client may still be sending when the server closes. The bridge then discards the
      * input until it ends, because a reset would hide the last response. That counts as a stall. */
     bool lingers;
-
-    /* Set while the server discards a large input, such as the body of a rejected request. Only one
-     * such connection is read at a time, including those that linger. */
-    bool discards;
 };
 
 struct nk_bridge_protocol {

@@ -564,13 +564,6 @@ static bool check_trailers(struct exchange *exchange)
     return true;
 }
 
-static void set_discarding(struct exchange *exchange, bool discards)
-{
-    if (exchange->link->client != NULL) {
-        exchange->link->client->discards = discards;
-    }
-}
-
 static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connection, const char *,
                                       const char *method, const char *version, const char *upload,
                                       size_t *upload_size, void **exchange_p)
@@ -595,7 +588,6 @@ static enum MHD_Result handle_request(void *ctx, struct MHD_Connection *connecti
         *upload_size = 0;
         return proceed ? MHD_YES : MHD_NO;
     }
-    set_discarding(exchange, false);
     if (exchange->stage == EXCHANGE_BODY && !check_trailers(exchange)) {
         return MHD_NO;
     }
@@ -668,7 +660,6 @@ static bool consume_body(struct exchange *exchange, struct nk_bytes chunk)
         return true;
     }
     exchange->discarded_bytes += chunk.size;
-    set_discarding(exchange, exchange->discarded_bytes > NK_BRIDGE_READ_BYTES);
     return exchange->discarded_bytes <= DISCARD_BYTES_MAX;
 }
 

@@ -36,6 +36,10 @@ static void add_budget_metrics(struct nk_registry *registry, struct nk_budget_me
                         "Total number of connections, requests and watches that the gateway ended "
                         "because it needed their memory or their client had stalled.",
                         &budget->reclaimed);
+    nk_registry_counter(registry, "gateway_input_pauses_total",
+                        "Total number of times that the gateway paused reading from a connection, "
+                        "because many connections of its tenant were losing packets.",
+                        &budget->paced);
 }
 
 void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *registry,

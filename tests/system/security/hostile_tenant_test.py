@@ -82,6 +82,9 @@ OPENING_PLANS = (
     # Many responses of the victims' size, beside large ones.
     "data value_bytes=8000 | etcdserverpb.KV/Range callers=4000 key=first range_end=dataset limit=2"
     " | etcdserverpb.KV/Range callers=300 key=first range_end=100",
+    # Many uploads that do not fit into the budget.
+    "data | etcdserverpb.KV/Txn connections=300 node=1 success=5 success.case=request_put"
+    " success.value=1400000",
     # Scans and batches of the native API.
     "data value_bytes=2000 | norikv.v1.Kv/Scan | norikv.v1.Kv/Batch via=http callers=30 ops=128"
     " ops.case=put",

@@ -243,45 +243,13 @@ Test(http_server, rejects_huge_body_without_reading_it, .init = open_fixture, .f
     }
 }
 
-static uint8_t huge_body[64 << 20];
-
-/* Sends until the socket has accepted nothing while the server completed 50 other requests. */
-static size_t send_until_blocked(int fd)
-{
-    size_t sent = 0;
-    for (int idle_count = 0; sent < sizeof huge_body && idle_count < 50;) {
-        ssize_t size = send(fd, huge_body, sizeof huge_body - sent, MSG_NOSIGNAL | MSG_DONTWAIT);
-        sent += size > 0 ? (size_t)size : 0;
-        idle_count = size > 0 ? 0 : idle_count + 1;
-        send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    }
-    return sent;
-}
-
-Test(http_server, reads_one_rejected_body_at_a_time, .init = open_fixture, .fini = close_fixture)
-{
-    int fds[2];
-    for (size_t i = 0; i < NK_COUNT_OF(fds); i++) {
-        fds[i] = fixture_connect(&fixture);
-        fixture_send(fds[i], "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 67108864\r\n\r\n");
-        fixture_receive(fds[i], &reply);
-        cr_assert_eq(reply.status, 413);
-        cr_assert(fixture_is_closed(fds[i]));
-    }
-    cr_expect_lt(send_until_blocked(fds[1]), sizeof huge_body);
-    for (size_t i = 0; i < NK_COUNT_OF(fds); i++) {
-        cr_expect_eq(send(fds[i], huge_body, sizeof huge_body, MSG_NOSIGNAL),
-                     (ssize_t)sizeof huge_body);
-        (void)close(fds[i]);
-    }
-}
-
 Test(http_server, a_client_may_send_a_huge_body_before_it_reads_the_rejection, .init = open_fixture,
      .fini = close_fixture)
 {
+    static const uint8_t body[16 << 20];
     int fd = fixture_connect(&fixture);
     fixture_send(fd, "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 16777216\r\n\r\n");
-    cr_expect_eq(send(fd, huge_body, 16 << 20, MSG_NOSIGNAL), 16 << 20);
+    cr_expect_eq(send(fd, body, sizeof body, MSG_NOSIGNAL), (ssize_t)sizeof body);
     fixture_receive(fd, &reply);
     cr_expect_eq(reply.status, 413);
     cr_expect(fixture_is_closed(fd));
