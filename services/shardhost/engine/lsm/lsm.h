@@ -520,8 +520,7 @@ struct lsm_snapshot *lsm_snapshot_copy(const struct lsm_snapshot *snapshot, uint
 void lsm_snapshot_retain(struct lsm_snapshot *snapshot);
 
 /* Replaces the flushed memtables of a retained snapshot with tables, so that it holds no memory
- * outside the write buffer. The snapshot must have no open iterator. Afterward, it and its new
- * copies can be read only with iterators.
+ * outside the write buffer. The snapshot must have no open iterator.
  *
  * Returns false if the snapshot still holds a memtable that the database has released, because the
  * disk was full or the records were cleared or replaced. */

@@ -44,14 +44,45 @@ bool lsm_tables_need_read(struct lsm_db *db, struct nk_bytes key)
     return err != NK_OK && err != NK_NOT_FOUND;
 }
 
+static enum nk_err get_with_iterator(struct lsm_snapshot *snapshot, struct nk_bytes key,
+                                     enum lsm_reach reach, struct lsm_entry *out_entry,
+                                     struct nk_buf *out_value)
+{
+    struct nk_buf limit = {};
+    nk_buf_append(&limit, key);
+    nk_buf_append_u8(&limit, 0);
+    struct lsm_iter *iter;
+    lsm_iter_open(snapshot, key, nk_buf_bytes(&limit), &iter);
+    lsm_iter_set_reach(iter, reach);
+    struct nk_bytes value;
+    enum nk_err err = lsm_iter_next(iter, &(struct nk_bytes){}, out_entry, &value);
+    if (err == NK_OK && out_value != NULL) {
+        nk_buf_append(out_value, value);
+    }
+    lsm_iter_close(&iter);
+    nk_buf_deinit(&limit);
+    return err;
+}
+
 enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
                              enum lsm_reach reach, struct lsm_entry *out_entry,
                              struct nk_buf *out_value)
 {
-    NK_ASSERT(!snapshot->superversion->has_replaced_memtable);
+    size_t value_start = out_value != NULL ? out_value->size : 0;
     struct lsm_lookup lookup = {.reach = reach};
-    return get_from_superversion(snapshot->db, snapshot->superversion, key, snapshot->index_max,
-                                 lookup, out_entry, out_value);
+    enum nk_err err = get_from_superversion(snapshot->db, snapshot->superversion, key,
+                                            snapshot->index_max, lookup, out_entry, out_value);
+    if (err != NK_OK || !snapshot->superversion->has_replaced_memtable ||
+        out_entry->sequence.index <= snapshot->index_max) {
+        return err;
+    }
+
+    /* The table that has replaced a memtable has a later record, so the right one may be among the
+     * overwritten records, which only an iterator can search. */
+    if (out_value != NULL) {
+        out_value->size = value_start;
+    }
+    return get_with_iterator(snapshot, key, reach, out_entry, out_value);
 }
 
 static enum nk_err get_from_superversion(const struct lsm_db *db,
@@ -78,8 +109,10 @@ static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_
 {
     uint64_t hash = lsm_filter_hash(key);
     for (size_t i = 0; i < version->levels[0].count; i++) {
-        enum nk_err err =
-            lsm_table_get(version->levels[0].tables[i], key, hash, lookup, out_entry, out_value);
+        struct lsm_table *table = version->levels[0].tables[i];
+        enum nk_err err = lsm_table_meta(table)->repeats_keys
+                              ? NK_NOT_FOUND
+                              : lsm_table_get(table, key, hash, lookup, out_entry, out_value);
         if (err != NK_NOT_FOUND) {
             return err;
         }

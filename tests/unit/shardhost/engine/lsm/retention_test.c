@@ -40,7 +40,8 @@ static uint64_t obsolete_bytes(void)
     return space.file_bytes - space.table_bytes;
 }
 
-/* Returns a hash of the records that an iterator returns, which changes direction at random. */
+/* Returns a hash of the records that an iterator returns, which changes direction at random, and of
+ * the results of looking up every key. */
 static uint64_t hash_walk(struct lsm_snapshot *snapshot, uint64_t seed)
 {
     struct nk_prng prng;
@@ -69,6 +70,19 @@ static uint64_t hash_walk(struct lsm_snapshot *snapshot, uint64_t seed)
         forward ^= err != NK_OK || nk_prng_chance(&prng, 30000);
     }
     lsm_iter_close(&iter);
+    for (unsigned number = 0; number < 41; number++) {
+        (void)snprintf(start, sizeof start, "%02u", number);
+        struct lsm_entry entry;
+        struct nk_buf value = {};
+        enum nk_err err =
+            lsm_snapshot_get(snapshot, nk_bytes_of_string(start), LSM_DISK, &entry, &value);
+        cr_assert(err == NK_OK || err == NK_NOT_FOUND);
+        if (err == NK_OK) {
+            hash =
+                nk_xxh64(nk_buf_bytes(&value), hash + 2 * entry.sequence.index + entry.tombstone);
+        }
+        nk_buf_deinit(&value);
+    }
     return hash;
 }
 
