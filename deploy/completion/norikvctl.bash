@@ -42,8 +42,8 @@ _norikvctl_candidates() {
         'txn') candidates='--addr --ca-file --cert-file --cluster --help --json --key-file --secret-file --server-name --timeout --tls --token-file' ;;
         'scan') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --keys-only --limit --no-snapshot --prefix --reverse --secret-file --server-name --start --timeout --tls --token-file' ;;
         'count') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'export') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
-        'import') candidates='--addr --allow-db-file --ca-file --cert-file --cluster --dry-run --help --json --key-file --keyspace --lease-ttl --min-revision --replace --secret-file --server-name --timeout --tls --token-file --yes' ;;
+        'export') candidates='--addr --ca-file --cert-file --cluster --consistency --end --help --json --key-base64 --key-file --keyspace --no-snapshot --prefix --secret-file --server-name --start --timeout --tls --token-file' ;;
+        'import') candidates='--addr --allow-db-file --ca-file --cert-file --cluster --dry-run --help --json --key-file --keyspace --lease-ttl --min-revision --prefix --replace --secret-file --server-name --timeout --tls --token-file --yes' ;;
         'watch') candidates='--addr --ca-file --cert-file --cluster --help --initial-state --json --key-base64 --key-file --keys-only --prefix --secret-file --server-name --timeout --tls --token-file' ;;
         'lock') candidates='--addr --ca-file --cert-file --cluster --help --json --key-base64 --key-file --no-wait --secret-file --server-name --timeout --tls --token-file --ttl --value --wait' ;;
         'status') candidates='--addr --ca-file --cert-file --cluster --help --http --json --key-file --secret-file --server-name --timeout --tls --token-file --watch' ;;

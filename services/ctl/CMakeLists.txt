@@ -21,9 +21,9 @@ nk_program(norikvctl
     commands/compare.c record_diff.c commands/release_data.c
     commands/idempotency.c commands/touch.c commands/version.c commands/watch.c
     commands/cluster_version.c commands/top.c commands/keyspace.c commands/import_keyspace.c
-    commands/keyspace_read.c user_permissions.c
+    commands/export_keyspace.c commands/keyspace_read.c user_permissions.c
   DEPS checkpoint_reader ctl_etcd ctl_json lsm_inspect raftlog nk_env_posix nk_data_json nk_secret nk_registry
-    nk_tls nk_service loadgen nk_proto nk_config nk_env nk_base
+    nk_etcd_file nk_tls nk_service loadgen nk_proto nk_config nk_env nk_base
   # The plain name "archive" would refer to the library in services/admin/backup.
   SYSTEM grpc gpr curl yaml -larchive)
 install(TARGETS norikvctl)

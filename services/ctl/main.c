@@ -28,7 +28,7 @@ static const struct command {
     {"txn", "", "execute a transaction that is given as JSON", ctl_txn},
     {"scan", "[PREFIX]", "list keys and their values", ctl_scan},
     {"count", "[PREFIX]", "count keys", ctl_count},
-    {"export", "[PREFIX]", "write keys to standard output as JSON lines", ctl_export},
+    {"export", "[PREFIX]", "write keys as JSON lines, or a keyspace as a snapshot", ctl_export},
     {"import", "[FILE]", "load keys from export, etcd or Consul", ctl_import},
     {"watch", "KEY", "print the changes of a key or a prefix", ctl_watch},
     {"lock", "NAME -- COMMAND", "run a command while holding a lock", ctl_lock},

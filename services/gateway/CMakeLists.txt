@@ -3,7 +3,7 @@ nk_library(gateway LAYER 8
     api/admin_proxy.c api/batch.c api/cluster_watch.c api/ok_to_stop.c
     api/load.c api/problem_queries.c api/scan_merge.c api/scans.c
     etcd/calls.c etcd/elections.c etcd/errors.c etcd/feed.c etcd/keyspace_client.c
-    etcd/keyspace_change.c etcd/keyspace_states.c etcd/range_stream.c
+    etcd/keyspace_change.c etcd/keyspace_states.c etcd/range_stream.c etcd/snapshot_stream.c
     etcd/keyspaces.c etcd/members.c etcd/txn.c etcd/txn_response.c etcd/watches.c
     etcd/usage_counters.c etcd/usage_meter.c etcd/usage_query.c
     locks/lock_queue.c locks/lock_waits.c
@@ -22,7 +22,7 @@ nk_library(gateway LAYER 8
     request/deadlines.c request/op_list.c request/txn.c request/validation.c
     auth/issuers.c
   DEPS nk_tls nk_accounts nk_secret nk_rpc nk_view nk_bus nk_registry nk_service nk_proto nk_config nk_observe nk_env
-    placement nk_base)
+    nk_etcd_file placement nk_base)
 add_subdirectory(grpc)
 add_subdirectory(http)
 add_subdirectory(node_metrics)

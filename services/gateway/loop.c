@@ -13,6 +13,7 @@
 #include "services/gateway/auth/users.h"
 #include "services/gateway/etcd/keyspaces.h"
 #include "services/gateway/etcd/range_stream.h"
+#include "services/gateway/etcd/snapshot_stream.h"
 #include "services/gateway/etcd/usage_query.h"
 #include "services/gateway/request/status.h"
 #include "services/gateway/state.h"
@@ -76,6 +77,9 @@ static size_t rate_cost_of(const struct gateway_request *request)
     /* A listing with more pages than the limit allows could otherwise never complete. */
     if (request->op == GATEWAY_OP_ETCD_RANGE_STREAM) {
         return !etcd_range_stream_has_started(request->range_cursor);
+    }
+    if (request->op == GATEWAY_OP_ETCD_SNAPSHOT) {
+        return !etcd_snapshot_stream_has_started(request->snapshot_stream);
     }
     if (request->op != GATEWAY_OP_BATCH && request->op != GATEWAY_OP_TXN) {
         return !gateway_op_is_admin(request->op) &&

@@ -57,6 +57,7 @@ static const struct {
     const char *route;
 } http_routes[] = {
     {"/etcdserverpb.KV/RangeStream", HTTP_NONE, ""},
+    {"/etcdserverpb.Maintenance/Snapshot", HTTP_NONE, ""},
     {"/etcdserverpb.KV/Compact", HTTP_ETCD_JSON, "POST /v3/kv/compaction"},
     {"/etcdserverpb.Watch/Watch", HTTP_ETCD_JSON, "POST /v3/watch"},
     {"/etcdserverpb.Cluster/MemberList", HTTP_ETCD_JSON, "POST /v3/cluster/member/list"},

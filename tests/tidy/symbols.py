@@ -28,7 +28,8 @@ EXTERNAL_APIS = (
                  "services/admin/backup/target/credentials.c")),
     ExternalApi("Expat", r"expat.h", r"XML_.*", ("services/admin/backup/target",)),
     ExternalApi("OpenSSL", r"openssl/.*", r"SSL_.*|EVP_.*|X509_.*",
-                ("common/tls", "services/admin/backup/archive", "services/ctl/etcd",
+                ("common/tls", "common/etcd_file/snapshot_writer.c",
+                 "services/admin/backup/archive", "services/ctl/etcd",
                  "services/admin/backup/target/signature.c", "tests/unit",
                  "tests/hostile/tls_socket.c")),
     # Only other libraries use GnuTLS.

@@ -40,18 +40,18 @@ static const char help[] =
     "An import is not atomic. It retries transient failures, and stops at the first invalid line\n"
     "or failed write. It then reports which lines were not imported. An import can be repeated.\n"
     "\n"
-    "With --keyspace, FILE is a snapshot of etcd 3.4 to 3.7, and is imported for the etcd API. "
-    "The\n"
-    "keys keep their revisions and versions, and the leases their IDs and TTLs. Such an import is\n"
-    "atomic, and skips no keys. The revision of the keyspace then jumps ahead, so that its "
-    "clients\n"
-    "read their keys again.\n"
+    "With --keyspace, FILE is a snapshot of etcd 3.4 to 3.7 or the output of export --keyspace,\n"
+    "and is imported for the etcd API. The keys keep their revisions and versions, and the leases\n"
+    "their IDs and TTLs. Such an import is atomic, and skips no keys. The revision of the\n"
+    "keyspace then jumps ahead, so that its clients read their keys again.\n"
     "\n"
     "The command first checks the file, the quota and the free space. It fails if etcd has raised\n"
     "the alarm CORRUPT, or if etcd required authentication and anonymous clients could access the\n"
     "keyspace.\n"
     "\n"
     "  --keyspace NAME   create this keyspace from the input\n"
+    "  --prefix PREFIX   with --keyspace, import only the keys that start with PREFIX, and their\n"
+    "                    leases; the keys keep the prefix, and at least one must match\n"
     "  --min-revision N  with --keyspace, fail if the snapshot is older than revision N; required\n"
     "                    if etcd has several members, because a snapshot is the state of one\n"
     "                    member, which may lag\n"
@@ -69,6 +69,7 @@ static const char help[] =
     "  norikvctl export users/ | norikvctl --addr other:7447 import\n"
     "  norikvctl import <(etcdctl get --prefix app/ -w json)\n"
     "  norikvctl import --keyspace kube-a --min-revision 48213 snapshot.db\n"
+    "  norikvctl import --keyspace kube-b --prefix /kube-b/ --min-revision 48213 shared.db\n"
     "  norikvctl import <(consul kv export app/)\n";
 
 /* Ascending ranges of line numbers, such as "3, 7-12". For etcd and Consul, the entries are
@@ -356,8 +357,10 @@ enum ctl_exit ctl_import(int argc, char **argv)
     struct ctl_kv command = {0};
     struct ctl_import_options given = {0};
     const char *min_revision = NULL;
+    struct ctl_texts prefixes = {0};
     const struct ctl_option options[] = {
         {"--keyspace", CTL_OPTION_TEXT, &given.keyspace},
+        {"--prefix", CTL_OPTION_TEXTS, &prefixes},
         {"--min-revision", CTL_OPTION_TEXT, &min_revision},
         {"--allow-db-file", CTL_OPTION_FLAG, &given.allow_db_file},
         {"--replace", CTL_OPTION_FLAG, &given.replace},
@@ -369,8 +372,13 @@ enum ctl_exit ctl_import(int argc, char **argv)
     enum ctl_exit code;
     if (ctl_kv_parse(&command, "import", help, options, NK_COUNT_OF(options), argc, argv, 1,
                      &code)) {
+        given.prefix = prefixes.items[0];
         if (given.replace && given.keyspace == NULL) {
             code = ctl_fail(command.name, "--replace requires --keyspace");
+        } else if (given.prefix != NULL && given.keyspace == NULL) {
+            code = ctl_fail(command.name, "--prefix requires --keyspace");
+        } else if (given.prefix != NULL && (given.prefix[0] == '\0' || prefixes.count > 1)) {
+            code = ctl_fail(command.name, "--prefix may be given once, and must not be empty");
         } else if ((min_revision != NULL || given.allow_db_file) && given.keyspace == NULL) {
             code = ctl_fail(command.name, "--min-revision and --allow-db-file require --keyspace");
         } else if (min_revision != NULL &&

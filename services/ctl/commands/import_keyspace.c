@@ -113,14 +113,22 @@ static bool check_key(void *ctx, const Mvccpb__KeyValue *kv)
 
 static bool check_file(struct import *import, int fd)
 {
+    const char *prefix = import->options->prefix;
     const struct etcd_snapshot_options options = {
         .records_per_pass = ETCD_SNAPSHOT_RECORDS_PER_PASS,
+        .prefix = nk_bytes_of_string(prefix != NULL ? prefix : ""),
         .on_progress = show_progress,
         .ctx = &import->progress,
     };
     bool ok = etcd_snapshot_open(&import->snapshot, fd, &options, &import->reason) &&
               etcd_snapshot_visit(&import->snapshot, check_key, import, &import->reason);
     ctl_progress_clear(&import->progress);
+    if (ok && prefix != NULL && import->snapshot.key_count == 0) {
+        nk_text_add(&import->reason, "no key in the snapshot starts with \"");
+        nk_text_add_escaped(&import->reason, options.prefix);
+        nk_text_add(&import->reason, "\"");
+        return false;
+    }
     if (ok && import->snapshot.revision > NK_KEYSPACE_IMPORT_REVISION_MAX) {
         nk_text_add(&import->reason, "the revision of etcd has more than 15 digits");
         return false;

@@ -9,6 +9,9 @@ struct ctl_import_options {
     /* NULL for an import of native keys. */
     const char *keyspace;
 
+    /* Selects a part of the snapshot, or is NULL. */
+    const char *prefix;
+
     /* The TTL of native keys that have a lease or a lock, or 0 to skip them. */
     uint64_t lease_ttl_ms;
 

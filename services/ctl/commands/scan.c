@@ -4,6 +4,7 @@
 
 #include "common/base/units.h"
 
+#include "services/ctl/commands/export_keyspace.h"
 #include "services/ctl/scanner.h"
 
 #define RANGE_HELP                                                                                 \
@@ -55,18 +56,26 @@ static const char count_help[] =
 
 static const char export_help[] =
     "Usage: norikvctl export [OPTION...] [PREFIX]\n"
+    "       norikvctl export [OPTION...] --keyspace NAME\n"
     "\n"
     "Write the keys that start with PREFIX, or all keys, to standard output in the format that\n"
     "import reads. Each line is a JSON object with the fields key and value. Bytes that are not\n"
     "valid UTF-8 are written as key_base64 or value_base64. A key that expires also has the field\n"
     "ttl_ms, which is its remaining lifetime. An export contains every key that exists throughout\n"
     "the export.\n"
-    "\n" SNAPSHOT_HELP "\n" RANGE_HELP "\n"
+    "\n" SNAPSHOT_HELP "\n"
+    "With --keyspace, write the current keys and leases of a keyspace in the format of etcdctl\n"
+    "snapshot save, which import --keyspace and etcdutl snapshot restore read. The keys are from\n"
+    "one revision, and the command can also fail with SNAPSHOT_LOST. It requires an "
+    "administrator.\n"
+    "\n"
+    "  --keyspace NAME   export this keyspace instead of native keys\n" RANGE_HELP "\n"
     "Exit status: 0 on success; 2 on any error, in which case the output is incomplete.\n"
     "\n"
     "Examples:\n"
     "  norikvctl export users/ > users.jsonl\n"
-    "  norikvctl export | gzip > all.jsonl.gz\n";
+    "  norikvctl export | gzip > all.jsonl.gz\n"
+    "  norikvctl export --keyspace kube-a > kube-a.db\n";
 
 struct scan_command {
     struct ctl_kv kv;
@@ -137,14 +146,30 @@ enum ctl_exit ctl_scan(int argc, char **argv)
     return code;
 }
 
+static enum ctl_exit export_keyspace(const struct scan_command *scan, const char *keyspace)
+{
+    if (scan->kv.argument_count > 0 || scan->prefix != NULL || scan->start != NULL ||
+        scan->end != NULL) {
+        return ctl_fail("export",
+                        "--keyspace exports all keys; select a prefix when you import them");
+    }
+    if (scan->consistency != NULL || scan->no_snapshot || scan->kv.common.json) {
+        return ctl_fail(
+            "export", "--keyspace cannot be combined with --consistency, --no-snapshot or --json");
+    }
+    return ctl_export_keyspace(&scan->kv.common, keyspace);
+}
+
 enum ctl_exit ctl_export(int argc, char **argv)
 {
     struct scan_command scan = {0};
-    const struct ctl_option options[] = {RANGE_OPTIONS(&scan)};
+    const char *keyspace = NULL;
+    const struct ctl_option options[] = {{"--keyspace", CTL_OPTION_TEXT, &keyspace},
+                                         RANGE_OPTIONS(&scan)};
     enum ctl_exit code;
     if (begin_scan_command(&scan, "export", export_help, options, NK_COUNT_OF(options), argc, argv,
                            &code)) {
-        code = print_range(&scan, true);
+        code = keyspace != NULL ? export_keyspace(&scan, keyspace) : print_range(&scan, true);
     }
     ctl_kv_end(&scan.kv);
     return code;

@@ -1,12 +1,5 @@
-/* A page starts with its number (u64), type (u16), element count (u16) and the number of further
- * pages that it occupies (u32). The elements follow, and then their keys and values without gaps.
- *
- *   branch element  u32 offset, u32 key size, u64 child page
- *   leaf element    u32 flags, u32 offset, u32 key size, u32 value size
- *   bucket value    u64 root page, u64 sequence, and a leaf page if the root page is 0
- *
- * An offset is relative to its element. Pages 0 and 1 contain the metadata of the last two
- * transactions. No other page has a checksum, so every redundant field is verified. */
+/* Only the metadata of a file has a checksum, so every redundant field of the other pages is
+ * verified. */
 
 #include "bolt.h"
 
@@ -16,24 +9,15 @@
 #include "common/base/buf.h"
 #include "common/base/codec.h"
 #include "common/base/units.h"
+#include "common/etcd_file/etcd_file.h"
 
-#define MAGIC               0xed0cdaedu
-#define FORMAT_VERSION      2u
-#define PAGE_BRANCH         1u
-#define PAGE_LEAF           2u
-#define ELEMENT_IS_BUCKET   1u
-
-#define PAGE_HEADER_BYTES   ((size_t)16)
-#define ELEMENT_BYTES       ((size_t)16)
-#define BUCKET_HEADER_BYTES ((size_t)16)
-#define META_BYTES          ((size_t)64)
-#define PAGE_BYTES_MIN      512u
+#define PAGE_BYTES_MIN 512u
 
 /* A branch page of etcd has dozens of children, so real trees have fewer than ten levels. */
-#define DEPTH_MAX           32
+#define DEPTH_MAX      32
 
 /* The limit on the pages from the root to a leaf. A leaf has at most a few large values. */
-#define PATH_BYTES_MAX      ((uint64_t)256 * NK_MIB)
+#define PATH_BYTES_MAX ((uint64_t)256 * NK_MIB)
 
 bool bolt_file_read(const struct bolt_file *file, uint64_t offset, size_t size, uint8_t *out,
                     struct nk_text *reason)
@@ -58,27 +42,18 @@ static bool report_corrupt_page(uint64_t number, struct nk_text *reason)
 
 /* ---- Metadata ---- */
 
-static uint64_t fnv1a(struct nk_bytes bytes)
-{
-    uint64_t hash = 0xcbf29ce484222325u;
-    for (size_t i = 0; i < bytes.size; i++) {
-        hash = (hash ^ bytes.data[i]) * 0x100000001b3u;
-    }
-    return hash;
-}
-
 /* Reads page 0 or 1 into `file`. */
 static bool read_meta(struct bolt_file *file, uint64_t number, uint64_t *out_transaction,
                       struct nk_text *reason)
 {
-    uint8_t meta[META_BYTES];
-    if (!bolt_file_read(file, number * file->page_bytes + PAGE_HEADER_BYTES, sizeof meta, meta,
+    uint8_t meta[BOLT_META_BYTES];
+    if (!bolt_file_read(file, number * file->page_bytes + BOLT_PAGE_HEADER_BYTES, sizeof meta, meta,
                         reason)) {
         return false;
     }
     uint32_t page_bytes = nk_get_u32(meta + 8);
-    if (nk_get_u32(meta) != MAGIC || nk_get_u32(meta + 4) != FORMAT_VERSION ||
-        nk_get_u64(meta + 56) != fnv1a(nk_bytes_of(meta, 56)) || page_bytes < PAGE_BYTES_MIN ||
+    if (nk_get_u32(meta) != BOLT_MAGIC || nk_get_u32(meta + 4) != BOLT_FORMAT_VERSION ||
+        nk_get_u64(meta + 56) != bolt_meta_checksum(meta) || page_bytes < PAGE_BYTES_MIN ||
         (number == 1 && page_bytes != file->page_bytes)) {
         return report_corrupt_page(number, reason);
     }
@@ -92,8 +67,8 @@ static bool read_meta(struct bolt_file *file, uint64_t number, uint64_t *out_tra
 bool bolt_has_magic(int fd)
 {
     uint8_t magic[4];
-    return pread(fd, magic, sizeof magic, (off_t)PAGE_HEADER_BYTES) == (ssize_t)sizeof magic &&
-           nk_get_u32(magic) == MAGIC;
+    return pread(fd, magic, sizeof magic, (off_t)BOLT_PAGE_HEADER_BYTES) == (ssize_t)sizeof magic &&
+           nk_get_u32(magic) == BOLT_MAGIC;
 }
 
 /* Both metadata pages must be intact. The older one is no substitute for the newer one, because it
@@ -102,11 +77,11 @@ bool bolt_file_init(struct bolt_file *file, int fd, uint64_t size, struct nk_tex
 {
     *file = (struct bolt_file){.fd = fd};
     uint8_t magic[4] = {0};
-    if (size >= PAGE_HEADER_BYTES + sizeof magic &&
-        !bolt_file_read(file, PAGE_HEADER_BYTES, sizeof magic, magic, reason)) {
+    if (size >= BOLT_PAGE_HEADER_BYTES + sizeof magic &&
+        !bolt_file_read(file, BOLT_PAGE_HEADER_BYTES, sizeof magic, magic, reason)) {
         return false;
     }
-    if (nk_get_u32(magic) != MAGIC) {
+    if (nk_get_u32(magic) != BOLT_MAGIC) {
         nk_text_add(reason, "the file is not an etcd snapshot; decompress it, or create one with "
                             "etcdctl snapshot save");
         return false;
@@ -172,10 +147,10 @@ static bool parse_page_header(struct walk *walk)
     struct nk_reader header = nk_reader_of(nk_buf_bytes(&level->page));
     uint64_t number = nk_read_u64(&header);
     uint16_t type = nk_read_u16(&header);
-    level->is_leaf = type == PAGE_LEAF;
+    level->is_leaf = type == BOLT_PAGE_LEAF;
     level->element_count = nk_read_u16(&header);
-    level->next_offset = PAGE_HEADER_BYTES + level->element_count * ELEMENT_BYTES;
-    return (number == level->number && (level->is_leaf || type == PAGE_BRANCH) &&
+    level->next_offset = BOLT_PAGE_HEADER_BYTES + level->element_count * BOLT_ELEMENT_BYTES;
+    return (number == level->number && (level->is_leaf || type == BOLT_PAGE_BRANCH) &&
             level->next_offset <= level->page.size &&
             (level->element_count > 0 || (level->is_leaf && walk->depth == 1))) ||
            report_corrupt_page(level->number, walk->reason);
@@ -188,7 +163,7 @@ static bool push_page(struct walk *walk, uint64_t number)
         return report_corrupt_page(number, walk->reason);
     }
     uint64_t offset = number * file->page_bytes;
-    uint8_t header[PAGE_HEADER_BYTES];
+    uint8_t header[BOLT_PAGE_HEADER_BYTES];
     if (!bolt_file_read(file, offset, sizeof header, header, walk->reason)) {
         return false;
     }
@@ -216,9 +191,9 @@ static void pop_page(struct walk *walk)
 /* Visits the next entry of a leaf, or descends to the next child of a branch. */
 static bool visit_element(struct walk *walk, struct level *level)
 {
-    size_t position = PAGE_HEADER_BYTES + level->next_element++ * ELEMENT_BYTES;
+    size_t position = BOLT_PAGE_HEADER_BYTES + level->next_element++ * BOLT_ELEMENT_BYTES;
     struct nk_reader element =
-        nk_reader_of(nk_bytes_of(level->page.data + position, ELEMENT_BYTES));
+        nk_reader_of(nk_bytes_of(level->page.data + position, BOLT_ELEMENT_BYTES));
     struct nk_reader data = nk_reader_of(
         nk_bytes_of(level->page.data + level->next_offset, level->page.size - level->next_offset));
     bool has_valid_flags = !level->is_leaf || nk_read_u32(&element) == walk->leaf_flags;
@@ -281,11 +256,11 @@ bool bolt_file_visit(const struct bolt_file *file, const char *bucket, bolt_visi
     struct bucket_search search = {.name = bucket};
     struct walk walk = {.file = file,
                         .reason = reason,
-                        .leaf_flags = ELEMENT_IS_BUCKET,
+                        .leaf_flags = BOLT_ELEMENT_IS_BUCKET,
                         .visit = match_bucket,
                         .ctx = &search};
     bool ok = walk_tree(&walk, file->root_page, nk_bytes_of(NULL, 0));
-    if (ok && search.value.size < BUCKET_HEADER_BYTES) {
+    if (ok && search.value.size < BOLT_BUCKET_HEADER_BYTES) {
         nk_text_printf(reason, "the file is corrupt or not from etcd: it has no bucket \"%s\"",
                        bucket);
         ok = false;
@@ -293,8 +268,8 @@ bool bolt_file_visit(const struct bolt_file *file, const char *bucket, bolt_visi
     if (ok) {
         walk = (struct walk){.file = file, .reason = reason, .visit = visit, .ctx = ctx};
         ok = walk_tree(&walk, nk_get_u64(search.value.data),
-                       nk_bytes_of(search.value.data + BUCKET_HEADER_BYTES,
-                                   search.value.size - BUCKET_HEADER_BYTES));
+                       nk_bytes_of(search.value.data + BOLT_BUCKET_HEADER_BYTES,
+                                   search.value.size - BOLT_BUCKET_HEADER_BYTES));
     }
     nk_buf_deinit(&search.value);
     return ok;

@@ -19,6 +19,10 @@ struct etcd_snapshot_options {
      * once for each this many records. */
     uint32_t records_per_pass;
 
+    /* Unless this is empty, the snapshot appears to have only the keys that start with it, and only
+     * the leases of those keys. */
+    struct nk_bytes prefix;
+
     /* Called frequently during etcd_snapshot_open. `percent` is negative if it is unknown. */
     void (*on_progress)(void *ctx, const char *step, int percent);
     void *ctx;

@@ -1,17 +1,5 @@
-/* etcd uses these buckets, in which integers are big-endian:
- *
- *   key      revision (u64), '_', number within the revision (u64), and 't' for a deletion
- *            -> mvccpb.KeyValue
- *   lease    ID (u64) -> a protobuf message with the ID in field 1 and the TTL in field 2
- *   meta     "scheduledCompactRev" or "finishedCompactRev" -> a revision as in the bucket "key"
- *            "storageVersion" -> the version of the format, such as "3.6.0"; absent before 3.6
- *   alarm    etcdserverpb.AlarmMember -> nothing
- *   auth     "authEnabled" -> one byte, 0 or 1
- *   members  the ID of a member -> its description
- *
- * The other buckets describe users, roles, former members and the version of the cluster.
- *
- * The file has no index by key. A key is live if its last record is not a deletion. */
+/* common/etcd_file/format.h describes the buckets. The file has no index by key. A key is live
+ * if its last record is not a deletion. */
 
 #include "etcd.h"
 
@@ -26,17 +14,18 @@
 #include "common/base/buf.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
+#include "common/base/map.h"
 #include "common/base/table_hash.h"
 #include "common/base/units.h"
+#include "common/etcd_file/etcd_file.h"
 #include "proto/binary.h"
 #include "proto/etcd/v3/rpc.pb-c.h"
 #include "proto/frame.h"
 
-#define REVISION_BYTES ((size_t)17)
-#define READ_BYTES     ((size_t)(256 * NK_KIB))
+#define READ_BYTES   ((size_t)(256 * NK_KIB))
 
 /* A database is a multiple of this size, which reveals whether a hash follows it. */
-#define SECTOR_BYTES   512
+#define SECTOR_BYTES 512
 
 static uint64_t get_big_endian(const uint8_t *bytes)
 {
@@ -52,7 +41,7 @@ static bool report_corrupt(const char *item, struct nk_text *reason)
 /* Returns the revision that `bytes` encodes, or -1. */
 static int64_t parse_revision(struct nk_bytes bytes)
 {
-    return bytes.size == REVISION_BYTES && bytes.data[8] == '_' && bytes.data[0] < 0x80
+    return bytes.size == ETCD_REVISION_BYTES && bytes.data[8] == '_' && bytes.data[0] < 0x80
                ? (int64_t)get_big_endian(bytes.data)
                : -1;
 }
@@ -95,7 +84,7 @@ static bool parse_record(void *ctx, struct nk_bytes key, struct nk_bytes value)
     if (scan->count == scan->count_max) {
         return report_corrupt("the number of records", scan->reason);
     }
-    bool is_marked = key.size == REVISION_BYTES + 1 && key.data[REVISION_BYTES] == 't';
+    bool is_marked = key.size == ETCD_REVISION_BYTES + 1 && key.data[ETCD_REVISION_BYTES] == 't';
     nk_arena_reset(&scan->arena);
 
     /* "etcdutl snapshot restore --bump-revision" adds an empty record, which affects no key. */
@@ -141,6 +130,9 @@ struct loader {
     const struct etcd_snapshot_options *options;
     struct nk_text *reason;
     struct nk_buf leases;
+
+    /* If there is a prefix, the IDs of the leases of its live keys. */
+    struct nk_map selected_leases;
 
     /* Each pass handles the keys whose hash selects that pass, in a table with linear probing. */
     uint32_t pass;
@@ -281,6 +273,23 @@ static bool count_member(void *ctx, struct nk_bytes, struct nk_bytes)
     return true;
 }
 
+static bool report_too_many_leases(const struct loader *loader)
+{
+    nk_text_add(loader->reason, "the file exceeds the limit of 100,000 leases in a keyspace");
+    return false;
+}
+
+static bool select_lease(void *ctx, const Mvccpb__KeyValue *kv)
+{
+    struct loader *loader = ctx;
+    report_progress(loader, "Finding the leases", 0, 0);
+    if (kv->lease != 0) {
+        (void)nk_map_put(&loader->selected_leases, nk_bytes_of(&kv->lease, sizeof kv->lease), ctx);
+    }
+    return loader->selected_leases.count <= NK_KEYSPACE_LEASES_MAX ||
+           report_too_many_leases(loader);
+}
+
 static bool load_lease(void *ctx, struct nk_bytes key, struct nk_bytes value)
 {
     struct loader *loader = ctx;
@@ -298,10 +307,13 @@ static bool load_lease(void *ctx, struct nk_bytes key, struct nk_bytes value)
         lease.id == 0 || lease.ttl_s < 1 || lease.ttl_s > NK_KEYSPACE_LEASE_TTL_S_MAX) {
         return report_corrupt("a lease", loader->reason);
     }
+    if (loader->options->prefix.size > 0 &&
+        nk_map_get(&loader->selected_leases, nk_bytes_of(&lease.id, sizeof lease.id)) == NULL) {
+        return true;
+    }
     struct etcd_snapshot *snapshot = loader->snapshot;
     if (snapshot->lease_count == NK_KEYSPACE_LEASES_MAX) {
-        nk_text_add(loader->reason, "the file exceeds the limit of 100,000 leases in a keyspace");
-        return false;
+        return report_too_many_leases(loader);
     }
     nk_buf_append(&loader->leases, nk_bytes_of(&lease, sizeof lease));
     snapshot->leases = (void *)loader->leases.data;
@@ -340,6 +352,9 @@ static bool mark_record(void *ctx, const struct record *record)
                     (uint64_t)loader->pass * snapshot->record_count + record->number,
                     (uint64_t)loader->pass_count * snapshot->record_count);
     struct nk_bytes key = nk_bytes_of_binary(record->kv->key);
+    if (!nk_bytes_starts_with(key, loader->options->prefix)) {
+        return true;
+    }
     struct nk_siphash_key second_key = *nk_table_hash_key();
     second_key.words[0] ^= 1;
     uint64_t second_hash = nk_siphash(&second_key, key);
@@ -385,14 +400,19 @@ bool etcd_snapshot_open(struct etcd_snapshot *snapshot, int fd,
     NK_ASSERT(options->records_per_pass > 1);
     *snapshot = (struct etcd_snapshot){.revision = 1};
     struct loader loader = {.snapshot = snapshot, .options = options, .reason = reason};
-    return open_database(&loader, fd) &&
-           bolt_file_visit(&snapshot->file, "meta", load_meta, &loader, reason) &&
-           bolt_file_visit(&snapshot->file, "alarm", check_alarm, &loader, reason) &&
-           bolt_file_visit(&snapshot->file, "auth", load_authentication, &loader, reason) &&
-           bolt_file_visit(&snapshot->file, "members", count_member, &loader, reason) &&
-           bolt_file_visit(&snapshot->file, "lease", load_lease, &loader, reason) &&
-           scan_records(snapshot, UINT32_MAX, count_record, &loader, reason) &&
-           find_live_keys(&loader);
+    nk_map_init(&loader.selected_leases);
+    bool ok = open_database(&loader, fd) &&
+              bolt_file_visit(&snapshot->file, "meta", load_meta, &loader, reason) &&
+              bolt_file_visit(&snapshot->file, "alarm", check_alarm, &loader, reason) &&
+              bolt_file_visit(&snapshot->file, "auth", load_authentication, &loader, reason) &&
+              bolt_file_visit(&snapshot->file, "members", count_member, &loader, reason) &&
+              scan_records(snapshot, UINT32_MAX, count_record, &loader, reason) &&
+              find_live_keys(&loader) &&
+              (options->prefix.size == 0 ||
+               etcd_snapshot_visit(snapshot, select_lease, &loader, reason)) &&
+              bolt_file_visit(&snapshot->file, "lease", load_lease, &loader, reason);
+    nk_map_deinit(&loader.selected_leases);
+    return ok;
 }
 
 void etcd_snapshot_deinit(struct etcd_snapshot *snapshot)

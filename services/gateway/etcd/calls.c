@@ -4,6 +4,7 @@
 #include "common/service/schema.h"
 #include "services/gateway/etcd/members.h"
 #include "services/gateway/etcd/range_stream.h"
+#include "services/gateway/etcd/snapshot_stream.h"
 #include "services/gateway/etcd/txn.h"
 #include "services/gateway/etcd/watches.h"
 #include "services/gateway/request/status.h"
@@ -776,6 +777,36 @@ static void start_alarm(struct call *call)
     }
 }
 
+static void start_snapshot_page(struct call *call)
+{
+    ProtobufCBinaryData all = nk_binary_of(nk_bytes_of("", 1));
+    if (!authorize_range(call, GATEWAY_PERMISSION_KEYSPACE_READ, all, all)) {
+        return;
+    }
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    struct etcd_error error = etcd_snapshot_stream_select_page(call->request->snapshot_stream,
+                                                               &call->tenant, &call->shard, &read);
+    if (error.err == NK_OK) {
+        send_read(call, CALL_EXECUTING, &read);
+    } else {
+        fail_call(call, error);
+    }
+}
+
+static void finish_snapshot_page(struct call *call, const keyspace_response *response)
+{
+    etcd_header header = header_of(call);
+    struct etcd_error error = etcd_snapshot_stream_advance(call->request->snapshot_stream, response,
+                                                           &header, &call->response);
+    if (error.err == NK_OK) {
+        complete_call(call);
+    } else if (error.err == NK_CORRUPT) {
+        fail_with_invalid_response(call);
+    } else {
+        fail_call(call, error);
+    }
+}
+
 static enum nk_err authorize_caller(struct call *call, const struct gateway_caller *caller,
                                     char out_reason[static GATEWAY_TEXT_BYTES_MAX])
 {
@@ -848,6 +879,7 @@ static const struct method methods[GATEWAY_OP_END] = {
     METHOD(STATUS, status, read_status, finish_status),
     METHOD(ALARM, alarm, start_alarm, respond_with_header),
     METHOD(DEFRAGMENT, defragment, complete_call),
+    METHOD(SNAPSHOT, snapshot, start_snapshot_page, finish_snapshot_page),
     METHOD(AUTHENTICATE, authenticate, authenticate),
 };
 

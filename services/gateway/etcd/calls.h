@@ -1,8 +1,8 @@
 #pragma once
 
 /* Serves the requests whose handler is GATEWAY_HANDLER_ETCD: the unary methods of the etcd API,
- * each message of its bidirectional streams, and each page of a RangeStream. All functions must be
- * called on the event loop thread. */
+ * each message of its bidirectional streams, and each page of a RangeStream or a Snapshot. All
+ * functions must be called on the event loop thread. */
 
 #include "common/base/prng.h"
 #include "common/view/gossip_client.h"

@@ -26,6 +26,7 @@ struct etcd_error {
 #define ETCD_TOO_LARGE          ETCD_ERROR(NK_TOO_LARGE, "etcdserver: request is too large")
 #define ETCD_OVERLOADED         ETCD_ERROR(NK_BUSY, "etcdserver: too many requests")
 #define ETCD_NO_SUCH_KEYSPACE   ETCD_ERROR(NK_NOT_FOUND, "no such keyspace")
+#define ETCD_KEYSPACE_CHANGED   ETCD_ERROR(NK_DENIED, "the keyspace of this user has changed")
 
 #define ETCD_TOO_MANY_OPS_TEXT  "etcdserver: too many operations in txn request"
 #define ETCD_COMPACTED_TEXT     "etcdserver: mvcc: required revision has been compacted"

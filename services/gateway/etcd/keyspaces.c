@@ -9,6 +9,7 @@
 #include "common/service/copy_string.h"
 #include "services/gateway/etcd/keyspace_change.h"
 #include "services/gateway/etcd/keyspace_states.h"
+#include "services/gateway/etcd/snapshot_stream.h"
 #include "services/gateway/request/status.h"
 
 #define STEP(name) NORIKV__V1__IMPORT_KEYSPACE_REQUEST__STEP__##name
@@ -200,6 +201,13 @@ static bool has_record(const struct call *call, const char *name)
                                             &(struct gateway_keyspace){0});
 }
 
+/* A mistyped name must not look like an empty keyspace. */
+static bool is_unknown(const struct call *call, const char *name, const keyspace_response *result)
+{
+    return result->status != NULL && !result->status->has_data &&
+           !nk_keyspace_is_bound(result->status->instance) && !has_record(call, name);
+}
+
 static void handle_page_read(struct keyspace_call *shard, const keyspace_response *result)
 {
     struct part *part = NK_CONTAINER_OF(shard, struct part, shard);
@@ -217,10 +225,7 @@ static void handle_page_read(struct keyspace_call *shard, const keyspace_respons
         fail_with_shard_error(part);
         return;
     }
-
-    /* A mistyped name must not look like an empty keyspace. */
-    if (result->status != NULL && !result->status->has_data &&
-        !nk_keyspace_is_bound(result->status->instance) && !has_record(call, shard->keyspace)) {
+    if (is_unknown(call, shard->keyspace, result)) {
         complete_call(call, ETCD_NO_SUCH_KEYSPACE, NULL);
         return;
     }
@@ -272,6 +277,37 @@ static void read_page(struct call *call, const Norikv__V1__ReadKeyspaceRequest *
     struct keyspace_call *shard = &call->parts[0].shard;
     shard->keyspace = request->name;
     shard->done = handle_page_read;
+    keyspace_client_read(call->calls->client, shard, &read);
+}
+
+static void handle_page_exported(struct keyspace_call *shard, const keyspace_response *result)
+{
+    struct part *part = NK_CONTAINER_OF(shard, struct part, shard);
+    if (result == NULL) {
+        fail_with_shard_error(part);
+        return;
+    }
+
+    /* A keyspace whose data has been lost must not be exported as an empty one either. */
+    bool is_lost = result->status != NULL && result->status->instance == NK_KEYSPACE_DELETED;
+    struct etcd_error error = is_lost || is_unknown(part->call, shard->keyspace, result)
+                                  ? ETCD_NO_SUCH_KEYSPACE
+                                  : etcd_export_check_response(result);
+    complete_call(part->call, error, (const ProtobufCMessage *)result->export_page);
+}
+
+static void export_page(struct call *call, const Norikv__V1__ExportKeyspaceRequest *request)
+{
+    if (!nk_cluster_node_id_valid(request->name)) {
+        complete_call(call, ETCD_ERROR(NK_INVALID, NK_KEYSPACE_NAME_TEXT), NULL);
+        return;
+    }
+    struct keyspace_call *shard = &call->parts[0].shard;
+    shard->keyspace = request->name;
+    shard->done = handle_page_exported;
+    keyspace_read read = KEYSPACE_PB(READ__INIT);
+    read.is_administrative = true;
+    etcd_export_select_page(request->cursor, shard, &read);
     keyspace_client_read(call->calls->client, shard, &read);
 }
 
@@ -456,6 +492,8 @@ static const ProtobufCMessageDescriptor *request_type_of(enum gateway_op op)
         return &norikv__v1__list_keyspaces_request__descriptor;
     case GATEWAY_OP_READ_KEYSPACE:
         return &norikv__v1__read_keyspace_request__descriptor;
+    case GATEWAY_OP_EXPORT_KEYSPACE:
+        return &norikv__v1__export_keyspace_request__descriptor;
     case GATEWAY_OP_IMPORT_KEYSPACE:
         return &norikv__v1__import_keyspace_request__descriptor;
     case GATEWAY_OP_DELETE_KEYSPACE:
@@ -478,6 +516,8 @@ static void start_call(struct call *call)
         start_listing(call);
     } else if (op == GATEWAY_OP_READ_KEYSPACE) {
         read_page(call, message);
+    } else if (op == GATEWAY_OP_EXPORT_KEYSPACE) {
+        export_page(call, message);
     } else if (op == GATEWAY_OP_IMPORT_KEYSPACE) {
         import_keyspace(call, message);
     } else if (op == GATEWAY_OP_DELETE_KEYSPACE) {

@@ -28,7 +28,7 @@ struct etcd_error etcd_range_stream_select_page(struct etcd_range_cursor *cursor
     }
     if (strcmp(cursor->keyspace, tenant->keyspace) != 0 ||
         cursor->keyspace_id != tenant->keyspace_id) {
-        return ETCD_ERROR(NK_DENIED, "the keyspace of this user has changed");
+        return ETCD_KEYSPACE_CHANGED;
     }
 
     /* Unlike a position, a revision is unreadable as soon as it has been compacted, as in etcd. */

@@ -18,6 +18,7 @@ enum usage_kind usage_kind_of(enum gateway_op op)
     switch (op) {
     case GATEWAY_OP_ETCD_RANGE:
     case GATEWAY_OP_ETCD_RANGE_STREAM:
+    case GATEWAY_OP_ETCD_SNAPSHOT:
         return USAGE_RANGE;
     case GATEWAY_OP_ETCD_PUT:
         return USAGE_PUT;

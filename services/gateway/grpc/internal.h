@@ -50,7 +50,7 @@ struct frontend_method {
     unsigned prefetch_count;
 
     /* The operation of a unary method of Kv, Admin or the etcd API, or of each page of a
-     * RangeStream. */
+     * RangeStream or a Snapshot. */
     enum gateway_op op;
 
     /* The operation of each message of an etcd stream. */
@@ -67,7 +67,7 @@ struct frontend_method {
     bool is_etcd;
 };
 
-#define FRONTEND_METHODS_MAX         ((size_t)GATEWAY_OP_END + 14)
+#define FRONTEND_METHODS_MAX         ((size_t)GATEWAY_OP_END + 15)
 
 /* The number of requests in progress at which a stream stops receiving. */
 #define FRONTEND_STREAM_REQUESTS_MAX 1024
@@ -377,6 +377,7 @@ extern const struct frontend_handler frontend_multi_watch_handler;
 extern const struct frontend_handler frontend_cluster_watch_handler;
 extern const struct frontend_handler frontend_etcd_stream_handler;
 extern const struct frontend_handler frontend_range_stream_handler;
+extern const struct frontend_handler frontend_snapshot_handler;
 extern const struct frontend_handler frontend_health_check_handler;
 extern const struct frontend_handler frontend_health_watch_handler;
 extern const struct frontend_handler frontend_reflection_handler;

@@ -1,4 +1,5 @@
-/* Serves etcd's KV.RangeStream by submitting one request for each page (etcd/range_stream.h).
+/* Serves etcd's KV.RangeStream and Maintenance.Snapshot by submitting one request for each page
+ * (etcd/range_stream.h and etcd/snapshot_stream.h).
  *
  * A page is requested only after gRPC has written the previous one, so a client that stops reading
  * holds one page. Each request borrows the charge of the call, as a unary request does, and
@@ -8,6 +9,7 @@
 
 #include <grpc/byte_buffer.h>
 
+#include "services/gateway/etcd/snapshot_stream.h"
 #include "services/gateway/grpc/stream.h"
 
 struct range_call {
@@ -15,7 +17,10 @@ struct range_call {
 
     /* The client's request. */
     grpc_slice message;
+
+    /* The progress of the two methods. One of them remains zeroed. */
     struct etcd_range_cursor cursor;
+    struct etcd_snapshot_stream snapshot;
 
     /* The current page. */
     struct frontend_task task;
@@ -27,9 +32,11 @@ struct range_call {
 static void complete_page(struct gateway_request *request)
 {
     struct range_call *call = NK_CONTAINER_OF(request, struct range_call, request);
-    if (request->err == NK_OK) {
-        call->response = frontend_move_to_buffer(request->response_buffer);
-    }
+
+    /* A page of a snapshot may have nothing to send. */
+    call->response = request->err == NK_OK && request->response.size > 0
+                         ? frontend_move_to_buffer(request->response_buffer)
+                         : nullptr;
     frontend_task_complete(&call->task);
 }
 
@@ -43,10 +50,12 @@ static void send_page(struct frontend_task *task)
         frontend_stream_fail(&call->stream, call->request.err, call->request.text);
         return;
     }
-    frontend_stream_send(&call->stream,
-                         frontend_message_new(call->response, FRONTEND_MESSAGE_APPEND,
-                                              grpc_byte_buffer_length(call->response)));
-    if (call->cursor.is_complete) {
+    if (call->response != nullptr) {
+        frontend_stream_send(&call->stream,
+                             frontend_message_new(call->response, FRONTEND_MESSAGE_APPEND,
+                                                  grpc_byte_buffer_length(call->response)));
+    }
+    if (call->cursor.is_complete || call->snapshot.is_complete) {
         frontend_stream_drain(&call->stream, NK_OK, "");
     }
 }
@@ -54,14 +63,16 @@ static void send_page(struct frontend_task *task)
 static void request_page(struct frontend_stream *stream)
 {
     struct range_call *call = NK_CONTAINER_OF(stream, struct range_call, stream);
+    enum gateway_op op = stream->call.endpoint->method.op;
     call->task = (struct frontend_task){};
     call->request = (struct gateway_request){
-        .op = GATEWAY_OP_ETCD_RANGE_STREAM,
+        .op = op,
         .caller = stream->call.caller,
         .message = frontend_bytes_of(&call->message),
         .deadline_us = frontend_deadline_us(&stream->call),
         .done = complete_page,
-        .range_cursor = &call->cursor,
+        .range_cursor = op == GATEWAY_OP_ETCD_RANGE_STREAM ? &call->cursor : nullptr,
+        .snapshot_stream = op == GATEWAY_OP_ETCD_SNAPSHOT ? &call->snapshot : nullptr,
         .charge = &stream->call.frames.charge,
     };
     frontend_stream_submit(stream, &call->task, &call->request, send_page);
@@ -78,7 +89,9 @@ static void open_range_call(struct frontend_stream *stream, struct nk_bytes requ
 
 static void close_range_call(struct frontend_stream *stream)
 {
-    grpc_slice_unref(NK_CONTAINER_OF(stream, struct range_call, stream)->message);
+    struct range_call *call = NK_CONTAINER_OF(stream, struct range_call, stream);
+    grpc_slice_unref(call->message);
+    etcd_snapshot_stream_deinit(&call->snapshot);
 }
 
 static const struct frontend_stream_ops range_ops = {
@@ -91,6 +104,14 @@ static const struct frontend_stream_ops range_ops = {
 const struct frontend_handler frontend_range_stream_handler = {
     .call_bytes = sizeof(struct range_call),
     .charge_bytes = GATEWAY_REQUEST_BYTES + sizeof(struct etcd_range_cursor),
+    .has_payload = true,
+    .start = frontend_stream_start,
+    .stream_ops = &range_ops,
+};
+
+const struct frontend_handler frontend_snapshot_handler = {
+    .call_bytes = sizeof(struct range_call),
+    .charge_bytes = GATEWAY_REQUEST_BYTES + ETCD_SNAPSHOT_STREAM_BYTES,
     .has_payload = true,
     .start = frontend_stream_start,
     .stream_ops = &range_ops,

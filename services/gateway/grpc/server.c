@@ -46,6 +46,8 @@ static const struct frontend_method methods[] = {
      .needs_authority = true},
     {"/etcdserverpb.KV/RangeStream", &frontend_range_stream_handler, PREFETCH_FEW,
      .op = GATEWAY_OP_ETCD_RANGE_STREAM, .is_etcd = true},
+    {"/etcdserverpb.Maintenance/Snapshot", &frontend_snapshot_handler, PREFETCH_FEW,
+     .op = GATEWAY_OP_ETCD_SNAPSHOT, .is_etcd = true},
     {"/etcdserverpb.Watch/Watch", &frontend_etcd_stream_handler, PREFETCH_FEW,
      .stream_op = GATEWAY_OP_ETCD_WATCH, .watch_kind = GATEWAY_WATCH_ETCD, .is_etcd = true},
     {"/v3electionpb.Election/Observe", &frontend_etcd_stream_handler, PREFETCH_FEW,

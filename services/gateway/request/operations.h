@@ -230,7 +230,7 @@ struct gateway_operation {
     ROW(WATCH_WAKE, READ, IDEMPOTENT, DISPATCHER, GATEWAY_SHARD_OP(WATCH_WAKE)) \
     \
     /* The etcd API. ETCD_WATCH and ETCD_LEASE_KEEP_ALIVE are the messages of its two streams. */ \
-    /* ETCD_RANGE_STREAM is one page of a RangeStream. */ \
+    /* ETCD_RANGE_STREAM and ETCD_SNAPSHOT are one page of their streams. */ \
     ROW(ETCD_RANGE, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(KV, Range), \
         .metric_label = "etcd_range", .found_field = 4) \
     ROW(ETCD_RANGE_STREAM, KEYSPACE, IDEMPOTENT, ETCD, .metric_label = "etcd_range_stream") \
@@ -253,6 +253,7 @@ struct gateway_operation {
     ROW(ETCD_STATUS, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Status)) \
     ROW(ETCD_ALARM, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Alarm)) \
     ROW(ETCD_DEFRAGMENT, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Maintenance, Defragment)) \
+    ROW(ETCD_SNAPSHOT, KEYSPACE, IDEMPOTENT, ETCD, .metric_label = "etcd_snapshot") \
     ROW(ETCD_AUTHENTICATE, KEYSPACE, IDEMPOTENT, ETCD, GATEWAY_ETCD_METHOD(Auth, Authenticate)) \
     \
     /* The steps of these methods are authorized by their own rows. ETCD_OBSERVE is a stream. */ \
@@ -273,6 +274,8 @@ struct gateway_operation {
     ROW(LIST_KEYSPACES, OPERATE, IDEMPOTENT, KEYSPACES, GATEWAY_METHOD(Admin, ListKeyspaces)) \
     ROW(READ_KEYSPACE, ALL_KEYSPACES, IDEMPOTENT, KEYSPACES, \
         GATEWAY_METHOD(Admin, ReadKeyspace), .audit_field = 1) \
+    ROW(EXPORT_KEYSPACE, ALL_KEYSPACES, IDEMPOTENT, KEYSPACES, \
+        GATEWAY_METHOD(Admin, ExportKeyspace), .audit_field = 1) \
     ROW(CREATE_KEYSPACE, ALL_KEYSPACES, NEEDS_KEY, KEYSPACES, \
         GATEWAY_METHOD(Admin, CreateKeyspace), .audit_field = 1) \
     ROW(SET_KEYSPACE, ALL_KEYSPACES, NEEDS_KEY, KEYSPACES, \

@@ -156,8 +156,10 @@ struct gateway_request {
      * NK_OK as soon as it has no watches. */
     bool is_half_close;
 
-    /* For GATEWAY_OP_ETCD_RANGE_STREAM, the progress of the stream, which the request advances. */
+    /* For GATEWAY_OP_ETCD_RANGE_STREAM and GATEWAY_OP_ETCD_SNAPSHOT respectively, the progress of
+     * the stream, which the request advances. */
     struct etcd_range_cursor *range_cursor;
+    struct etcd_snapshot_stream *snapshot_stream;
 
     /* The open charge of the request, or NULL if the request is not charged. The frontend charges
      * GATEWAY_REQUEST_BYTES and the copies of the message. The gateway adds its own state, and sets

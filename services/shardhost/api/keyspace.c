@@ -12,6 +12,7 @@
 #include "common/base/alloc.h"
 #include "proto/binary.h"
 #include "proto/frame.h"
+#include "services/shardhost/api/keyspace_export.h"
 #include "services/shardhost/api/leases.h"
 #include "services/shardhost/api/ownership.h"
 #include "services/shardhost/api/read.h"
@@ -352,8 +353,18 @@ static void run_query(const struct request *read, struct kv_query **query)
 {
     kv_query_recall_count(*query, read->replica->kv);
 
+    const read_message *request = kv_query_request(*query);
+    Norikv__V1__ExportCursor *cursor = keyspace_export_cursor_of(request);
+    struct lsm_snapshot *retained = NULL;
+    if (cursor != NULL) {
+        retained = keyspace_export_acquire(read, nk_bytes_of_binary(request->keyspace), cursor);
+        if (retained == NULL) {
+            return;
+        }
+    }
+
     /* A query that has waited for a slot has already failed on the event loop. */
-    if (!request_has_awaited(read, SCHEDULER_SLOT)) {
+    if (retained == NULL && !request_has_awaited(read, SCHEDULER_SLOT)) {
         struct kv_reader reader;
         kv_reader_acquire(read->replica->kv, &reader);
         raft_index index = lsm_snapshot_index(reader.snapshot);
@@ -364,16 +375,21 @@ static void run_query(const struct request *read, struct kv_query **query)
             return;
         }
     }
-    if (table_read_begin_query(read, query, query_slice_run, query_slice_done) != NK_OK) {
+    if (table_read_begin_query(read, query, retained, query_slice_run, query_slice_done) != NK_OK) {
         read_reject(read, NK_BUSY, too_many_reads_text);
     }
+    lsm_snapshot_release(&retained);
 }
 
 /* Returns whether a read continues from a position that this leader has applied, as the later pages
  * of a range and the polls for events do. Such a read needs no quorum, because committed history
- * is the same on a leader that has been replaced. */
+ * is the same on a leader that has been replaced. A later page of an export needs no leader. */
 static bool continues_applied_history(const struct replica *replica, const read_message *request)
 {
+    const Norikv__V1__ExportCursor *cursor = keyspace_export_cursor_of(request);
+    if (cursor != NULL) {
+        return cursor->snapshot_id != 0;
+    }
     const Norikv__Internal__V1__KeyspacePosition *position = NULL;
     if (request->query_case == NORIKV__INTERNAL__V1__KEYSPACE_READ__QUERY_EVENTS) {
         position = request->events->start;

@@ -114,11 +114,11 @@ static void add_scan_metrics(struct metrics *metrics, struct nk_registry *regist
                         "have no key in the range of a page is not searched.",
                         &metrics->scanned_shards);
     nk_registry_gauge(registry, "shardhost_scan_snapshots",
-                      "Number of snapshots that are retained for the later pages of scans. Several "
-                      "scans can share a snapshot.",
+                      "Number of snapshots that are retained for the later pages of scans and "
+                      "of exported keyspaces. Several of these can share a snapshot.",
                       &metrics->scan_snapshots);
     nk_registry_gauge(registry, "shardhost_scan_snapshot_disk_bytes",
-                      "Size of the obsolete tables that the snapshots of scans retain.",
+                      "Size of the obsolete tables that the snapshots of scans and exports retain.",
                       &metrics->scan_snapshot_disk_bytes);
     nk_registry_counter(registry, "shardhost_scan_snapshots_evicted_total",
                         "Total number of snapshots of scans that were released early because of a "

@@ -1,6 +1,7 @@
 #pragma once
 
-/* Retains the snapshots of scans between their pages (README.md, "Scans from one snapshot").
+/* Retains the snapshots of scans and of the exports of keyspaces between their pages (README.md,
+ * "Scans from one snapshot").
  *
  * A snapshot is released when it has been idle for SCAN_SNAPSHOT_IDLE_US, when its replica stops
  * serving or its data is replaced, when the snapshots together exceed a limit, and when the disk

@@ -35,7 +35,8 @@ static struct table_read *new_read(const struct request *request, size_t key_cou
 
 /* Takes ownership of `read`. */
 static enum nk_err submit_read(struct table_read *read, const struct request *request,
-                               void (*run)(struct nk_job *job), void (*done)(struct nk_job *job))
+                               const struct lsm_snapshot *retained, void (*run)(struct nk_job *job),
+                               void (*done)(struct nk_job *job))
 {
     struct replica *replica = request->replica;
     struct host *host = replica->host;
@@ -47,6 +48,10 @@ static enum nk_err submit_read(struct table_read *read, const struct request *re
     read->clock = &host->env->clock;
     read->response_bytes_max = request->caller.response_bytes_max;
     kv_reader_acquire(replica->kv, &read->reader);
+    if (retained != NULL) {
+        lsm_snapshot_release(&read->reader.snapshot);
+        read->reader.snapshot = lsm_snapshot_copy(retained, lsm_snapshot_index(retained));
+    }
     enum nk_err err = nk_worker_submit(&host->env->worker, NK_LANE_READ, &read->job);
     if (err != NK_OK) {
         free_read(read);
@@ -73,10 +78,11 @@ enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys
         return NK_OK;
     }
     nk_buf_append(&read->keys, keys);
-    return submit_read(read, request, run, done);
+    return submit_read(read, request, NULL, run, done);
 }
 
 enum nk_err table_read_begin_query(const struct request *request, struct kv_query **query,
+                                   const struct lsm_snapshot *retained,
                                    void (*run)(struct nk_job *job),
                                    void (*done)(struct nk_job *job))
 {
@@ -86,7 +92,7 @@ enum nk_err table_read_begin_query(const struct request *request, struct kv_quer
     }
     read->query = *query;
     *query = NULL;
-    return submit_read(read, request, run, done);
+    return submit_read(read, request, retained, run, done);
 }
 
 enum nk_err table_read_continue(struct table_read *read)

@@ -47,8 +47,10 @@ enum nk_err table_read_begin(const struct request *request, struct nk_bytes keys
                              void (*run)(struct nk_job *job), void (*done)(struct nk_job *job));
 
 /* Works like table_read_begin, but a query that is not a lookup needs a slot. Sets *query to NULL
- * if it takes ownership of the query. */
+ * if it takes ownership of the query. Unless `retained` is NULL, the first slice reads a copy of
+ * that snapshot instead of the current state. */
 enum nk_err table_read_begin_query(const struct request *request, struct kv_query **query,
+                                   const struct lsm_snapshot *retained,
                                    void (*run)(struct nk_job *job),
                                    void (*done)(struct nk_job *job));
 

@@ -187,7 +187,7 @@ class OneNode(harness.NodeTest):
                          [400, stream_error(3, "expected an object", 400, "Bad Request")])
         for route, command in (("cluster/member/add", "norikvctl nodes"),
                                ("auth/user/add", "norikvctl user"),
-                               ("maintenance/snapshot", "norikvctl backup create"),
+                               ("maintenance/snapshot", "etcdctl snapshot save"),
                                ("unknown", "version 3.7")):
             status, body = self.client.call(f"/v3/{route}", {})
             self.assertEqual((status, body["code"]), (501, 12))

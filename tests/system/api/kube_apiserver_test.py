@@ -290,6 +290,11 @@ class Rollbacks(ApiServerTest):
         self.expect_rollback()
 
 
+def lasting_keys(kvs):
+    """Omits the addresses of the API servers, whose leases end within seconds."""
+    return [each for each in kvs if not each.key.startswith(b"/registry/masterleases/")]
+
+
 class Migration(ApiServerTest):
     def test_a_control_plane_moves_from_etcd_and_back(self):
         self.start_cluster()
@@ -335,33 +340,19 @@ class Migration(ApiServerTest):
         self.server.stop()
         stored = client.call("Range", **etcd.ALL_KEYS)
 
-        member = etcd.Member(self, "new-etcd")
-        self.replacements["10.0.2.1:2379"] = member.address
-        preamble = re.match(r"(?s)keyspace=\(.*?\)\n",
-                            code_block(MIGRATION_GUIDE, "Verify the copy", "sh"))[0]
-        self.follow(MIGRATION_GUIDE, "Raise the revision of an empty etcd", preamble)
-        member.stop()
-        member.data_dir = self.directory / "restored.etcd"
-        member.start()
-        self.follow(MIGRATION_GUIDE, "Copy the keys", preamble)
-        self.follow(MIGRATION_GUIDE, "Delete the keys that had leases")
+        self.follow(MIGRATION_GUIDE, "Return to etcd")
+        member = etcd.Member(self, "new-etcd", data_dir=self.directory / "restored.etcd")
         copied = member.client.call("Range", **etcd.ALL_KEYS).kvs
-        self.assertEqual({each.key: each.value for each in copied},
-                         {each.key: each.value for each in stored.kvs if each.lease == 0})
-        self.assertGreater(min(each.mod_revision for each in copied),
-                           client.call("Range", key=b"k").header.revision)
+        self.assertEqual(lasting_keys(copied), lasting_keys(stored.kvs))
+        event, = member.client.call("Range", key=b"/registry/events/default/expiring").kvs
+        self.assertEqual(*(each.call("LeaseTimeToLive", ID=event.lease).grantedTTL
+                           for each in (client, member.client)))
         report(f"etcd has {len(copied)} keys")
 
-        def without_versions(items):
-            return [{**item, "metadata": {**item["metadata"], "resourceVersion": None}}
-                    for item in items]
-
         self.server.start(f"--etcd-servers=http://{member.address}")
-        self.assertEqual(without_versions(self.server.first_list(CONFIG_MAPS)["items"]),
-                         without_versions(before["items"]))
+        self.assertEqual(self.server.first_list(CONFIG_MAPS)["items"], before["items"])
         self.expect_expired(version_of(before))
-        self.assertEqual(self.server.request("PUT", f"{CONFIG_MAPS}/new", before["items"][0])[0],
-                         409)
+        self.server.call("PUT", f"{CONFIG_MAPS}/new", {**before["items"][0], "data": {"a": "b"}})
         self.server.call("DELETE", f"{CONFIG_MAPS}/new")
         self.expect_watched_write(stored.header.revision)
         self.server.expect_only_transient_errors()

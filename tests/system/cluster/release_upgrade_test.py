@@ -203,6 +203,31 @@ class SkippedRelease(unittest.TestCase):
 
 
 @harness.long_only("upgrade")
+class OldShardhost(clients.Assertions):
+    def test_a_snapshot_fails_until_the_leader_has_been_upgraded(self) -> None:
+        cluster = Cluster(self, shards=1)
+        for node in cluster.nodes:
+            node.command_path = releases.last().server
+        cluster.bootstrap()
+        leader = harness.wait_for(lambda: cluster.leaders().get(0), "a leader")
+        upgraded, old = (node for node in cluster.nodes if node.node_id != leader)
+        cluster.stop(upgraded)
+        upgraded.command_path = releases.current().server
+        cluster.start(upgraded).wait_healthy()
+        client = etcd.Client(self, upgraded.endpoint)
+        client.call("Put", key=b"k", value=b"exported")
+        self.expect_status("UNIMPLEMENTED", "finish the upgrade",
+                           lambda: list(client.stream_snapshot()))
+        for node, message in ((upgraded, "finish the upgrade"),
+                              (old, "this version does not support")):
+            result = node.ctl("export", "--keyspace", "default")
+            self.assertEqual((result.returncode, result.stdout), (2, ""))
+            self.assertIn(message, result.stderr)
+        cluster.json("transfer", 0, upgraded.node_id)
+        self.assertIn(b"exported", b"".join(each.blob for each in client.stream_snapshot()))
+
+
+@harness.long_only("upgrade")
 class ReleaseUpgrade(WatchWorkload):
     def setUp(self):
         self.old, self.new = releases.last(), releases.current()

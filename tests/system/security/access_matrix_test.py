@@ -106,6 +106,7 @@ ETCD = (
     ("Maintenance/Alarm", "maintenance/alarm", KEYSPACE_USERS, {}),
     ("Maintenance/Status", "maintenance/status", KEYSPACE_USERS, {}),
     ("Maintenance/Defragment", "maintenance/defragment", KEYSPACE_USERS, {}),
+    ("Maintenance/Snapshot", "", KEYSPACE_OWNERS, {}),
     # The password is the caller's token. etcd_test.py covers callers without a token.
     ("Auth/Authenticate", "auth/authenticate", KEYSPACE_USERS, {}),
     ("v3lockpb.Lock/Lock", "lock/lock", KEYSPACE_OWNERS, CANDIDATE),
@@ -180,6 +181,7 @@ GRPC = (
     ("Admin/CreateKeyspace", KEYSPACE_ADMINS, {}),
     ("Admin/SetKeyspace", KEYSPACE_ADMINS, {"name": "none"}),
     ("Admin/ReadKeyspace", KEYSPACE_ADMINS, {"name": "none", "key": b"k"}),
+    ("Admin/ExportKeyspace", KEYSPACE_ADMINS, {"name": "none"}),
     ("Admin/DeleteKeyspace", KEYSPACE_ADMINS, {"name": "none"}),
     ("Admin/ImportKeyspace", KEYSPACE_ADMINS, {}),
     ("Admin/CancelOperation", KEYSPACE_ADMINS, {"id": 999}),
@@ -482,10 +484,10 @@ class Matrix(UsersTest):
 
     def open_streams(self, caller, role):
         """Opens every kind of stream that requires a permission and admits the role. Returns the
-        gRPC streams by method name, and the HTTP response. A half-closed stream of calls and a
-        RangeStream do not stay open, so budget_test.py, etcd_test.py and etcd_range_stream_test.py
-        test their revocation."""
-        lasting = STREAMING - {"Pipeline", "LeaseKeepAlive", "RangeStream"}
+        gRPC streams by method name, and the HTTP response. A half-closed stream of calls, a
+        RangeStream and a Snapshot do not stay open, so budget_test.py, etcd_test.py,
+        etcd_range_stream_test.py and etcd_snapshot_test.py test their revocation."""
+        lasting = STREAMING - {"Pipeline", "LeaseKeepAlive", "RangeStream", "Snapshot"}
 
         # The streams have no deadline, because they stay open while the whole matrix is checked.
         streams = {name: caller.start_grpc(name, fields, timeout=None)

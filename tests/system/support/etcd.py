@@ -106,13 +106,13 @@ def start_cluster(case, name, *flags, size=3):
 
 class Member:
     """A single member that a test can stop and restart. `directory` contains its programs, and is
-    by default that of etcd 3.5."""
+    by default that of etcd 3.5. `data_dir` is by default a new directory."""
 
-    def __init__(self, case, name, *flags, directory=None):
+    def __init__(self, case, name, *flags, directory=None, data_dir=None):
         self.case = case
         self.programs = directory or program("3.5", "etcd").parent
         self.directory = harness.make_directory(name)
-        self.data_dir = self.directory / "data"
+        self.data_dir = data_dir or self.directory / "data"
         self.address, peer = (f"127.0.0.1:{harness.free_port()}" for _ in range(2))
         self._flags = (*flags, f"--listen-client-urls=http://{self.address}",
                        f"--advertise-client-urls=http://{self.address}",
@@ -166,7 +166,7 @@ class Client:
                 request, response = (getattr(module, each.name)
                                      for each in (method.input_type, method.output_type))
                 make = self.channel.stream_stream if method.name in STREAMS else \
-                    self.channel.unary_stream if method.name == "RangeStream" else \
+                    self.channel.unary_stream if method.name in ("RangeStream", "Snapshot") else \
                     self.channel.unary_unary
                 self._methods[method.name] = request, make(
                     f"/{service.full_name}/{method.name}", request.SerializeToString,
@@ -186,6 +186,11 @@ class Client:
         """Starts a RangeStream, and returns the iterator of its messages."""
         request, function = self._methods["RangeStream"]
         return function(request(**fields), self.timeout_s, self.metadata)
+
+    def stream_snapshot(self):
+        """Starts a Snapshot, and returns the iterator of its messages."""
+        request, function = self._methods["Snapshot"]
+        return function(request(), self.timeout_s, self.metadata)
 
     def start(self, method, **fields):
         """Starts a unary call, and returns its future."""

@@ -79,10 +79,10 @@ static enum nk_err export_lease(struct keyspace_export *export)
     return err;
 }
 
-/* Replaces a head with its previous state if an unfinished deletion has written it. */
-static enum nk_err undo_deletion(struct keyspace_view *view, struct keyspace_head *head)
+enum nk_err keyspace_undo_deletion(struct keyspace_view *view, struct keyspace_head *head)
 {
-    if (head->position.revision != view->meta.deletion.position.revision) {
+    if (!keyspace_is_deleting(&view->meta) ||
+        head->position.revision != view->meta.deletion.position.revision) {
         return NK_OK;
     }
     struct keyspace_event event;
@@ -100,7 +100,7 @@ static enum nk_err export_key(struct keyspace_export *export)
     struct nk_bytes key;
     struct keyspace_head head;
     enum nk_err err = keyspace_next_head(&export->records, &key, &head);
-    err = err == NK_OK ? undo_deletion(&export->view, &head) : err;
+    err = err == NK_OK ? keyspace_undo_deletion(&export->view, &head) : err;
     if (err != NK_OK || head.version == 0) {
         return err;
     }

@@ -6,6 +6,11 @@
 #include "services/shardhost/engine/kv/kv.h"
 
 struct keyspace_export;
+struct keyspace_head;
+struct keyspace_view;
+
+/* Replaces a head with its previous state if an unfinished deletion has written it. */
+enum nk_err keyspace_undo_deletion(struct keyspace_view *view, struct keyspace_head *head);
 
 /* Exports only the keyspace `name`, unless that is empty. `state` is that of the snapshot.
  * The snapshot and the name must outlive the export. */

@@ -7,6 +7,7 @@
 #include "services/shardhost/engine/kv/command.h"
 
 #include "commands.h"
+#include "export_page.h"
 #include "range.h"
 
 struct kv_query {
@@ -437,6 +438,9 @@ static enum nk_err evaluate_request(struct kv_query *query)
         return read_events(query);
     case KEYSPACE_QUERY(LEASE):
         return read_lease(query);
+    case KEYSPACE_QUERY(EXPORT_CURSOR):
+        return keyspace_read_export_page(&query->plan.view, request->export_cursor, &query->output,
+                                         &query->response.export_page);
     case KEYSPACE_QUERY(LIST_LEASES):
         return NK_OK;
     default:

@@ -144,6 +144,8 @@ bool keyspace_read_is_valid(const read_message *request, size_t packed_size)
             request->query_case == KEYSPACE_QUERY(LIST_KEYSPACES)) &&
            packed_size <= NK_KEYSPACE_PACKED_BYTES_MAX &&
            (request->query_case != KEYSPACE_QUERY(TXN) || txn_is_valid(request->txn, false)) &&
+           (request->query_case != KEYSPACE_QUERY(EXPORT_CURSOR) ||
+            request->export_cursor->next_record.len <= 1 + NK_KEYSPACE_KEY_BYTES_MAX) &&
            (request->query_case != KEYSPACE_QUERY(EVENTS) || request->events->start != NULL);
 }
 

@@ -276,9 +276,8 @@ static enum nk_err step_iterator(struct keyspace_cursor *cursor, struct nk_bytes
     return NK_OK;
 }
 
-/* Returns the next record, and sets cursor->entry.tombstone if it is a tombstone. */
-static enum nk_err step_cursor(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
-                               struct nk_bytes *out_value)
+enum nk_err keyspace_step_record(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
+                                 struct nk_bytes *out_value)
 {
     struct nk_bytes key = kv_key_bytes(&cursor->start);
     enum nk_err err = NK_NOT_FOUND;
@@ -301,7 +300,7 @@ enum nk_err keyspace_next_record(struct keyspace_cursor *cursor, struct nk_bytes
 {
     enum nk_err err;
     do {
-        err = step_cursor(cursor, out_suffix, out_value);
+        err = keyspace_step_record(cursor, out_suffix, out_value);
     } while (err == NK_OK && cursor->entry.tombstone);
     return err;
 }
@@ -324,7 +323,7 @@ enum nk_err keyspace_step_head(struct keyspace_cursor *cursor, struct nk_bytes *
                                struct keyspace_head *out_head)
 {
     struct nk_bytes value;
-    enum nk_err err = step_cursor(cursor, out_key, &value);
+    enum nk_err err = keyspace_step_record(cursor, out_key, &value);
     if (err == NK_OK && cursor->entry.tombstone) {
         *out_head = (struct keyspace_head){0};
         return NK_OK;

@@ -111,6 +111,10 @@ enum nk_err keyspace_next_head(struct keyspace_cursor *cursor, struct nk_bytes *
 enum nk_err keyspace_next_event(struct keyspace_cursor *cursor, struct keyspace_event *out_event);
 enum nk_err keyspace_next_lease(struct keyspace_cursor *cursor, struct keyspace_lease *out_lease);
 
+/* Returns the next record, and sets cursor->entry.tombstone if it is a tombstone. */
+enum nk_err keyspace_step_record(struct keyspace_cursor *cursor, struct nk_bytes *out_suffix,
+                                 struct nk_bytes *out_value);
+
 /* Returns the next head like keyspace_next_head, but returns a zeroed head for a tombstone instead
  * of skipping it. The caller can therefore stop within a long run of tombstones. */
 enum nk_err keyspace_step_head(struct keyspace_cursor *cursor, struct nk_bytes *out_key,

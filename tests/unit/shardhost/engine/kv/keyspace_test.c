@@ -6,6 +6,7 @@
 #include <stdio.h>
 
 #include "common/base/keyspace_instance.h"
+#include "common/etcd_file/etcd_file.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/engine/kv/keyspace/commands.h"
 #include "tests/unit/shardhost/test_keyspace.h"
@@ -1404,6 +1405,27 @@ static size_t count_backup_keys(void)
     return count;
 }
 
+/* The writer of a snapshot verifies the order, the revisions and the measured size of the keys. */
+static size_t count_exported_keys(void)
+{
+    read_message *request = test_read_status();
+    request->query_case = KEYSPACE_QUERY(EXPORT_CURSOR);
+    request->export_cursor = &(Norikv__V1__ExportCursor)NORIKV__V1__EXPORT_CURSOR__INIT;
+    request->page_bytes = 2000;
+    struct etcd_snapshot_writer *writer = etcd_snapshot_writer_new();
+    struct nk_buf file = {};
+    size_t count = 0;
+    while (request->export_cursor != nullptr) {
+        const Norikv__V1__ExportKeyspaceResponse *page = run_read(request)->export_page;
+        cr_assert_eq(etcd_snapshot_writer_add(writer, page, &file), NK_OK);
+        count += page->n_keys;
+        request->export_cursor = page->cursor;
+    }
+    nk_buf_deinit(&file);
+    etcd_snapshot_writer_free(&writer);
+    return count;
+}
+
 static void expect_revision_3_with_101_keys(void)
 {
     expect_invariants();
@@ -1412,6 +1434,7 @@ static void expect_revision_3_with_101_keys(void)
     cr_assert_eq(range->results[0]->page->n_kvs, 101);
     cr_assert_eq(run_read(test_read_status())->status->keys, 101);
     cr_assert_eq(count_backup_keys(), 101);
+    cr_assert_eq(count_exported_keys(), 101);
     const response_message *poll = run_read(test_read_events(3, 0));
     cr_assert_eq(poll->events->n_events, 1);
     cr_assert_eq(poll->events->next->revision, 4);
@@ -1463,6 +1486,15 @@ KEYSPACE_TEST(nothing_sees_a_part_of_a_revocation)
     cr_expect_str_eq(finish_deletion(response, 3, 0, expect_revision_3_with_101_keys), "4:");
     EXPECT_READ(READ_ALL(0), "4: [z=1@3]");
     EXPECT_READ(test_read_lease(1), "LEASE_NOT_FOUND");
+}
+
+KEYSPACE_TEST(an_export_has_the_keys_from_before_and_after_a_recovery)
+{
+    put_many(5000, 0);
+    apply_restore(STEP(RAISE_FLOOR), 0, nullptr);
+    put_many(100, 0);
+    (void)put("z", "1");
+    cr_expect_eq(count_exported_keys(), 5001);
 }
 
 KEYSPACE_TEST(a_small_deletion_needs_one_command)
