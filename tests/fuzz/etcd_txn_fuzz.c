@@ -104,9 +104,10 @@ static void check_response(struct etcd_txn *txn, struct nk_arena *arena)
     keyspace_response first = execute(txn, arena);
     NK_ASSERT(etcd_txn_add_results(txn, &first));
 
-    etcd_key_value key = MVCCPB__KEY_VALUE__INIT;
+    /* These are the packed forms of a=y and b=x. */
+    uint8_t keys[][6] = {{0x0a, 1, 'a', 0x2a, 1, 'y'}, {0x0a, 1, 'b', 0x2a, 1, 'x'}};
     keyspace_page page = KEYSPACE_PB(PAGE__INIT);
-    page.kvs = (etcd_key_value *[]){&key, &key};
+    page.kvs = (ProtobufCBinaryData[]){{sizeof keys[0], keys[0]}, {sizeof keys[1], keys[1]}};
     page.n_kvs = 2;
     keyspace_result result = KEYSPACE_PB(RESULT__INIT);
     result.page = &page;

@@ -216,7 +216,8 @@ static void reject_large_response(struct call *call, size_t bytes, size_t bytes_
  * the call, if that does not fit. The fixed cost of a request covers a small call. */
 static bool reserve_memory(struct call *call, size_t extra_bytes)
 {
-    size_t bytes = call->request_arena.total_bytes + call->arena.total_bytes + extra_bytes;
+    size_t bytes = call->request_arena.total_bytes + call->arena.total_bytes +
+                   call->txn.list_bytes + extra_bytes;
     if (bytes > call->charged_bytes + GATEWAY_SMALL_RESPONSE_BYTES) {
         if (!nk_charge_grow(call->request->charge, bytes - call->charged_bytes)) {
             /* A retry would fail too if the call needs nearly all of the budget. Many small keys do

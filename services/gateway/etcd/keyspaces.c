@@ -235,7 +235,13 @@ static void handle_page_read(struct keyspace_call *shard, const keyspace_respons
     response.next_key = page->next_key;
     response.keys = nk_arena_alloc(&call->arena, (page->n_kvs + 1) * sizeof *response.keys);
     for (size_t i = 0; i < page->n_kvs; i++) {
-        const etcd_key_value *kv = page->kvs[i];
+        const etcd_key_value *kv = (const void *)nk_unpack(
+            &mvccpb__key_value__descriptor, nk_bytes_of_binary(page->kvs[i]), &call->arena);
+        if (kv == NULL) {
+            keyspace_call_reject_response(shard);
+            fail_with_shard_error(part);
+            return;
+        }
         Norikv__V1__ImportedKey *key = nk_arena_alloc(&call->arena, sizeof *key);
         norikv__v1__imported_key__init(key);
         key->key = kv->key;

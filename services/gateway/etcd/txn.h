@@ -17,12 +17,6 @@
 /* The number of comparisons, and of operations in a branch. This is etcd's default. */
 #define ETCD_TXN_OPS_MAX ((size_t)128)
 
-/* A key of a response. `packed_bytes` is set when the response is measured. */
-struct etcd_txn_key {
-    etcd_key_value *message;
-    size_t packed_bytes;
-};
-
 /* An operation of the flattened transaction. */
 struct etcd_txn_op {
     keyspace_op message;
@@ -36,7 +30,7 @@ struct etcd_txn_op {
     /* The result, or NULL if the operation has not been executed. */
     const keyspace_result *result;
 
-    /* The count of the first page, the latest page, and the etcd_txn_key elements of all pages. */
+    /* The count of the first page, the latest page, and the elements of `kvs` of all pages. */
     int64_t count;
     const keyspace_page *page;
     struct nk_buf keys;
@@ -64,6 +58,9 @@ struct etcd_txn_sort {
 
 struct etcd_txn {
     bool has_writes;
+
+    /* The memory of the operations' lists of keys, which is not part of an arena. */
+    size_t list_bytes;
 
     /* The remaining fields are private. */
     struct nk_arena *request_arena;

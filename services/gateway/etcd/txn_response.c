@@ -1,7 +1,8 @@
 /* Collects the pages of a transaction's results, and builds etcd's response (txn.h).
  *
  * The client chooses the size of a response, so it is built in slices. The size of every message is
- * computed first, and each byte is then written once, however deeply it is nested. */
+ * computed first, and each byte is then written once, however deeply it is nested. The keys remain
+ * in the packed form in which the shardhost has sent them, and only a sort looks inside. */
 
 #include "services/gateway/etcd/txn.h"
 
@@ -31,32 +32,34 @@ enum {
     FIELD_TXN_RESPONSES = 3,
 };
 
-static struct etcd_txn_key *keys_of(const struct etcd_txn_op *op)
+/* The field numbers of a KeyValue in proto/etcd/v3/mvcc.proto. */
+enum {
+    FIELD_KV_KEY = 1,
+    FIELD_KV_CREATE_REVISION = 2,
+    FIELD_KV_MOD_REVISION = 3,
+    FIELD_KV_VERSION = 4,
+    FIELD_KV_VALUE = 5,
+};
+
+static ProtobufCBinaryData *keys_of(const struct etcd_txn_op *op)
 {
-    return (struct etcd_txn_key *)op->keys.data;
+    return (ProtobufCBinaryData *)op->keys.data;
 }
 
 static size_t key_count_of(const struct etcd_txn_op *op)
 {
-    return op->keys.size / sizeof(struct etcd_txn_key);
-}
-
-static void append_key(struct nk_buf *keys, etcd_key_value *message)
-{
-    *(struct etcd_txn_key *)nk_buf_extend(keys, sizeof(struct etcd_txn_key)) =
-        (struct etcd_txn_key){.message = message};
+    return op->keys.size / sizeof(ProtobufCBinaryData);
 }
 
 /* ---- Pages ---- */
 
-static void add_page(struct etcd_txn_op *op, const keyspace_page *page)
+static void add_page(struct etcd_txn *txn, struct etcd_txn_op *op, const keyspace_page *page)
 {
     op->page = page;
     op->has_more = page->more;
-    nk_buf_reserve(&op->keys, page->n_kvs * sizeof(struct etcd_txn_key));
-    for (size_t i = 0; i < page->n_kvs; i++) {
-        append_key(&op->keys, page->kvs[i]);
-    }
+    size_t previous_bytes = op->keys.capacity;
+    nk_buf_append(&op->keys, nk_bytes_of(page->kvs, page->n_kvs * sizeof *page->kvs));
+    txn->list_bytes += op->keys.capacity - previous_bytes;
 }
 
 bool etcd_txn_add_results(struct etcd_txn *txn, const keyspace_response *response)
@@ -76,7 +79,7 @@ bool etcd_txn_add_results(struct etcd_txn *txn, const keyspace_response *respons
         op->result = result;
         if (result->page != NULL) {
             op->count = result->page->count;
-            add_page(op, result->page);
+            add_page(txn, op, result->page);
         }
     }
     return etcd_txn_op_at(txn, 0)->result != NULL;
@@ -89,7 +92,7 @@ bool etcd_txn_add_page(struct etcd_txn *txn, const keyspace_response *response)
     if (page != NULL) {
         struct etcd_txn_op *op = etcd_txn_op_at(txn, txn->complete_count);
         op->count = op->page == NULL ? page->count : op->count;
-        add_page(op, page);
+        add_page(txn, op, page);
     }
     return page != NULL;
 }
@@ -181,43 +184,68 @@ static int compare_numbers(int64_t a, int64_t b)
     return (a > b) - (a < b);
 }
 
-static int compare_binary(ProtobufCBinaryData a, ProtobufCBinaryData b)
+/* Returns the field of a packed KeyValue by which a range is sorted, or zeros if it is absent. */
+static struct wire_field find_target(const etcd_range_request *range, ProtobufCBinaryData key)
 {
-    return nk_bytes_compare(nk_bytes_of_binary(a), nk_bytes_of_binary(b));
-}
-
-static int compare_targets(const etcd_range_request *range, const etcd_key_value *a,
-                           const etcd_key_value *b)
-{
+    uint32_t number = FIELD_KV_KEY;
     switch (range->sort_target) {
     case ETCD_PB(RANGE_REQUEST__SORT_TARGET__VERSION):
-        return compare_numbers(a->version, b->version);
+        number = FIELD_KV_VERSION;
+        break;
     case ETCD_PB(RANGE_REQUEST__SORT_TARGET__CREATE):
-        return compare_numbers(a->create_revision, b->create_revision);
+        number = FIELD_KV_CREATE_REVISION;
+        break;
     case ETCD_PB(RANGE_REQUEST__SORT_TARGET__MOD):
-        return compare_numbers(a->mod_revision, b->mod_revision);
+        number = FIELD_KV_MOD_REVISION;
+        break;
     case ETCD_PB(RANGE_REQUEST__SORT_TARGET__VALUE):
-        return compare_binary(a->value, b->value);
+        number = FIELD_KV_VALUE;
+        break;
     default:
-        return compare_binary(a->key, b->key);
+        break;
     }
+    struct wire_field field;
+    for (size_t position = 0; wire_next(nk_bytes_of_binary(key), &position, &field) == NK_OK;) {
+        if (field.number == number) {
+            return field;
+        }
+    }
+    return (struct wire_field){0};
 }
 
-/* Returns whether `b` precedes `a` in the requested order. */
-static bool is_out_of_order(const etcd_range_request *range, const etcd_key_value *a,
-                            const etcd_key_value *b, int64_t *work)
+/* Returns whether `b` precedes `a` in the requested order. A target has either a number or bytes,
+ * and the other member is zero. */
+static bool is_out_of_order(const etcd_range_request *range, ProtobufCBinaryData a,
+                            ProtobufCBinaryData b, int64_t *work)
 {
-    bool compares_values = range->sort_target == ETCD_PB(RANGE_REQUEST__SORT_TARGET__VALUE);
-    *work -= (int64_t)(compares_values ? nk_min_size(a->value.len, b->value.len) : a->key.len);
-    int order = compare_targets(range, a, b);
+    struct wire_field left = find_target(range, a);
+    struct wire_field right = find_target(range, b);
+    *work -= (int64_t)nk_min_size(left.bytes.size, right.bytes.size);
+    int order = left.value != right.value
+                    ? compare_numbers((int64_t)left.value, (int64_t)right.value)
+                    : nk_bytes_compare(left.bytes, right.bytes);
     return range->sort_order == ETCD_PB(RANGE_REQUEST__SORT_ORDER__DESCEND) ? order < 0 : order > 0;
+}
+
+/* Removes the value from a packed KeyValue, which has needed it only for a sort. */
+static void remove_value(ProtobufCBinaryData *key)
+{
+    struct wire_field field;
+    for (size_t start = 0, end = 0; wire_next(nk_bytes_of_binary(*key), &end, &field) == NK_OK;
+         start = end) {
+        if (field.number == FIELD_KV_VALUE) {
+            memmove(key->data + start, key->data + end, key->len - end);
+            key->len -= end - start;
+            return;
+        }
+    }
 }
 
 /* Moves the next key to sort->merged. The sort is stable, so keys with equal targets stay in
  * ascending order, whatever the requested order is. */
 static void merge_next_key(struct etcd_txn_sort *sort, const struct etcd_txn_op *op, int64_t *work)
 {
-    const struct etcd_txn_key *keys = keys_of(op);
+    const ProtobufCBinaryData *keys = keys_of(op);
     size_t merged_count = sort->merged.size / sizeof *keys;
     size_t taken_count = merged_count % (2 * sort->run_length);
     sort->left_count = taken_count > 0 ? sort->left_count : 0;
@@ -226,9 +254,9 @@ static void merge_next_key(struct etcd_txn_sort *sort, const struct etcd_txn_op 
     size_t right = start + sort->run_length + taken_count - sort->left_count;
     bool takes_right = right < nk_min_size(start + 2 * sort->run_length, key_count_of(op)) &&
                        (sort->left_count == sort->run_length ||
-                        is_out_of_order(op->range, keys[left].message, keys[right].message, work));
+                        is_out_of_order(op->range, keys[left], keys[right], work));
     sort->left_count += !takes_right;
-    append_key(&sort->merged, keys[takes_right ? right : left].message);
+    nk_buf_append(&sort->merged, nk_bytes_of(&keys[takes_right ? right : left], sizeof *keys));
     *work -= VISIT_WORK;
 }
 
@@ -253,7 +281,7 @@ static bool sort_keys(struct etcd_txn_sort *sort, struct etcd_txn_op *op, int64_
     sort->run_length = 0;
     op->has_more = op->range->limit > 0 && key_count_of(op) > (uint64_t)op->range->limit;
     if (op->has_more) {
-        op->keys.size = (size_t)op->range->limit * sizeof(struct etcd_txn_key);
+        op->keys.size = (size_t)op->range->limit * sizeof(ProtobufCBinaryData);
     }
     return true;
 }
@@ -337,12 +365,11 @@ static bool measure_response(struct etcd_txn *txn, size_t index, const etcd_head
 
     /* A slice measures at least one key, so that the next slice does not sort the keys again. */
     while (txn->key_index < key_count_of(op)) {
-        struct etcd_txn_key *key = &keys_of(op)[txn->key_index++];
+        ProtobufCBinaryData *key = &keys_of(op)[txn->key_index++];
         if (is_sorted && op->range->keys_only) {
-            key->message->value = (ProtobufCBinaryData){0};
+            remove_value(key);
         }
-        key->packed_bytes = protobuf_c_message_get_packed_size(&key->message->base);
-        op->packed_bytes += field_bytes_of(key->packed_bytes);
+        op->packed_bytes += field_bytes_of(key->len);
         if ((*work -= VISIT_WORK) <= 0) {
             return false;
         }
@@ -381,11 +408,10 @@ static bool write_response(struct etcd_txn *txn, size_t index, const etcd_header
         nk_buf_append(out, nk_bytes_of(fields, size));
     }
     while (txn->key_index < key_count_of(op)) {
-        const struct etcd_txn_key *key = &keys_of(op)[txn->key_index++];
-        wire_add_header(out, fields_by_kind[op->message.op_case].keys, WIRE_BYTES,
-                        key->packed_bytes);
-        (void)protobuf_c_message_pack(&key->message->base, nk_buf_extend(out, key->packed_bytes));
-        if ((*work -= VISIT_WORK + (int64_t)key->packed_bytes) <= 0) {
+        struct nk_bytes key = nk_bytes_of_binary(keys_of(op)[txn->key_index++]);
+        wire_add_header(out, fields_by_kind[op->message.op_case].keys, WIRE_BYTES, key.size);
+        nk_buf_append(out, key);
+        if ((*work -= VISIT_WORK + (int64_t)key.size) <= 0) {
             return false;
         }
     }

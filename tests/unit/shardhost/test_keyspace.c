@@ -178,6 +178,15 @@ response_message *test_keyspace_unpack(struct nk_bytes response)
     return message;
 }
 
+const Mvccpb__KeyValue *test_page_key(const page_message *page, size_t index)
+{
+    cr_assert_lt(index, page->n_kvs);
+    const void *message = nk_unpack(&mvccpb__key_value__descriptor,
+                                    nk_bytes_of_binary(page->kvs[index]), test_arena());
+    cr_assert_not_null(message);
+    return message;
+}
+
 const char *test_keyspace_printf(const char *format, ...)
 {
     va_list arguments;
@@ -210,7 +219,7 @@ static void format_result(struct nk_buf *out, const result_message *result)
     if (page != NULL) {
         nk_buf_append_string(out, " [");
         for (size_t i = 0; i < page->n_kvs; i++) {
-            format_kv(out, i > 0 ? " " : "", page->kvs[i]);
+            format_kv(out, i > 0 ? " " : "", test_page_key(page, i));
         }
         nk_buf_append_string(out, page->next_key.len > 0 ? " ...]" : page->more ? " more]" : "]");
     }

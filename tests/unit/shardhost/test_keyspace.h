@@ -47,6 +47,9 @@ write_message *test_write_number(Norikv__Internal__V1__KeyspaceWrite__CommandCas
 struct nk_bytes test_keyspace_pack(const void *message);
 response_message *test_keyspace_unpack(struct nk_bytes response);
 
+/* Decodes one key of a page. */
+const Mvccpb__KeyValue *test_page_key(const page_message *page, size_t index);
+
 /* Returns the name of the response's error, such as "COMPACTED". Otherwise, returns its revision,
  * followed by its conditions, deletions, pages and events, as in "5: then -1 [a=1@2] b@5<b=2@3". */
 const char *test_keyspace_format(const response_message *response);

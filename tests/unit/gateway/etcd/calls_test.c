@@ -36,15 +36,14 @@ struct page {
 /* Answers a transaction of one operation at the position {8, 0}. */
 static void reply_with_page(struct page model)
 {
-    etcd_key_value keys[8];
-    etcd_key_value *list[8];
+    ProtobufCBinaryData keys[8];
     keyspace_page page = KEYSPACE_PB(PAGE__INIT);
     for (; model.keys != NULL && model.keys[page.n_kvs] != '\0'; page.n_kvs++) {
-        list[page.n_kvs] = &keys[page.n_kvs];
-        mvccpb__key_value__init(list[page.n_kvs]);
-        keys[page.n_kvs].key = nk_binary_of(nk_bytes_of(&model.keys[page.n_kvs], 1));
+        etcd_key_value key = MVCCPB__KEY_VALUE__INIT;
+        key.key = nk_binary_of(nk_bytes_of(&model.keys[page.n_kvs], 1));
+        keys[page.n_kvs] = etcd_rig_pack_key(&rig, &key);
     }
-    page.kvs = list;
+    page.kvs = keys;
     page.next_key = binary_of_string(model.next_key != NULL ? model.next_key : "");
     page.count = model.count;
     page.remaining_bytes = model.remaining_bytes;
@@ -246,13 +245,12 @@ static void reply_with_keys(uint32_t count, size_t value_bytes)
         size_t page_count = NK_MIB / (value_bytes + 16);
         page.kvs = nk_arena_alloc(&rig.arena, page_count * sizeof *page.kvs);
         for (; next < count && page.n_kvs < page_count; next++) {
-            etcd_key_value *key = nk_arena_alloc(&rig.arena, sizeof *key + 4);
-            mvccpb__key_value__init(key);
-            const uint8_t name[] = {0, (uint8_t)(next >> 16), (uint8_t)(next >> 8), (uint8_t)next};
-            key->key = (ProtobufCBinaryData){4, memcpy(key + 1, name, 4)};
-            key->value = (ProtobufCBinaryData){value_bytes, value};
-            key->version = next * 2654435761U % 100;
-            page.kvs[page.n_kvs++] = key;
+            etcd_key_value key = MVCCPB__KEY_VALUE__INIT;
+            uint8_t name[] = {0, (uint8_t)(next >> 16), (uint8_t)(next >> 8), (uint8_t)next};
+            key.key = (ProtobufCBinaryData){sizeof name, name};
+            key.value = (ProtobufCBinaryData){value_bytes, value};
+            key.version = next * 2654435761U % 100;
+            page.kvs[page.n_kvs++] = etcd_rig_pack_key(&rig, &key);
         }
         page.next_key = binary_of_string(next < count ? "b" : "");
         page.count = count;

@@ -90,15 +90,15 @@ static void *copy_to_arena(const void *object, size_t size)
 
 static keyspace_page *read_page(const etcd_range_request *range)
 {
-    etcd_key_value *keys[2] = {};
+    ProtobufCBinaryData keys[2] = {};
     keyspace_page page = KEYSPACE_PB(PAGE__INIT);
     if (entry.version != 0 && range->max_create_revision == 0) {
-        keys[page.n_kvs++] = copy_to_arena(&entry, sizeof entry);
+        keys[page.n_kvs++] = etcd_rig_pack_key(&rig, &entry);
     }
     if (holder.version != 0 && range->range_end.len > 0) {
-        keys[page.n_kvs++] = &holder;
+        keys[page.n_kvs++] = etcd_rig_pack_key(&rig, &holder);
     }
-    page.kvs = copy_to_arena((const void *)keys, sizeof keys);
+    page.kvs = copy_to_arena(keys, sizeof keys);
     page.count = (int64_t)page.n_kvs;
     return copy_to_arena(&page, sizeof page);
 }

@@ -80,6 +80,13 @@ void etcd_rig_start(struct etcd_rig *rig, struct etcd_rig_call *call, enum gatew
 /* Cancels the call unless it is done, and zeroes it. An election call must be done. */
 void etcd_rig_end(struct etcd_rig_call *call);
 
+/* Returns a key in the form that it has in a page. */
+static inline ProtobufCBinaryData etcd_rig_pack_key(struct etcd_rig *rig, const etcd_key_value *key)
+{
+    uint8_t *data = nk_arena_alloc(&rig->arena, protobuf_c_message_get_packed_size(&key->base));
+    return (ProtobufCBinaryData){protobuf_c_message_pack(&key->base, data), data};
+}
+
 static inline ProtobufCBinaryData binary_of_string(const char *text)
 {
     return nk_binary_of(nk_bytes_of_string(text));

@@ -47,20 +47,42 @@ position_message *keyspace_output_position(struct keyspace_output *output,
     return message;
 }
 
+/* Returns a message that borrows `key` and `value`. */
+static Mvccpb__KeyValue describe_key(const struct keyspace_view *view, struct nk_bytes key,
+                                     const struct keyspace_head *head, struct nk_bytes value)
+{
+    Mvccpb__KeyValue kv = MVCCPB__KEY_VALUE__INIT;
+    kv.key = nk_binary_of(key);
+    kv.create_revision = head->create_revision;
+    kv.mod_revision = keyspace_mod_revision(view, head);
+    kv.version = head->version;
+    kv.value = nk_binary_of(value);
+    kv.lease = head->lease;
+    NK_INVARIANT(protobuf_c_message_get_packed_size(&kv.base) <=
+                 keyspace_event_bytes(key.size, value.size));
+    return kv;
+}
+
 Mvccpb__KeyValue *keyspace_output_kv(struct keyspace_output *output,
                                      const struct keyspace_view *view, struct nk_bytes key,
                                      const struct keyspace_head *head, struct nk_bytes value)
 {
-    Mvccpb__KeyValue *kv = keyspace_output_new(output, &mvccpb__key_value__descriptor);
+    Mvccpb__KeyValue *kv = nk_arena_alloc(&output->arena, sizeof *kv);
+    *kv = describe_key(view, key, head, value);
     kv->key = keyspace_output_bytes(output, key);
-    kv->create_revision = head->create_revision;
-    kv->mod_revision = keyspace_mod_revision(view, head);
-    kv->version = head->version;
     kv->value = keyspace_output_bytes(output, value);
-    kv->lease = head->lease;
-    NK_INVARIANT(protobuf_c_message_get_packed_size(&kv->base) <=
-                 keyspace_event_bytes(key.size, value.size));
     return kv;
+}
+
+void keyspace_output_append_packed_kv(struct keyspace_output *output,
+                                      const struct keyspace_view *view, struct nk_bytes key,
+                                      const struct keyspace_head *head, struct nk_bytes value)
+{
+    const Mvccpb__KeyValue kv = describe_key(view, key, head, value);
+    ProtobufCBinaryData packed = {
+        .data = nk_arena_alloc(&output->arena, keyspace_event_bytes(key.size, value.size))};
+    packed.len = protobuf_c_message_pack(&kv.base, packed.data);
+    nk_buf_append(&output->list, nk_bytes_of(&packed, sizeof packed));
 }
 
 void keyspace_output_append(struct keyspace_output *output, const void *message)

@@ -37,6 +37,11 @@ Mvccpb__KeyValue *keyspace_output_kv(struct keyspace_output *output,
                                      const struct keyspace_view *view, struct nk_bytes key,
                                      const struct keyspace_head *head, struct nk_bytes value);
 
+/* Packs a KeyValue, and appends it to output->list as a ProtobufCBinaryData. */
+void keyspace_output_append_packed_kv(struct keyspace_output *output,
+                                      const struct keyspace_view *view, struct nk_bytes key,
+                                      const struct keyspace_head *head, struct nk_bytes value);
+
 /* Appends a message to output->list. */
 void keyspace_output_append(struct keyspace_output *output, const void *message);
 

@@ -189,8 +189,7 @@ static enum nk_err add_key(struct keyspace_range *range, struct nk_bytes key,
     enum nk_err err =
         value_size > 0 ? keyspace_get_event(range->cursor.view, head->position, &event) : NK_OK;
     if (err == NK_OK) {
-        keyspace_output_append(range->output, keyspace_output_kv(range->output, range->cursor.view,
-                                                                 key, head, event.value));
+        keyspace_output_append_packed_kv(range->output, range->cursor.view, key, head, event.value);
     }
     return err;
 }

@@ -226,7 +226,7 @@ KEYSPACE_TEST(revisions_count_the_commands_that_change_keys)
     EXPECT_READ(READ_ALL(2), "4: [a=1@2 b=2@2]");
     EXPECT_READ(READ_ALL(1), "4: []");
     EXPECT_READ(READ_ALL(5), "FUTURE_REVISION");
-    const Mvccpb__KeyValue *kv = run_read(READ({.get = "a"}))->results[0]->page->kvs[0];
+    const Mvccpb__KeyValue *kv = test_page_key(run_read(READ({.get = "a"}))->results[0]->page, 0);
     cr_expect(kv->create_revision == 2 && kv->version == 2);
     cr_expect_str_eq(store_get(&store, "a"), "");
 }
@@ -386,9 +386,9 @@ KEYSPACE_TEST(a_long_read_keeps_its_position_across_snapshots)
     cr_expect_eq(page->count, 10000);
     cr_assert_eq(page->n_kvs, 10000);
     for (size_t i = 0; i < page->n_kvs; i++) {
-        cr_assert(nk_bytes_equal(nk_bytes_of_binary(page->kvs[i]->key),
+        cr_assert(nk_bytes_equal(nk_bytes_of_binary(test_page_key(page, i)->key),
                                  nk_bytes_of_string(test_keyspace_printf("n%05zu", i))));
-        cr_assert_eq(page->kvs[i]->version, 1);
+        cr_assert_eq(test_page_key(page, i)->version, 1);
     }
 }
 
@@ -643,7 +643,7 @@ KEYSPACE_TEST(a_restore_copies_keys_and_leases_without_history)
 
     restore_backup(&backup, true);
     EXPECT_READ(READ({.get = "a"}, {.get = "lost"}), "22216320100000: [a=new@5] []");
-    cr_expect_eq(run_read(READ({.get = "a"}))->results[0]->page->kvs[0]->version, 2);
+    cr_expect_eq(test_page_key(run_read(READ({.get = "a"}))->results[0]->page, 0)->version, 2);
     cr_expect_eq(run_read(test_read_status())->status->keys, 1501);
     cr_expect_eq(run_read(test_read_lease(1))->lease->n_keys, 1499);
     cr_expect_eq(stored_remaining_ms(2), 20000);
@@ -1040,7 +1040,7 @@ KEYSPACE_TEST(overlapping_ranges_of_a_transaction_find_the_same_keys_as_separate
                 run_read(READ({.get = ops[i].compare, .end = ops[i].end}))->results[0]->page;
             expected[i] = page->n_kvs > 0;
             for (size_t k = 0; k < page->n_kvs; k++) {
-                expected[i] &= page->kvs[k]->value.data[0] == 'v';
+                expected[i] &= test_page_key(page, k)->value.data[0] == 'v';
             }
         }
         const response_message *response = run_read(test_read_txn(ops, NK_COUNT_OF(ops)));
@@ -1215,7 +1215,7 @@ static void expect_model(int64_t at)
     for (size_t key = 0; key < MODEL_KEYS; key++) {
         if (model[at][key] != 0) {
             cr_assert_lt(count, page->n_kvs);
-            const Mvccpb__KeyValue *kv = page->kvs[count++];
+            const Mvccpb__KeyValue *kv = test_page_key(page, count++);
             const char *value = test_keyspace_printf("%" PRId64, model[at][key]);
             cr_assert_eq(kv->mod_revision, model[at][key]);
             cr_assert(nk_bytes_equal(nk_bytes_of_binary(kv->value), nk_bytes_of_string(value)));
@@ -1292,9 +1292,10 @@ static void expect_first_values_of_hot_keys(void)
         run_read(READ({.get = "h", .end = "i", .revision = 2}))->results[0]->page;
     cr_assert_eq(page->n_kvs, 100);
     for (size_t i = 0; i < page->n_kvs; i++) {
-        cr_assert(page->kvs[i]->mod_revision == 2 && page->kvs[i]->version == 1);
-        cr_assert(
-            nk_bytes_equal(nk_bytes_of_binary(page->kvs[i]->value), nk_bytes_of_string("first")));
+        cr_assert(test_page_key(page, i)->mod_revision == 2 &&
+                  test_page_key(page, i)->version == 1);
+        cr_assert(nk_bytes_equal(nk_bytes_of_binary(test_page_key(page, i)->value),
+                                 nk_bytes_of_string("first")));
     }
 }
 
@@ -1350,8 +1351,8 @@ KEYSPACE_TEST(a_rewind_continues_in_later_snapshots)
     cr_expect_geq(slice_count, 3);
     cr_assert_eq(page->n_kvs, 3000);
     for (size_t i = 0; i < page->n_kvs; i++) {
-        cr_assert(page->kvs[i]->mod_revision == 2 + (int64_t)i / 1000 &&
-                  page->kvs[i]->version == 1);
+        cr_assert(test_page_key(page, i)->mod_revision == 2 + (int64_t)i / 1000 &&
+                  test_page_key(page, i)->version == 1);
     }
 }
 
@@ -1861,7 +1862,7 @@ static void expect_random_read(void)
     cr_assert_eq(page->more, range->limit > 0 && match_count > limit);
     for (size_t i = 0; i < returned_count; i++) {
         size_t key = matches[op->select_count > 0 ? match_count - returned_count + i : i];
-        expect_state(page->kvs[i], key, states[key], !range->keys_only);
+        expect_state(test_page_key(page, i), key, states[key], !range->keys_only);
     }
 }
 
@@ -1977,7 +1978,7 @@ KEYSPACE_TEST(a_sorted_range_returns_only_its_first_keys)
         const page_message *page = run_read(SELECT(count, KEY, DESCEND))->results[0]->page;
         cr_expect_eq(page->count, 60000);
         cr_expect_eq(page->is_selection, count == 20000);
-        cr_expect_eq(page->kvs[0]->key.data[1], count == 20000 ? '4' : '0');
+        cr_expect_eq(test_page_key(page, 0)->key.data[1], count == 20000 ? '4' : '0');
         cr_expect_eq(page->remaining_bytes, (count - page->n_kvs) * keyspace_event_bytes(6, 1));
     }
 }
