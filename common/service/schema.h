@@ -32,6 +32,9 @@ enum nk_schema_change {
 
     /* The commands of a keyspace may limit the disk space of their deletions. */
     NK_SCHEMA_DELETION_LIMITS,
+
+    /* The heads of a keyspace may contain their values. */
+    NK_SCHEMA_INLINE_VALUES,
 };
 
 /* Returns whether `change` applies at a cluster version, which it never does at an unknown one. */

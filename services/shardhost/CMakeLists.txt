@@ -16,7 +16,7 @@ nk_library(shardhost LAYER 8
       api/operations.c api/remove_node.c api/leader_transfer.c api/watch_poll.c
       api/comparison_ops.c api/load.c api/release_data.c api/renewals.c api/retry_window.c
       api/manual_move.c api/ownership.c api/placement_ops.c api/recovery_ops.c
-      api/keyspace.c api/keyspace_export.c
+      api/inline_values.c api/keyspace.c api/keyspace_export.c
       api/leases.c api/scan.c api/scan_shards.c api/txn_read.c api/write.c
     salvage/salvage.c
     control/bootstrap/bootstrap.c control/bootstrap/initial_replicas.c control/group_plan.c

@@ -52,6 +52,7 @@
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/watch_poll.h"
 #include "services/shardhost/api/scan.h"
+#include "services/shardhost/api/inline_values.h"
 #include "services/shardhost/api/keyspace.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/operations.h"
@@ -420,6 +421,10 @@ static const struct module modules[] = {
      .tick = keyspace_api_tick,
      .deadline = keyspace_api_next_us,
      .close = keyspace_api_close},
+    {.open = inline_values_open,
+     .tick = inline_values_tick,
+     .deadline = inline_values_next_us,
+     .close = inline_values_close},
     {.tick = advance_replicas},
 
     /* Start background work. */

@@ -111,7 +111,7 @@ static void run_requests(struct shard *shard, struct nk_bytes input)
 static void decode_records(struct nk_bytes input)
 {
     (void)keyspace_meta_decode(input, &(struct keyspace_meta){0});
-    (void)keyspace_head_decode(input, &(struct keyspace_head){0});
+    (void)keyspace_head_decode(input, &(struct keyspace_head){0}, &(struct nk_bytes){0});
     (void)keyspace_event_decode(input, &(struct keyspace_event){0});
     (void)keyspace_lease_decode(nk_bytes_of("12345678", 8), input, &(struct keyspace_lease){0});
 }

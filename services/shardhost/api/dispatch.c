@@ -17,6 +17,7 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
+#include "services/shardhost/api/inline_values.h"
 #include "services/shardhost/api/keyspace.h"
 #include "services/shardhost/api/load.h"
 #include "services/shardhost/api/operations.h"
@@ -352,6 +353,7 @@ void dispatch_resume(struct host *host)
 bool dispatch_resume_tenants(struct host *host)
 {
     bool resumed = keyspace_api_propose_steps(host);
+    resumed |= inline_values_propose_steps(host);
     while (scheduler_resume(host, write_select_check(host), dispatch_to_replica)) {
         resumed = true;
     }

@@ -137,14 +137,11 @@ static uint64_t measured_bytes_of(const struct host *host)
     return bytes;
 }
 
-/* Returns the next step of a keyspace's deletion, whose bytes are stored in `packed`. A step that
- * follows the last one has no effect. */
-static struct request build_step(struct replica *replica, const struct lease_keyspace *keyspace,
-                                 struct nk_buf *packed)
+/* Proposes the next step of a keyspace's deletion if it is admitted. A step that follows the last
+ * one has no effect. */
+static bool propose_deletion_step(struct replica *replica, const struct lease_keyspace *keyspace)
 {
     write_message step = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__INIT;
-    step.keyspace = nk_binary_of(nk_bytes_of(keyspace->state.name, keyspace->state.name_size));
-    step.instance = keyspace->state.instance;
     step.command_case = NORIKV__INTERNAL__V1__KEYSPACE_WRITE__COMMAND_CONTINUE_DELETION;
     Norikv__Internal__V1__KeyspaceDeletionStep admission =
         NORIKV__INTERNAL__V1__KEYSPACE_DELETION_STEP__INIT;
@@ -155,38 +152,29 @@ static struct request build_step(struct replica *replica, const struct lease_key
         admission.is_admitted = measured_bytes_of(replica->host) <= admission.space_bytes;
         admission.space_bytes = admission.is_admitted ? admission.space_bytes : 0;
     }
-    step.deletion_bytes_max =
-        tenant_space_deletion_limit_bytes(replica, nk_bytes_of_binary(step.keyspace));
+    step.deletion_bytes_max = tenant_space_deletion_limit_bytes(
+        replica, nk_bytes_of(keyspace->state.name, keyspace->state.name_size));
     step.step_keys = replica->host->config->limits.step_keys;
-    nk_buf_clear(packed);
-    nk_pack(&step.base, packed);
-
-    /* The step goes ahead of the writes that wait for the deletion. */
-    struct request request = {.replica = replica,
-                              .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE,
-                              .bytes = nk_buf_bytes(packed),
-                              .awaited_resources = 1u << SCHEDULER_LOG};
-    keyspace_outline_parse(request.bytes, true, &request.outline);
-    return request;
+    bool is_proposed = write_propose_step(replica, &keyspace->state, &step,
+                                          NK_KEYSPACE_READ_KEYS_MAX, &(raft_index){0});
+    nk_counter_add(&replica->host->metrics.deletion_steps, is_proposed);
+    return is_proposed;
 }
 
 /* A step waits in no lane, so it is attempted before the waiting writes use up the capacity. */
 bool keyspace_api_propose_steps(struct host *host)
 {
     bool has_proposed = false;
-    struct nk_buf packed = {0};
     WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
         work_queue_set(replica, WORK_DELETIONS, replica->state == REPLICA_RUNNING);
         const struct lease_keyspace *keyspace;
         for (size_t at = 0;
              may_propose_steps(replica) && (keyspace = lease_table_next(replica, &at)) != NULL;) {
             if (keyspace->state.deletion_phase != KEYSPACE_NOT_DELETING) {
-                struct request step = build_step(replica, keyspace, &packed);
-                has_proposed |= write_propose_step(&step);
+                has_proposed |= propose_deletion_step(replica, keyspace);
             }
         }
     }
-    nk_buf_deinit(&packed);
     return has_proposed;
 }
 
@@ -265,9 +253,7 @@ uint64_t keyspace_api_next_us(const struct host *host)
     uint64_t resume_us = host->keyspace_api->resume_us;
     WORK_QUEUE_FOR_EACH (replica, host, WORK_DELETIONS) {
         if (may_propose_steps(replica)) {
-            /* Steps are attempted periodically, because the end of backpressure causes no tick. */
-            uint64_t period_us = nk_max_u64(host->config->limits.time_slice_us, NK_US_PER_MS);
-            return nk_min_u64(resume_us, host->tick_us + period_us);
+            return nk_min_u64(resume_us, write_next_step_us(host));
         }
     }
     return resume_us;

@@ -152,19 +152,37 @@ scheduler_write_check *write_select_check(struct host *host)
     return write_last_check(host);
 }
 
-bool write_propose_step(const struct request *step)
+bool write_propose_step(struct replica *replica, const struct kv_lease_report *keyspace,
+                        Norikv__Internal__V1__KeyspaceWrite *command, size_t record_count,
+                        raft_index *out_index)
 {
-    struct host *host = step->replica->host;
-    raft_index index;
+    command->keyspace = nk_binary_of(nk_bytes_of(keyspace->name, keyspace->name_size));
+    command->instance = keyspace->instance;
+    struct nk_buf packed = {0};
+    nk_pack(&command->base, &packed);
+
+    /* The step goes ahead of its tenant's writes, which may be waiting for it. */
+    struct request step = {.replica = replica,
+                           .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEYSPACE_WRITE,
+                           .bytes = nk_buf_bytes(&packed),
+                           .awaited_resources = 1u << SCHEDULER_LOG};
+    keyspace_outline_parse(step.bytes, true, &step.outline);
     const char *message;
-    if (check_write_admission(step, &message) != NK_OK ||
-        !scheduler_write_is_next(step, write_select_check(host)) || !pass_backpressure(step) ||
-        replica_propose_internal(step->replica, KV_OP_KEYSPACE, step->bytes, &index) != NK_OK) {
-        return false;
+    bool is_proposed =
+        check_write_admission(&step, &message) == NK_OK &&
+        scheduler_write_is_next(&step, write_select_check(replica->host)) &&
+        pass_backpressure(&step) &&
+        replica_propose_internal(replica, KV_OP_KEYSPACE, step.bytes, out_index) == NK_OK;
+    if (is_proposed) {
+        scheduler_add_entry(&step, *out_index, record_count);
     }
-    scheduler_add_entry(step, index, NK_KEYSPACE_READ_KEYS_MAX);
-    nk_counter_add(&host->metrics.deletion_steps, 1);
-    return true;
+    nk_buf_deinit(&packed);
+    return is_proposed;
+}
+
+uint64_t write_next_step_us(const struct host *host)
+{
+    return host->tick_us + nk_max_u64(host->config->limits.time_slice_us, NK_US_PER_MS);
 }
 
 static void reject_write(const struct request *write, enum nk_err err, const char *message)

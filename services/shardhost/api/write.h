@@ -34,9 +34,17 @@ void write_serve(const struct request *write);
 scheduler_write_check *write_select_check(struct host *host);
 scheduler_write_check *write_last_check(const struct host *host);
 
-/* Proposes a step of a deletion, which takes turns with the deferred writes and is subject to the
- * same backpressure. Returns false, with no effect, if the step is not admitted. */
-bool write_propose_step(const struct request *step);
+/* Proposes a step of the leader's long work in a keyspace, which takes turns with the deferred
+ * writes and is subject to the same backpressure. Sets the name and the instance of `command`,
+ * which touches about `record_count` records. Returns false, with no effect, if the step is not
+ * admitted. */
+bool write_propose_step(struct replica *replica, const struct kv_lease_report *keyspace,
+                        Norikv__Internal__V1__KeyspaceWrite *command, size_t record_count,
+                        raft_index *out_index);
+
+/* Returns the monotonic time at which a step that was not admitted should be attempted again. The
+ * end of backpressure causes no tick. */
+uint64_t write_next_step_us(const struct host *host);
 
 /* Defers a write for which tenant_space_check_put has returned NK_BUSY. When that result
  * changes, write_resume serves the write again. */

@@ -185,6 +185,7 @@ struct host {
     struct initial_replicas *initial_replicas;
     struct joins *joins;
     struct keyspace_api *keyspace_api;
+    struct inline_values *inline_values;
     struct keyspace_review *keyspace_review;
     struct keyspace_usage *keyspace_usage;
     struct known_faults *known_faults;

@@ -310,6 +310,10 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         registry, "shardhost_deletion_steps_total",
         "Total number of log entries proposed to continue large deletions in keyspaces.",
         &metrics->deletion_steps);
+    nk_registry_counter(registry, "shardhost_inlining_steps_total",
+                        "Total number of log entries proposed to add or remove the copies of "
+                        "small values with which keyspaces are listed in key order.",
+                        &metrics->inlining_steps);
     nk_registry_gauge(
         registry, "kv_keys_estimated",
         "Estimated number of keys in the replicas hosted by this process. The estimate may include "
@@ -327,6 +331,10 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                       "Number of etcd keyspaces in the shards that this process leads. The value "
                       "lags by up to a minute.",
                       &metrics->keyspaces);
+    nk_registry_gauge(registry, "kv_leader_keyspaces_not_inlined",
+                      "Number of etcd keyspaces in the shards that this process leads whose small "
+                      "values are not all stored in key order, which makes their listings slower.",
+                      &metrics->keyspaces_not_inlined);
     nk_registry_gauge(registry, "kv_leader_keyspace_bytes",
                       "Size of the etcd keyspaces in the shards that this process leads, including "
                       "their history. The value lags by up to a minute.",

@@ -47,6 +47,8 @@ struct metrics {
     struct nk_counter tenant_waits;
     struct nk_counter tenant_rejections;
     struct nk_counter deletion_steps;
+    struct nk_counter inlining_steps;
+    struct nk_gauge keyspaces_not_inlined;
     struct nk_gauge disk_stalled;
     struct nk_gauge penalty;
     struct nk_gauge election_backoff_us;

@@ -175,8 +175,9 @@ struct replica_keyspaces {
     /* The earliest monotonic time of the next review. */
     uint64_t retry_us;
 
-    /* The last command that a review has proposed. */
+    /* The last commands that a review and api/inline_values.c have proposed. */
     raft_index proposed_index;
+    raft_index inlining_index;
 
     /* The number and the total size of the keyspaces at the last review. */
     uint64_t count;

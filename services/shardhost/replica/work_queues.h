@@ -51,6 +51,9 @@ enum work_queue {
     /* Replicas with a keyspace whose deletion is in progress (keyspace_api_next_step). */
     WORK_DELETIONS,
 
+    /* Leaders with a keyspace whose inline values must change (inline_values_propose_steps). */
+    WORK_INLINING,
+
     WORK_QUEUE_COUNT,
 };
 

@@ -231,7 +231,7 @@ class SmallBudget(harness.NodeTest, clients.Assertions):
         self.assertEqual((status, error["code"]), (413, 8))
 
         # These keys need more memory than the gateway has, although their encoding would fit.
-        for batch in range(48):
+        for batch in range(96):
             client.call("Txn", success=[{"request_put": {"key": b"s/%d/%d" % (batch, number)}}
                                         for number in range(128)])
         self.expect_status(*too_large, client.call, method="Txn",

@@ -313,6 +313,23 @@ class RecordedReleases(Fixture):
             self.assertEqual(node.stop(), 0)
         self.assertEqual(describe_tables(), tables)
 
+    def test_old_keyspaces_gain_inline_values_only_after_the_version_has_risen(self):
+        self.unpack("0.12.0")
+        cluster = self.load_recorded_nodes().start()
+
+        def total(name):
+            return sum(node.metric(name) for node in cluster.nodes)
+        harness.wait_for(lambda: total("kv_leader_keyspaces_not_inlined"),
+                         "a leader to examine its keyspaces")
+        self.grant_anonymous(cluster)
+        self.bind_users(cluster)
+        cluster.wait_healthy()
+        self.assertEqual(total("shardhost_inlining_steps_total"), 0)
+        self.release_hold(cluster)
+        harness.wait_for(lambda: total("shardhost_inlining_steps_total") and
+                         total("kv_leader_keyspaces_not_inlined") == 0, "inline values")
+        self.expect_keyspace(cluster.nodes[0])
+
     def test_a_migration_survives_crashes(self):
         self.unpack("0.11.0")
         cluster = self.load_recorded_nodes().start()

@@ -3,6 +3,7 @@
 The disks are tmpfs file systems."""
 
 import contextlib
+import itertools
 import os
 import unittest
 from collections.abc import Callable, Iterator
@@ -17,6 +18,7 @@ RESERVE_MIB = 64
 KEY_BYTES = 4000
 KEYS_PER_BATCH = 64
 VALUE_BYTES = 256 << 10
+SMALL_VALUE_BYTES = 4000
 REJECTION_MESSAGE = "disk nearly full; rejecting writes of a large tenant"
 
 
@@ -146,6 +148,24 @@ class TenantSpace(unittest.TestCase):
         tenant = LargeTenant(self.add_tenant("sole"), has_long_keys=False)
         tenant.fill()
         self.assertGreater(tenant.batch_count * VALUE_BYTES, 0.95 * (DISK_MIB - RESERVE_MIB << 20))
+
+    def test_the_copies_of_small_values_do_not_reduce_the_capacity(self) -> None:
+        self.start(DISK_MIB)
+        client, node = self.add_tenant("sole"), self.cluster.nodes[0]
+        client.call("Put", key=b"first", value=b"v")
+        harness.wait_for(lambda: node.metric("shardhost_inlining_steps_total"), "inline values")
+        keys = (b"%08d" % (number * 2654435761 % 2**32) for number in itertools.count())
+
+        def write_batch() -> bool:
+            puts = [{"request_put": {"key": next(keys), "value": os.urandom(SMALL_VALUE_BYTES)}}
+                    for _ in range(KEYS_PER_BATCH)]
+            return is_accepted(lambda: client.call("Txn", success=puts))
+
+        def fill() -> bool:
+            while write_batch():
+                pass
+            return client.call("Status").dbSize > 0.9 * (DISK_MIB - RESERVE_MIB << 20)
+        harness.wait_for(fill, "the keyspace to use the whole disk", 120)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@
 
 #include "common/base/prng.h"
 #include "services/shardhost/api/host_problems.h"
+#include "services/shardhost/maintenance/lease_table.h"
 #include "services/shardhost/maintenance/tenant_margin.h"
 #include "services/shardhost/maintenance/tenant_sizes.h"
 #include "services/shardhost/maintenance/tenant_space.h"
@@ -209,6 +210,34 @@ Test(shardhost_tenant_space, a_sole_keyspace_uses_the_whole_disk)
     (void)fill("large");
     cr_expect(host()->disk.full);
     cr_expect_not(reports_problem());
+}
+
+static enum keyspace_inlining inlining_of(const char *tenant)
+{
+    const struct lease_keyspace *keyspace;
+    cr_assert_eq(lease_table_find(host()->by_shard[node->shard],
+                                  nk_bytes_of_binary(test_host_key(node, tenant)), &keyspace),
+                 NK_OK);
+    return keyspace->state.inlining;
+}
+
+Test(shardhost_tenant_space, inline_values_do_not_reduce_the_capacity_of_a_disk)
+{
+    constexpr size_t value_bytes = 4000;
+    size_t count = 0;
+    enum nk_err err;
+    for (; (err = put("large", count, value_bytes)) == NK_OK; count++) {
+        if (count % 50 == 0) {
+            run_for(500);
+        }
+        if (count == 100) {
+            cr_assert_eq(inlining_of("large"), KEYSPACE_INLINING_ALL);
+        }
+    }
+    cr_expect_eq(err, NK_NO_SPACE);
+    cr_expect_eq(inlining_of("large"), KEYSPACE_INLINING_NONE);
+    cr_expect_geq(count * value_bytes, DATA_BYTES - 2 * MARGIN_BYTES);
+    cr_expect_lt(host()->disk.usage.data_bytes, count * value_bytes / 100 * 105);
 }
 
 Test(shardhost_tenant_space, an_empty_keyspace_is_a_tenant)
@@ -529,6 +558,29 @@ static void use_half_of_the_margin(size_t at)
         test_cluster_run(&cluster, 1200);
         limit_bytes += MARGIN_BYTES / 2 - (uint64_t)peer->disk.headroom_bytes;
     }
+}
+
+Test(shardhost_tenant_quorum, values_are_inlined_only_if_every_member_has_space)
+{
+    load("large", 4 * MARGIN_BYTES);
+    cr_assert_eq(put("small", 0, 100), NK_OK);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_eq(inlining_of("small"), KEYSPACE_INLINING_ALL);
+    use_half_of_the_margin(2);
+    test_cluster_run(&cluster, 3000);
+    cr_expect_eq(inlining_of("small"), KEYSPACE_INLINING_NONE);
+    cr_expect_eq(nk_gauge_get(&host()->metrics.keyspaces_not_inlined), 2);
+
+    /* A member that is down may have the smallest disk. */
+    test_cluster_kill(&cluster, 2);
+    test_cluster_run(&cluster, 5000);
+    cr_expect_eq(inlining_of("small"), KEYSPACE_INLINING_NONE);
+    test_cluster_limit_disk(&cluster, 2, TEST_CLUSTER_NO_LIMIT);
+    sim_fs_set_foreign_bytes(cluster.hosts[2].fake.fs, 0);
+    test_cluster_start(&cluster, 2);
+    test_cluster_run(&cluster, 5000);
+    cr_expect_eq(inlining_of("small"), KEYSPACE_INLINING_ALL);
+    cr_expect_eq(nk_gauge_get(&host()->metrics.keyspaces_not_inlined), 0);
 }
 
 Test(shardhost_tenant_quorum, the_disks_of_the_followers_count)

@@ -43,8 +43,17 @@ static bool heads_are_equal(const struct keyspace_head *a, const struct keyspace
            a->version == b->version && a->lease == b->lease && a->value_size == b->value_size;
 }
 
+/* During a pass, a head may have either form. */
+static bool inline_value_is_valid(const struct keyspace_meta *meta, struct nk_bytes inline_value,
+                                  struct nk_bytes value)
+{
+    return (keyspace_is_inlining(meta) ||
+            inline_value.size == keyspace_inline_size(meta, value.size)) &&
+           (inline_value.size == 0 || nk_bytes_equal(inline_value, value));
+}
+
 static enum nk_err check_head(struct check *check, struct nk_bytes key,
-                              const struct keyspace_head *head)
+                              const struct keyspace_head *head, struct nk_bytes inline_value)
 {
     check->key_count += head->version != 0;
     struct keyspace_event event;
@@ -52,6 +61,10 @@ static enum nk_err check_head(struct check *check, struct nk_bytes key,
     if (err == NK_OK) {
         err = require(check, nk_bytes_equal(event.key, key) && heads_are_equal(&event.head, head),
                       "a head differs from its event");
+    }
+    if (err == NK_OK) {
+        err = require(check, inline_value_is_valid(&check->view.meta, inline_value, event.value),
+                      "the inline value of a head is wrong");
     }
     if (err != NK_OK || head->lease == 0) {
         return err;
@@ -72,7 +85,7 @@ static enum nk_err check_heads(struct check *check)
     struct keyspace_head head;
     enum nk_err err = NK_OK;
     while (err == NK_OK && (err = keyspace_next_head(&cursor, &key, &head)) == NK_OK) {
-        err = check_head(check, key, &head);
+        err = check_head(check, key, &head, cursor.inline_value);
     }
     return keyspace_cursor_finish(&cursor, err);
 }
@@ -148,6 +161,10 @@ static enum nk_err check_keyspace(struct check *check)
     if (err == NK_OK) {
         err = check_count(check, KEYSPACE_ATTACHMENTS, check->leased_key_count,
                           "an attachment has no key");
+    }
+    if (err == NK_OK) {
+        err = check_count(check, KEYSPACE_INLINING, keyspace_is_inlining(meta),
+                          "the progress of inlining does not match the keyspace");
     }
     return err;
 }

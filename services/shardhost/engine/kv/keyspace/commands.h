@@ -61,6 +61,11 @@ uint64_t keyspace_collection_due_ms(const struct keyspace_meta *meta, bool is_ea
 /* Removes the next part of the compacted history, if a collection is due. */
 enum nk_err keyspace_plan_collection(struct keyspace_plan *plan, bool is_early);
 
+/* ---- Inline values (inlining.c) ---- */
+
+/* Makes later puts write inline values or not, and rewrites the next heads accordingly. */
+enum nk_err keyspace_plan_inlining(struct keyspace_plan *plan, bool is_enabled);
+
 /* ---- Restores and imports (import.c) ---- */
 
 /* The time without a command after which a copy is discarded. Its owner has then probably exited,

@@ -6,7 +6,8 @@
 #include "commands.h"
 
 /* A step may delete `step_keys` short keys. Visiting a key without deleting it is this many times
- * cheaper, and a long key counts once more for each KEY_UNIT_BYTES. */
+ * cheaper, and a long key counts once more for each KEY_UNIT_BYTES. An inline value adds a visit
+ * for each KEY_UNIT_BYTES. */
 #define VISITS_PER_DELETION ((size_t)16)
 #define KEY_UNIT_BYTES      ((size_t)256)
 
@@ -148,7 +149,8 @@ static enum nk_err visit_keys(struct keyspace_plan *plan, struct deletion_bounds
             break;
         }
         bool deletes = head.version != 0 && deletion->phase == KEYSPACE_DELETING;
-        work += (deletes ? VISITS_PER_DELETION : 1) * weight_of(key);
+        work += (deletes ? VISITS_PER_DELETION : 1) * weight_of(key) +
+                cursor.inline_value.size / KEY_UNIT_BYTES;
         if (deletes) {
             err = delete_key(plan, key, head);
         } else if (head.version != 0) {

@@ -68,6 +68,7 @@ static bool ignores_instance(const write_message *request)
 {
     return request->copy_id != 0 || may_overtake_deletion(request) ||
            request->command_case == KEYSPACE_COMMAND(COLLECT) ||
+           request->command_case == KEYSPACE_COMMAND(INLINE_VALUES) ||
            request->command_case == KEYSPACE_COMMAND(EXPIRE_LEASES);
 }
 
@@ -98,6 +99,9 @@ static enum nk_err plan_command(struct keyspace_plan *plan, const write_message 
     }
     if (request->command_case == KEYSPACE_COMMAND(PURGE)) {
         return keyspace_plan_purge(plan, request->purge);
+    }
+    if (request->command_case == KEYSPACE_COMMAND(INLINE_VALUES)) {
+        return keyspace_plan_inlining(plan, request->inline_values);
     }
 
     /* Any other command that changes something gives the keyspace an ID for its data. */

@@ -111,15 +111,18 @@ static enum nk_err export_key(struct keyspace_export *export)
         }
         add_lease(export, &lease);
     }
-    struct keyspace_event event;
-    if ((err = keyspace_get_event(&export->view, head.position, &event)) == NK_OK) {
+
+    /* The head of a deletion that has been undone has no inline value. */
+    struct nk_bytes value;
+    err = keyspace_get_value(&export->view, &head, export->records.inline_value, &value);
+    if (err == NK_OK) {
         Mvccpb__KeyValue *kv =
-            keyspace_output_kv(&export->output, &export->view, key, &head, event.value);
+            keyspace_output_kv(&export->output, &export->view, key, &head, value);
         export->kvs[export->chunk.n_kvs++] = kv;
         export->events[export->chunk.n_event++] = kv->mod_revision == head.position.revision
                                                       ? head.position.event
                                                       : export->floor_event_count++;
-        export->output.bytes += keyspace_event_bytes(key.size, event.value.size);
+        export->output.bytes += keyspace_event_bytes(key.size, value.size);
     }
     return err;
 }

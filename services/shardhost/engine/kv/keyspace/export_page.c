@@ -35,7 +35,7 @@ static enum nk_err measure_head(struct page_reader *reader, struct nk_bytes key,
                                 struct nk_bytes value)
 {
     struct keyspace_head head;
-    enum nk_err err = keyspace_head_decode(value, &head);
+    enum nk_err err = keyspace_head_decode(value, &head, &(struct nk_bytes){});
     err = err == NK_OK ? keyspace_undo_deletion(reader->view, &head) : err;
     if (err == NK_OK && head.version != 0) {
         Norikv__V1__ImportedKey message = describe_key(reader->view, key, &head);

@@ -148,6 +148,33 @@ uint64_t kv_measured_bytes(const struct kv *kv);
 [[nodiscard]] bool kv_complete_deletion_response(const struct keyspace_outcome *outcome,
                                                  Norikv__Internal__V1__KeyspaceResponse *response);
 
+/* ---- Inline values (inlining.c) ---- */
+
+/* Specifies which heads of a keyspace contain a copy of their value. The values are stored, and
+ * must not change. KeyspaceWrite.inline_values makes these transitions:
+ *
+ *                  true               true, at the last head
+ *     NONE -----------------> ADDING ------------------------> ALL
+ *       ^                      | ^                              |
+ *       |                false v | true                         | false
+ *       +------------------- REMOVING <-------------------------+
+ *        false, at the last head
+ */
+enum keyspace_inlining : uint8_t {
+    KEYSPACE_INLINING_NONE = 0,
+
+    /* Puts write inline values, but older heads may lack them. */
+    KEYSPACE_INLINING_ADDING = 1,
+    KEYSPACE_INLINING_ALL = 2,
+
+    /* Puts write no inline values, but older heads may have them. */
+    KEYSPACE_INLINING_REMOVING = 3,
+};
+
+/* The number of heads that one command rewrites at most. Each may need a read from disk, during
+ * which the shard applies nothing else. */
+constexpr size_t KV_INLINING_STEP_KEYS = 256;
+
 /* ---- Leases (lease.c) ---- */
 
 /* The maximum number of leases in a command that revokes expired leases. */
@@ -210,6 +237,7 @@ struct kv_lease_report {
     /* The deletion in progress, and the lease that it revokes, or 0. */
     enum keyspace_deletion_phase deletion_phase;
     int64_t revoked_lease;
+    enum keyspace_inlining inlining;
 
     /* The lease, or 0. The TTL is 0 unless the lease is active. */
     int64_t id;

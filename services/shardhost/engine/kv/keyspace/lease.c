@@ -128,7 +128,8 @@ static struct kv_lease_report describe_keyspace(struct nk_bytes name,
                                      .compacted_revision = meta->compacted,
                                      .bytes = meta->bytes,
                                      .deletion_phase = meta->deletion.phase,
-                                     .revoked_lease = meta->deletion.lease};
+                                     .revoked_lease = meta->deletion.lease,
+                                     .inlining = meta->inlining};
     NK_ASSERT(name.size <= sizeof report.name);
     memcpy(report.name, name.data, name.size);
     return report;

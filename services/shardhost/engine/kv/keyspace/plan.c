@@ -130,7 +130,8 @@ void keyspace_plan_event(struct keyspace_plan *plan, struct nk_bytes key,
     keyspace_plan_write(plan, &name, true);
 
     keyspace_head_key(&name, meta->id, key);
-    keyspace_head_encode(head, &plan->record);
+    keyspace_head_encode(head, nk_bytes_of(value.data, keyspace_inline_size(meta, value.size)),
+                         &plan->record);
     keyspace_plan_write(plan, &name, old->position.revision == 0);
 
     if (old->lease != head->lease && old->lease != 0) {

@@ -171,9 +171,9 @@ static bool is_within(int64_t revision, int64_t min, int64_t max)
     return revision >= min && (max == 0 || revision <= max);
 }
 
-/* Adds a key to the page if it fits. */
+/* Adds a key to the page if it fits. `inline_value` is empty unless it belongs to `head`. */
 static enum nk_err add_key(struct keyspace_range *range, struct nk_bytes key,
-                           const struct keyspace_head *head)
+                           const struct keyspace_head *head, struct nk_bytes inline_value)
 {
     page_message *page = range->page;
     size_t value_size = range->request.keys_only ? 0 : head->value_size;
@@ -185,11 +185,11 @@ static enum nk_err add_key(struct keyspace_range *range, struct nk_bytes key,
         page->remaining_bytes += range->skips_count ? 0 : bytes;
         return NK_OK;
     }
-    struct keyspace_event event = {0};
-    enum nk_err err =
-        value_size > 0 ? keyspace_get_event(range->cursor.view, head->position, &event) : NK_OK;
+    struct keyspace_view *view = range->cursor.view;
+    struct nk_bytes value = {0};
+    enum nk_err err = value_size > 0 ? keyspace_get_value(view, head, inline_value, &value) : NK_OK;
     if (err == NK_OK) {
-        keyspace_output_append_packed_kv(range->output, range->cursor.view, key, head, event.value);
+        keyspace_output_append_packed_kv(range->output, view, key, head, value);
     }
     return err;
 }
@@ -206,7 +206,7 @@ static void end_at_limit(struct keyspace_range *range)
 }
 
 /* Counts the current key, which is live, and adds it to the page or the selection if it matches. */
-static enum nk_err visit_key(struct keyspace_range *range)
+static enum nk_err visit_key(struct keyspace_range *range, struct nk_bytes inline_value)
 {
     const Etcdserverpb__RangeRequest *request = &range->request;
     const struct keyspace_head *head = &range->head;
@@ -223,7 +223,7 @@ static enum nk_err visit_key(struct keyspace_range *range)
     if (++range->match_count > request->limit && request->limit > 0) {
         end_at_limit(range);
     } else if (range->selection.count_max == 0) {
-        return add_key(range, range->key, head);
+        return add_key(range, range->key, head, inline_value);
     } else if (!keyspace_selection_offer(&range->selection, view, request, range->key, head)) {
         /* The range starts again and returns all keys, from which the gateway then selects. */
         keyspace_selection_clear(&range->selection);
@@ -250,6 +250,7 @@ static void visit_changed_key(struct keyspace_range *range)
 static enum nk_err scan_record(struct keyspace_range *range)
 {
     enum nk_err err;
+    struct nk_bytes inline_value = {0};
     if (range->is_rewinding) {
         bool is_done = false;
         err = keyspace_rewind_step(&range->rewind, range->cursor.view, range->key, &range->head,
@@ -264,9 +265,11 @@ static enum nk_err scan_record(struct keyspace_range *range)
             visit_changed_key(range);
             return NK_OK;
         }
+        inline_value = range->cursor.inline_value;
     }
-    return err == NK_OK && !range->is_rewinding && range->head.version != 0 ? visit_key(range)
-                                                                            : err;
+    return err == NK_OK && !range->is_rewinding && range->head.version != 0
+               ? visit_key(range, inline_value)
+               : err;
 }
 
 /* Scans for one slice, or until the rest of the range cannot change the page. */
@@ -302,7 +305,7 @@ static enum nk_err add_selected_key(struct keyspace_range *range)
         return NK_OK;
     }
     const struct keyspace_candidate *next = &range->selection.candidates[range->added_count++];
-    return add_key(range, nk_buf_bytes(&next->key), &next->head);
+    return add_key(range, nk_buf_bytes(&next->key), &next->head, (struct nk_bytes){0});
 }
 
 enum nk_err keyspace_range_run(struct keyspace_range *range)

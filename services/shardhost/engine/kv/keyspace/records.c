@@ -1,7 +1,7 @@
 #include "records.h"
 
 /* The version of a keyspace record is 1 plus the flags of its optional parts. */
-enum { META_HAS_DELETION = 1, META_HAS_INSTANCE = 2, META_VERSION_MAX = 4 };
+enum { META_HAS_DELETION = 1, META_HAS_INSTANCE = 2, META_HAS_INLINING = 4, META_VERSION_MAX = 8 };
 
 static_assert(KEYSPACE_PREFIX_BYTES + 8 + NK_KEYSPACE_KEY_BYTES_MAX + 1 <= NK_TREE_KEY_BYTES_MAX,
               "an attachment must fit in a tree key");
@@ -112,8 +112,10 @@ void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
     if (meta->collecting != 0) {
         NK_ASSERT(meta->collecting <= meta->compacted);
     }
-    nk_buf_append_varint(out, 1 + (keyspace_is_deleting(meta) ? META_HAS_DELETION : 0u) +
-                                  (meta->instance != 0 ? META_HAS_INSTANCE : 0u));
+    nk_buf_append_varint(out,
+                         1 + (keyspace_is_deleting(meta) ? META_HAS_DELETION : 0u) +
+                             (meta->instance != 0 ? META_HAS_INSTANCE : 0u) +
+                             (meta->inlining != KEYSPACE_INLINING_NONE ? META_HAS_INLINING : 0u));
     nk_buf_append_varint(out, meta->id);
     nk_buf_append_varint(out, (uint64_t)meta->revision);
     nk_buf_append_varint(out, (uint64_t)(meta->compacted + 1));
@@ -135,6 +137,9 @@ void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out)
     }
     if (meta->instance != 0) {
         nk_put_u64(nk_buf_extend(out, 8), meta->instance);
+    }
+    if (meta->inlining != KEYSPACE_INLINING_NONE) {
+        nk_buf_append_varint(out, meta->inlining);
     }
 }
 
@@ -175,11 +180,16 @@ enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *ou
     out->deletion = (parts & META_HAS_DELETION) != 0 ? read_deletion(&reader, out->revision)
                                                      : (struct keyspace_deletion){0};
     out->instance = (parts & META_HAS_INSTANCE) != 0 ? nk_read_u64(&reader) : 0;
+    out->inlining = (parts & META_HAS_INLINING) != 0
+                        ? (enum keyspace_inlining)read_bounded(&reader, KEYSPACE_INLINING_REMOVING)
+                        : KEYSPACE_INLINING_NONE;
     return finish_reading(&reader);
 }
 
-void keyspace_head_encode(const struct keyspace_head *head, struct nk_buf *out)
+void keyspace_head_encode(const struct keyspace_head *head, struct nk_bytes inline_value,
+                          struct nk_buf *out)
 {
+    NK_ASSERT(inline_value.size == 0 || inline_value.size == head->value_size);
     NK_ASSERT(head->position.revision > 0);
     NK_ASSERT(head->value_size <= NK_KEYSPACE_PACKED_BYTES_MAX);
     if (head->version == 0) {
@@ -192,6 +202,7 @@ void keyspace_head_encode(const struct keyspace_head *head, struct nk_buf *out)
     nk_buf_append_varint(out, (uint64_t)head->version);
     nk_buf_append_varint(out, (uint64_t)head->lease);
     nk_buf_append_varint(out, head->value_size);
+    nk_buf_append(out, inline_value);
 }
 
 static void read_head(struct nk_reader *reader, struct keyspace_head *out)
@@ -203,17 +214,20 @@ static void read_head(struct nk_reader *reader, struct keyspace_head *out)
     out->value_size = (uint32_t)read_bounded(reader, NK_KEYSPACE_PACKED_BYTES_MAX);
 }
 
-enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *out)
+enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *out,
+                                 struct nk_bytes *out_inline_value)
 {
     struct nk_reader reader = nk_reader_of(value);
     read_head(&reader, out);
+    *out_inline_value =
+        nk_read_bytes(&reader, nk_reader_remaining(&reader) > 0 ? out->value_size : 0);
     return finish_reading(&reader);
 }
 
 void keyspace_event_encode(const struct keyspace_event *event, struct nk_buf *out)
 {
     NK_ASSERT(event->value.size == event->head.value_size);
-    keyspace_head_encode(&event->head, out);
+    keyspace_head_encode(&event->head, (struct nk_bytes){0}, out);
     nk_buf_append_varint(out, event->time_ms);
     add_position(out, event->previous);
     nk_buf_append_varint(out, event->previous_bytes);

@@ -9,6 +9,7 @@ enum keyspace_table : uint8_t {
     KEYSPACE_ATTACHMENTS = 'a',
     KEYSPACE_DELETION = 'd',
     KEYSPACE_HEADS = 'h',
+    KEYSPACE_INLINING = 'i',
     KEYSPACE_LEASES = 'l',
     KEYSPACE_EVENTS = 'r',
 };
@@ -83,7 +84,26 @@ struct keyspace_meta {
     uint64_t copy_id;
     uint64_t copied_ms;
     struct keyspace_deletion deletion;
+    enum keyspace_inlining inlining;
 };
+
+/* A larger value has a block of its own in the tree, so its lookup reads nothing in vain. */
+constexpr size_t KEYSPACE_INLINE_BYTES_MAX = 4 * NK_KIB - 1;
+
+/* Returns whether a pass is adding or removing inline values. */
+static inline bool keyspace_is_inlining(const struct keyspace_meta *meta)
+{
+    return meta->inlining == KEYSPACE_INLINING_ADDING ||
+           meta->inlining == KEYSPACE_INLINING_REMOVING;
+}
+
+/* Returns the size of the inline value of a head that is written now. */
+static inline size_t keyspace_inline_size(const struct keyspace_meta *meta, size_t value_size)
+{
+    bool is_enabled =
+        meta->inlining == KEYSPACE_INLINING_ADDING || meta->inlining == KEYSPACE_INLINING_ALL;
+    return is_enabled && value_size <= KEYSPACE_INLINE_BYTES_MAX ? value_size : 0;
+}
 
 static inline bool keyspace_is_deleting(const struct keyspace_meta *meta)
 {
@@ -148,16 +168,20 @@ void keyspace_record_key(struct kv_key *out, uint64_t id, struct nk_bytes suffix
 /* Builds the key of the record that marks the ID of a keyspace or copy as discarded. */
 void keyspace_garbage_key(struct kv_key *out, uint64_t id, struct nk_bytes name);
 
-/* These functions append the value of a record to `out`. */
+/* These functions append the value of a record to `out`. `inline_value` is either empty or the
+ * key's value. */
 void keyspace_meta_encode(const struct keyspace_meta *meta, struct nk_buf *out);
-void keyspace_head_encode(const struct keyspace_head *head, struct nk_buf *out);
+void keyspace_head_encode(const struct keyspace_head *head, struct nk_bytes inline_value,
+                          struct nk_buf *out);
 void keyspace_event_encode(const struct keyspace_event *event, struct nk_buf *out);
 void keyspace_lease_encode(const struct keyspace_lease *lease, struct nk_buf *out);
 
-/* These functions decode a record, or return NK_CORRUPT or NK_FORMAT_TOO_NEW. An event points into
- * `value`. The argument `suffix` is the tree key without its first KEYSPACE_PREFIX_BYTES. */
+/* These functions decode a record, or return NK_CORRUPT or NK_FORMAT_TOO_NEW. An event and an
+ * inline value point into `value`. The argument `suffix` is the tree key without its first
+ * KEYSPACE_PREFIX_BYTES. */
 enum nk_err keyspace_meta_decode(struct nk_bytes value, struct keyspace_meta *out);
-enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *out);
+enum nk_err keyspace_head_decode(struct nk_bytes value, struct keyspace_head *out,
+                                 struct nk_bytes *out_inline_value);
 enum nk_err keyspace_event_decode(struct nk_bytes value, struct keyspace_event *out);
 enum nk_err keyspace_lease_decode(struct nk_bytes suffix, struct nk_bytes value,
                                   struct keyspace_lease *out);

@@ -53,15 +53,9 @@ static enum nk_err read_value(struct keyspace_plan *plan, const struct keyspace_
                               struct nk_bytes *out_value)
 {
     NK_ASSERT(head->version != 0);
-    struct keyspace_event event;
     enum nk_err err = charge_read(plan, 0, head->value_size);
-    if (err == NK_OK) {
-        err = keyspace_get_event(&plan->view, head->position, &event);
-    }
-    if (err == NK_OK) {
-        *out_value = event.value;
-    }
-    return err;
+    return err == NK_OK ? keyspace_get_value(&plan->view, head, (struct nk_bytes){0}, out_value)
+                        : err;
 }
 
 /* ---- Conditions ----

@@ -106,7 +106,9 @@ enum nk_err keyspace_get_head(struct keyspace_view *view, struct nk_bytes key,
         *out_head = (struct keyspace_head){0};
         return NK_OK;
     }
-    return err == NK_OK ? keyspace_head_decode(nk_buf_bytes(&view->value), out_head) : err;
+    return err == NK_OK
+               ? keyspace_head_decode(nk_buf_bytes(&view->value), out_head, &(struct nk_bytes){0})
+               : err;
 }
 
 enum nk_err keyspace_get_event(struct keyspace_view *view, struct keyspace_position position,
@@ -121,6 +123,24 @@ enum nk_err keyspace_get_event(struct keyspace_view *view, struct keyspace_posit
     bool is_missing = err == NK_NOT_FOUND ||
                       (err == NK_OK && !keyspace_is_same(out_event->head.position, position));
     return is_missing ? NK_CORRUPT : err;
+}
+
+enum nk_err keyspace_get_value(struct keyspace_view *view, const struct keyspace_head *head,
+                               struct nk_bytes inline_value, struct nk_bytes *out_value)
+{
+    if (inline_value.size == head->value_size) {
+        *out_value = inline_value;
+        return NK_OK;
+    }
+    struct keyspace_event event;
+    enum nk_err err = keyspace_get_event(view, head->position, &event);
+    if (err == NK_OK && event.value.size != head->value_size) {
+        return NK_CORRUPT;
+    }
+    if (err == NK_OK) {
+        *out_value = event.value;
+    }
+    return err;
 }
 
 static struct nk_bytes without_prefix(struct nk_bytes key, size_t prefix_size)
@@ -161,6 +181,7 @@ static void init_cursor(struct keyspace_cursor *cursor, struct keyspace_view *vi
     cursor->iter = NULL;
     cursor->start_is_pending = false;
     cursor->prefix_size = prefix_size;
+    cursor->inline_value = (struct nk_bytes){0};
 }
 
 static void open_up_to(struct keyspace_cursor *cursor, const struct kv_key *limit)
@@ -316,7 +337,7 @@ enum nk_err keyspace_next_head(struct keyspace_cursor *cursor, struct nk_bytes *
 {
     struct nk_bytes value;
     enum nk_err err = keyspace_next_record(cursor, out_key, &value);
-    return err == NK_OK ? keyspace_head_decode(value, out_head) : err;
+    return err == NK_OK ? keyspace_head_decode(value, out_head, &cursor->inline_value) : err;
 }
 
 enum nk_err keyspace_step_head(struct keyspace_cursor *cursor, struct nk_bytes *out_key,
@@ -328,7 +349,7 @@ enum nk_err keyspace_step_head(struct keyspace_cursor *cursor, struct nk_bytes *
         *out_head = (struct keyspace_head){0};
         return NK_OK;
     }
-    return err == NK_OK ? keyspace_head_decode(value, out_head) : err;
+    return err == NK_OK ? keyspace_head_decode(value, out_head, &cursor->inline_value) : err;
 }
 
 enum nk_err keyspace_next_event(struct keyspace_cursor *cursor, struct keyspace_event *out_event)

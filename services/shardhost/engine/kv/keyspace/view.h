@@ -61,6 +61,11 @@ enum nk_err keyspace_get_head(struct keyspace_view *view, struct nk_bytes key,
 enum nk_err keyspace_get_event(struct keyspace_view *view, struct keyspace_position position,
                                struct keyspace_event *out_event);
 
+/* Gets the value of a live key, and reads its event unless `inline_value` has the value. The result
+ * is valid until the next lookup. */
+enum nk_err keyspace_get_value(struct keyspace_view *view, const struct keyspace_head *head,
+                               struct nk_bytes inline_value, struct nk_bytes *out_value);
+
 /* Returns NK_NOT_FOUND if the lease has no record. */
 enum nk_err keyspace_get_lease(struct keyspace_view *view, int64_t id,
                                struct keyspace_lease *out_lease);
@@ -80,6 +85,10 @@ struct keyspace_cursor {
 
     /* The metadata of the last record that `iter` has returned. */
     struct lsm_entry entry;
+
+    /* The value in the last head that the cursor has returned, or nothing. It is valid until the
+     * cursor moves or is closed. For a single key, any lookup of the view invalidates it too. */
+    struct nk_bytes inline_value;
 };
 
 /* These functions open a cursor over a key space, over all records of the ID `id` from the suffix

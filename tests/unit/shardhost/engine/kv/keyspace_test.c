@@ -1624,6 +1624,154 @@ KEYSPACE_TEST(reads_wait_for_a_deletion_that_a_recovery_has_interrupted)
     cr_expect_eq(store_count(&store, 'e'), 3);
 }
 
+/* ---- Inline values ---- */
+
+static enum keyspace_inlining apply_inlining_step(bool is_enabled)
+{
+    write_message *step = COMMAND(INLINE_VALUES, 0);
+    step->inline_values = is_enabled;
+    return apply_request(KV_OP_KEYSPACE, test_keyspace_pack(step)).keyspace->meta.inlining;
+}
+
+/* Applies the remaining steps of a pass, and returns their number. */
+static size_t finish_inlining(bool is_enabled)
+{
+    size_t count = 1;
+    while (apply_inlining_step(is_enabled) !=
+           (is_enabled ? KEYSPACE_INLINING_ALL : KEYSPACE_INLINING_NONE)) {
+        expect_invariants();
+        cr_assert_lt(count++, 1000);
+    }
+    expect_invariants();
+    return count;
+}
+
+static size_t inline_size_of(const char *key)
+{
+    struct kv_reader reader;
+    kv_reader_acquire(store.kv, &reader);
+    struct keyspace_view view = {.reader = &reader, .reach = LSM_DISK};
+    cr_assert_eq(keyspace_view_select(&view, nk_bytes_of_string("default")), NK_OK);
+    struct keyspace_cursor cursor;
+    keyspace_open_heads(&cursor, &view, nk_bytes_of_string(key), (struct nk_bytes){});
+    cr_assert_eq(keyspace_next_head(&cursor, &(struct nk_bytes){}, &(struct keyspace_head){}),
+                 NK_OK);
+    size_t size = cursor.inline_value.size;
+    keyspace_cursor_close(&cursor);
+    keyspace_view_deinit(&view);
+    kv_reader_release(&reader);
+    return size;
+}
+
+/* Puts `count` keys that start with "n", and have the largest value that a head can contain. */
+static void put_largest_inline_values(size_t count)
+{
+    const char *value = test_keyspace_printf("%*s", (int)KEYSPACE_INLINE_BYTES_MAX, "");
+    for (size_t i = 0; i < count; i++) {
+        (void)put(test_keyspace_printf("n%05zu", i), value);
+    }
+}
+
+KEYSPACE_TEST(inlining_copies_only_small_values_and_changes_nothing_that_clients_see)
+{
+    cr_expect_eq(apply_inlining_step(true), KEYSPACE_INLINING_NONE);
+    cr_expect_not(kv_has_keyspaces(store.kv));
+    put_largest_inline_values(1);
+    (void)put("large", test_keyspace_printf("%*s", (int)KEYSPACE_INLINE_BYTES_MAX + 1, ""));
+    (void)put("a", "1");
+    cr_expect_eq(inline_size_of("a"), 0);
+    uint64_t bytes = run_read(test_read_status())->bytes;
+    cr_expect_eq(finish_inlining(true), 1);
+    cr_expect_eq(run_read(test_read_status())->bytes, bytes);
+    cr_expect_eq(inline_size_of("n00000"), KEYSPACE_INLINE_BYTES_MAX);
+    cr_expect_eq(inline_size_of("large"), 0);
+    EXPECT_WRITE(WRITE({.put = "a", .value = "22", .prev_kv = true}), "5: [a=1@4]");
+    cr_expect_eq(inline_size_of("a"), 2);
+    EXPECT_READ(READ({.get = "a"}), "5: [a=22@5]");
+    EXPECT_READ(READ({.get = "a", .revision = 4}), "5: [a=1@4]");
+    cr_expect_eq(finish_inlining(false), 1);
+    cr_expect_eq(inline_size_of("a"), 0);
+    EXPECT_READ(READ({.get = "a"}), "5: [a=22@5]");
+}
+
+KEYSPACE_TEST(a_range_reads_no_events_for_inline_values)
+{
+    /* A slice on a worker reads about 4,000 records. */
+    (void)put("a", "1");
+    (void)finish_inlining(true);
+    put_many(3000, 0);
+    flush_follower();
+    cr_expect_eq(run_read(READ_ALL(0))->results[0]->page->n_kvs, 3001);
+    cr_expect_eq(slice_count, 1);
+}
+
+KEYSPACE_TEST(inlining_takes_bounded_steps_and_can_change_its_direction)
+{
+    put_many(4 * KV_INLINING_STEP_KEYS, 0);
+    cr_expect_eq(apply_inlining_step(true), KEYSPACE_INLINING_ADDING);
+    cr_expect(inline_size_of("n00255") == 1 && inline_size_of("n00256") == 0);
+
+    /* A put writes the new form, even behind the pass. */
+    (void)put("a", "1");
+    cr_expect_eq(inline_size_of("a"), 1);
+    cr_expect_eq(finish_inlining(true), 3);
+    cr_expect_eq(apply_inlining_step(false), KEYSPACE_INLINING_REMOVING);
+    (void)put("b", "2");
+    cr_expect(inline_size_of("a") == 0 && inline_size_of("b") == 0);
+    (void)finish_inlining(true);
+    cr_expect(inline_size_of("a") == 1 && inline_size_of("b") == 1);
+
+    /* A keyspace that is deleted during a pass leaves no record behind. */
+    cr_expect_eq(apply_inlining_step(false), KEYSPACE_INLINING_REMOVING);
+    cr_assert_eq(apply_write(COMMAND(DROP, 0))->error, 0);
+    cr_expect_eq(apply_inlining_step(true), KEYSPACE_INLINING_NONE);
+    (void)maintain(0, 0);
+    cr_expect_eq(store_count(&store, 'e'), 0);
+}
+
+KEYSPACE_TEST(inline_values_count_toward_the_work_of_a_step)
+{
+    put_largest_inline_values(600);
+    cr_expect_eq(finish_inlining(true), 3);
+    cr_expect_eq(finish_inlining(false), 3);
+    (void)finish_inlining(true);
+
+    /* This step could measure 1,024 heads without values. */
+    struct kv_result result = apply_request(
+        KV_OP_KEYSPACE, test_keyspace_pack(in_steps(WRITE({.remove = "a", .end = ""}), 64)));
+    cr_expect_eq(result.keyspace->meta.deletion.key_count, 64);
+    cr_expect_eq(apply_inlining_step(false), KEYSPACE_INLINING_ALL);
+}
+
+Test(kv_keyspace, the_check_detects_a_wrong_inline_value)
+{
+    const char *values[] = {"", "2"};
+    for (size_t i = 0; i < NK_COUNT_OF(values); i++) {
+        start_stores();
+        (void)put("a", "1");
+        (void)finish_inlining(true);
+        const struct keyspace_head head = {
+            .position = {2, 0}, .create_revision = 2, .version = 1, .value_size = 1};
+        struct nk_buf record = {};
+        keyspace_head_encode(&head, nk_bytes_of_string(values[i]), &record);
+        struct kv_key key;
+        keyspace_head_key(&key, 1, nk_bytes_of_string("a"));
+        tamper_with(kv_key_bytes(&key), (struct nk_bytes[]){nk_buf_bytes(&record)});
+        char problem[128];
+        cr_expect_eq(check_invariants(problem), NK_CORRUPT);
+        cr_expect_not_null(strstr(problem, "inline value"), "%s", problem);
+
+        /* An inline value must have the size that the head states. */
+        nk_buf_append_string(&record, "34");
+        cr_expect_eq(keyspace_head_decode(nk_buf_bytes(&record), &(struct keyspace_head){},
+                                          &(struct nk_bytes){}),
+                     NK_CORRUPT);
+        nk_buf_deinit(&record);
+        store_stop(&store);
+        store_stop(&follower);
+    }
+}
+
 /* ---- Random reads of long histories ---- */
 
 #define HISTORY_KEYS_MAX 1200
@@ -1729,7 +1877,8 @@ static void extend_history(void)
     }
 }
 
-/* Changes the keyspace, or compacts it up to at most `readable_revision`, or collects one batch. */
+/* Changes the keyspace, or compacts it up to at most `readable_revision`, or collects one batch, or
+ * adds or removes some inline values. */
 static void disturb_history(int64_t readable_revision)
 {
     size_t choice = kv_deletion_count(store.kv) > 0 ? 3 : random_below(60);
@@ -1742,6 +1891,8 @@ static void disturb_history(int64_t readable_revision)
     } else if (choice == 2) {
         store_flush(&store);
         flush_follower();
+    } else if (choice == 4 || choice == 5) {
+        (void)apply_inlining_step(random_below(4) != 0);
     } else {
         extend_history();
     }
@@ -1886,6 +2037,7 @@ static void read_random_history(uint64_t seed)
         for (size_t i = 0; i < 40; i++) {
             expect_random_read();
         }
+        expect_invariants();
         if (round % 6 == 2) {
             restart_history(random_below(2) == 0);
         }
