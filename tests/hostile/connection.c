@@ -81,24 +81,34 @@ static size_t receive_input(struct connection *connection)
     return total;
 }
 
-static size_t send_output(struct connection *connection)
+/* Fills the socket's buffer up to one turn, and returns the number of bytes added. */
+static size_t prepare_output(struct connection *connection)
 {
     struct nk_buf *output = &connection->socket.output;
+    size_t previous_size = output->size;
+    if (connection->session != nullptr) {
+        session_send(connection->session, TURN_BYTES, output);
+    } else if (connection->http_call != nullptr && output->size == 0) {
+        nk_buf_append(output, call_take_request(connection->http_call, TURN_BYTES));
+    }
+    return output->size - previous_size;
+}
+
+static size_t send_output(struct connection *connection)
+{
     if (!tls_socket_flush(&connection->socket)) {
         return 0;
     }
-    if (connection->session != nullptr) {
-        session_send(connection->session, TURN_BYTES, output);
-    } else if (connection->http_call != nullptr) {
-        nk_buf_append(output, call_take_request(connection->http_call, TURN_BYTES));
-    }
-    size_t size = output->size;
+    size_t size = prepare_output(connection);
+    connection->has_sent |= size > 0;
     (void)tls_socket_flush(&connection->socket);
     return size;
 }
 
-bool connection_transfer(struct connection *connection)
+bool connection_transfer(struct connection *connection, bool may_send)
 {
     size_t received_bytes = receive_input(connection);
-    return received_bytes + send_output(connection) > 0;
+    bool holds_output = !may_send && connection->has_sent && connection_is_open(connection);
+    size_t output_bytes = holds_output ? prepare_output(connection) : send_output(connection);
+    return received_bytes + output_bytes > 0;
 }

@@ -19,6 +19,7 @@ struct connection {
 
     /* The number of bytes that connection_transfer may still read. */
     uint64_t read_allowance_bytes;
+    bool has_sent;
 };
 
 static inline bool connection_is_open(const struct connection *connection)
@@ -45,5 +46,6 @@ void connection_resume_call(struct connection *connection, const struct call *ca
 /* Cancels an open call, which closes an HTTP/1.1 connection. */
 void connection_cancel_call(struct connection *connection, const struct call *call);
 
-/* Sends and receives without blocking. Returns whether it has transferred anything. */
-bool connection_transfer(struct connection *connection);
+/* Sends and receives without blocking. Returns whether it has transferred anything. If `may_send`
+ * is false, the connection only prepares its next output, unless it still has to authenticate. */
+bool connection_transfer(struct connection *connection, bool may_send);

@@ -48,6 +48,10 @@ struct flow {
     bool is_draining;
     uint64_t allowance_us;
 
+    /* The number of the last burst. It is derived from the clock, so that all flows and all
+     * generators on a machine send their bursts together. */
+    uint64_t burst;
+
     /* The incomplete response of the first caller, from which the tenant learns. */
     struct nk_buf response;
 
@@ -129,12 +133,17 @@ static bool transfer_data(struct flow *flow, uint64_t now_us)
         allowance_bytes = rate * (now_us - flow->allowance_us) / NK_US_PER_SEC;
         flow->allowance_us = now_us;
     }
+    uint64_t burst_us = flow->shape.burst_ms * NK_US_PER_MS;
+    uint64_t burst = burst_us > 0 ? now_us / burst_us : flow->burst + 1;
+    bool may_send = burst != flow->burst;
+    flow->burst = burst;
+
     bool has_transferred = false;
     for (size_t i = 0; i < flow->shape.connection_count; i++) {
         struct connection *connection = &flow->connections[i];
         if (connection_is_open(connection)) {
             connection->read_allowance_bytes += allowance_bytes;
-            has_transferred |= connection_transfer(connection);
+            has_transferred |= connection_transfer(connection, may_send);
         }
     }
     return has_transferred;

@@ -29,6 +29,7 @@ struct flow_shape flow_shape_choose(struct method *method, struct choices *choic
     shape.start_ms = choose_number(&rarely, "start_ms", "0 200 1000");
     shape.pause_ms = choose_number(&rarely, "pause_ms", "0 20 500");
     shape.timeout_ms = choose_number(&rarely, "deadline_ms", "60000 2000 200 10");
+    shape.burst_ms = choose_number(&rarely, "burst_ms", "0 1000 4000");
     shape.reconnects = choose_number(&rarely, "reconnect", "0 1");
     struct nk_bytes rate = choose_word(choices, "read_rate", "unlimited 0 1000 100000 3000000");
     shape.read_bytes_per_s = is_word(rate, "unlimited") ? UINT64_MAX : number_of_word(rate);

@@ -18,6 +18,9 @@ struct flow_shape {
     uint64_t pause_ms;
     uint64_t timeout_ms;
 
+    /* The interval at which all connections send their output together, or 0. */
+    uint64_t burst_ms;
+
     /* Whether a connection is replaced whenever one of its calls ends. */
     bool reconnects;
 

@@ -157,6 +157,10 @@ class HostileTenant(unittest.TestCase):
                 namespaces.mount_image(self, node.data_dir, "ext4", DISK_MIB)
             else:
                 namespaces.mount_tmpfs(self, node.data_dir, f"{DISK_MIB}m")
+
+        # A single gRPC worker shares the thread of the event loop, but several do not.
+        for node, workers in zip(self.cluster.nodes, (1, 1, 2)):
+            node.flags += settings(server__gateway_workers=workers)
         for incoming in (False, True):
             network.limit_bandwidth(*self.cluster.nodes, mbit_per_s=LINK_MBIT_PER_S,
                                     incoming=incoming)
