@@ -28,11 +28,12 @@
 #define ITERATION_STREAMS_MAX    (2 * FRAMES_SLICE_STREAMS)
 #define ITERATION_BYTES_MAX      (8 * NK_BRIDGE_READ_BYTES)
 
-/* An iteration ends after this many completion events for each stream that it may read, even though
- * more events are ready. A unary call has four events. */
-#define EVENTS_PER_STREAM        4
+/* An iteration ends after this many completion events, even though more events are ready. A unary
+ * call has four events. The limit is the same while several tenants are active, because they all
+ * wait for a backlog of events, such as the cancellations of a closed connection. */
+#define ITERATION_EVENTS_MAX     (4 * ITERATION_STREAMS_MAX)
 
-/* While several tenants are active, the limits of an iteration are divided by this number. A
+/* While several tenants are active, the other limits of an iteration are divided by this number. A
  * request needs several iterations, and a stream may send only one message in each. */
 #define SHARED_DIVISOR           8
 
@@ -259,12 +260,11 @@ static size_t take_turns(struct frontend_worker *worker, size_t count_max)
  * socket pair that the bridge has emptied takes a poll too, because it has become writable. */
 static size_t handle_completions(struct frontend_worker *worker)
 {
-    size_t events_max = iteration_limit(worker, EVENTS_PER_STREAM * ITERATION_STREAMS_MAX);
     size_t event_count = 0;
     size_t fruitless_count = 0;
     size_t unread_count = SIZE_MAX;
-    while (event_count < events_max && fruitless_count < FRUITLESS_POLLS_MAX && unread_count > 0 &&
-           !worker->is_queue_shut_down) {
+    while (event_count < ITERATION_EVENTS_MAX && fruitless_count < FRUITLESS_POLLS_MAX &&
+           unread_count > 0 && !worker->is_queue_shut_down) {
         grpc_event event =
             grpc_completion_queue_next(worker->queue, gpr_inf_past(GPR_CLOCK_MONOTONIC), NULL);
         if (event.type == GRPC_OP_COMPLETE) {
@@ -283,7 +283,7 @@ static size_t handle_completions(struct frontend_worker *worker)
             fruitless_count = unread_count < previous_count ? 0 : fruitless_count + 1;
         }
     }
-    worker->has_backlog = event_count == events_max;
+    worker->has_backlog = event_count == ITERATION_EVENTS_MAX;
     return event_count;
 }
 

@@ -85,6 +85,11 @@ OPENING_PLANS = (
     # Many uploads that do not fit into the budget.
     "data | etcdserverpb.KV/Txn connections=300 node=1 success=5 success.case=request_put"
     " success.value=1400000",
+    # Thousands of sorts, which are then canceled together.
+    "data keys=10000 value_bytes=0 | etcdserverpb.KV/Range callers=4000 key=first range_end=dataset"
+    " limit=1 sort_order=DESCEND sort_target=MOD",
+    # Bursts of small calls on many connections.
+    "data" + 3 * " | etcdserverpb.KV/Range callers=4000 connections=80 node=1 burst_ms=4000",
     # Scans and batches of the native API.
     "data value_bytes=2000 | norikv.v1.Kv/Scan | norikv.v1.Kv/Batch via=http callers=30 ops=128"
     " ops.case=put",
