@@ -16,7 +16,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/fair_queue.h"
-#include "common/base/heap.h"
 #include "common/base/mpsc.h"
 #include "common/bridge/pacer.h"
 #include "common/service/audit.h"
@@ -77,14 +76,17 @@ struct connection {
      * protocol. */
     struct nk_buf input;
 
-    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread`, in a queue for input,
-     * in `writable` and in `paused`. */
+    /* The nodes in nk_bridge.added, in `open` or `closed`, in `unread`, in a queue for input
+     * and in `writable`. */
     struct nk_mpsc_node added_node;
     struct nk_list link;
     struct nk_list unread_link;
     struct nk_list queue_link;
     struct nk_list output_link;
-    struct nk_heap_node pause;
+
+    /* The pause after a read, and the input that waited in the kernel during the last check. */
+    struct nk_pause pause;
+    size_t waiting_bytes;
 
     /* The input since the last check, and the result of count_lost_packets at that check. */
     uint64_t received_bytes;
@@ -137,10 +139,8 @@ struct nk_bridge {
     struct fair_queue writable;
     size_t tick_output_bytes;
 
-    /* The connections that the pacer has paused, ordered by the end of the pause, and the time of
-     * the last check. */
+    /* The pacer, whose interval started at the last check. */
     struct nk_pacer pacer;
-    struct nk_heap paused;
     uint64_t checked_us;
 
     /* The tenant that has had the last turn, and how many more of its turns end the sharing. */
@@ -276,7 +276,7 @@ static size_t memory_of(const struct connection *connection)
 {
     return CONNECTION_BYTES + connection->bridge->options.protocol->connection_bytes +
            (connection->tls != NULL ? nk_tls_stream_bytes(connection->tls) : 0) +
-           connection->input.capacity + connection->queued_bytes +
+           connection->input.capacity + connection->queued_bytes + connection->waiting_bytes +
            blocked_bytes(&connection->client) + blocked_bytes(&connection->server) +
            connection->base.bytes +
            (is_blocked(&connection->client) ? connection->base.output_bytes : 0) +
@@ -303,7 +303,7 @@ static bool is_lingering(const struct connection *connection)
 static bool wants_input(const struct connection *connection)
 {
     return is_open(&connection->client) && !connection->has_ended &&
-           !is_blocked(&connection->server) && !nk_heap_contains(&connection->pause) &&
+           !is_blocked(&connection->server) && !nk_pause_is_active(&connection->pause) &&
            (is_open(&connection->server) || !connection->is_attached || is_lingering(connection));
 }
 
@@ -404,7 +404,7 @@ static void close_client(struct connection *connection)
 {
     end_input(connection);
     nk_list_remove(&connection->queue_link);
-    nk_heap_remove(&connection->bridge->paused, &connection->pause);
+    nk_pacer_resume(&connection->bridge->pacer, &connection->pause);
     measure_queued_output(connection);
     if (connection->queued_bytes > 0 && !connection->bridge->is_stopping) {
         (void)setsockopt(connection->client.base.fd, SOL_SOCKET, SO_LINGER,
@@ -643,48 +643,64 @@ static uint32_t count_lost_packets(const struct connection *connection)
     return info.tcpi_rcv_ooopack;
 }
 
+/* Returns the key of a connection's tenant for the pacer, which may point to *user. Each host on
+ * probation counts as a tenant, so that it cannot slow down the handshakes of the others. */
+static struct nk_bytes pacer_key_of(const struct connection *connection, nk_user_id *user)
+{
+    *user = nk_account_user(connection->base.account);
+    return *user != NK_USER_ID_UNKNOWN
+               ? nk_map_key_u64(user)
+               : nk_bytes_of(connection->base.peer.ip, sizeof connection->base.peer.ip);
+}
+
 /* Counts a read, and pauses the connection if the pacer requires that. A connection that has never
  * lost a packet does not use the congested link. */
 static void pace_input(struct connection *connection, size_t bytes)
 {
     struct nk_bridge *bridge = connection->bridge;
     connection->received_bytes += bytes;
-    uint64_t pause_us =
-        nk_pacer_pause_us(&bridge->pacer, nk_account_user(connection->base.account), bytes);
-    if (pause_us > 0 && count_lost_packets(connection) > 0) {
-        connection->pause.order = nk_mono_us(&bridge->options.clock) + pause_us;
-        nk_heap_push(&bridge->paused, &connection->pause);
+    nk_user_id user;
+    struct nk_bytes tenant = pacer_key_of(connection, &user);
+    if (nk_pacer_is_limited(&bridge->pacer, tenant) && count_lost_packets(connection) > 0) {
+        nk_pacer_pause(&bridge->pacer, &connection->pause, tenant, bytes,
+                       nk_mono_us(&bridge->options.clock));
         nk_counter_add(&nk_budget_metrics(bridge->options.budget)->paced, 1);
     }
 }
 
-/* Reports the input of a connection since the last check to the pacer. */
-static void record_input(struct connection *connection)
+/* Reports the input of a connection since the last check to the pacer, and measures the input that
+ * its pause keeps in the kernel. */
+static void measure_input(struct connection *connection)
 {
     if (connection->received_bytes > 0 && is_open(&connection->client)) {
         uint32_t lost_count = count_lost_packets(connection);
         if (lost_count > 0) {
-            nk_pacer_record(&connection->bridge->pacer, nk_account_user(connection->base.account),
+            nk_user_id user;
+            nk_pacer_record(&connection->bridge->pacer, pacer_key_of(connection, &user),
                             connection->received_bytes, lost_count != connection->lost_count);
         }
         connection->lost_count = lost_count;
     }
     connection->received_bytes = 0;
+
+    int waiting_bytes = 0;
+    if (nk_pause_is_active(&connection->pause)) {
+        (void)ioctl(connection->client.base.fd, SIOCINQ, &waiting_bytes);
+    }
+    connection->waiting_bytes = (size_t)waiting_bytes;
 }
 
 static void resume_paused_connections(struct nk_bridge *bridge)
 {
-    if (nk_heap_peek(&bridge->paused) == NULL) {
-        return;
-    }
-    uint64_t now_us = nk_mono_us(&bridge->options.clock);
-    struct nk_heap_node *next;
-    while ((next = nk_heap_peek(&bridge->paused)) != NULL && next->order <= now_us) {
-        nk_heap_remove(&bridge->paused, next);
-        update_connection(NK_CONTAINER_OF(next, struct connection, pause));
-    }
-    if (next != NULL) {
-        nk_poller_set_deadline(bridge->options.poller, next->order, now_us);
+    uint64_t end_us;
+    for (struct nk_pause *pause; (pause = nk_pacer_first_pause(&bridge->pacer, &end_us)) != NULL;) {
+        uint64_t now_us = nk_mono_us(&bridge->options.clock);
+        if (end_us > now_us) {
+            nk_poller_set_deadline(bridge->options.poller, end_us, now_us);
+            return;
+        }
+        nk_pacer_resume(&bridge->pacer, pause);
+        update_connection(NK_CONTAINER_OF(pause, struct connection, pause));
     }
 }
 
@@ -913,7 +929,6 @@ struct nk_bridge *nk_bridge_new(const struct nk_bridge_options *options)
     fair_queue_init(&bridge->started_handshakes, SHARED_QUEUE_HANDSHAKES);
     fair_queue_init(&bridge->new_handshakes, SHARED_QUEUE_HANDSHAKES);
     nk_pacer_init(&bridge->pacer);
-    nk_heap_init(&bridge->paused);
     bridge->checked_us = nk_mono_us(&options->clock);
     return bridge;
 }
@@ -999,7 +1014,6 @@ void nk_bridge_free(struct nk_bridge *bridge)
     fair_queue_deinit(&bridge->readable);
     fair_queue_deinit(&bridge->writable);
     nk_pacer_deinit(&bridge->pacer);
-    nk_heap_deinit(&bridge->paused);
     fair_queue_deinit(&bridge->started_handshakes);
     fair_queue_deinit(&bridge->new_handshakes);
     nk_buf_deinit(&bridge->plaintext);
@@ -1063,7 +1077,7 @@ void nk_bridge_tick(struct nk_bridge *bridge)
 void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
 {
     NK_LIST_FOR_EACH (struct connection, connection, &bridge->open, link) {
-        record_input(connection);
+        measure_input(connection);
         measure_queued_output(connection);
         update_charge(connection);
         request_events(connection);
@@ -1072,7 +1086,7 @@ void nk_bridge_check_stalls(struct nk_bridge *bridge, uint64_t now_us)
         if (is_blocked(&connection->client) || connection->is_flushing) {
             need = NK_CONNECTION_NEEDS_INPUT;
         } else if (nk_list_linked(&connection->queue_link) ||
-                   nk_heap_contains(&connection->pause)) {
+                   nk_pause_is_active(&connection->pause)) {
             need = NK_CONNECTION_NEEDS_NOTHING;
         }
         if (connection->has_progressed || need == NK_CONNECTION_NEEDS_NOTHING) {
