@@ -88,6 +88,9 @@ OPENING_PLANS = (
     # Thousands of sorts, which are then canceled together.
     "data keys=10000 value_bytes=0 | etcdserverpb.KV/Range callers=4000 key=first range_end=dataset"
     " limit=1 sort_order=DESCEND sort_target=MOD",
+    # Sorts on the event loop of the gateway that has two workers.
+    "data value_bytes=0 | etcdserverpb.KV/Range callers=1000 node=3 key=first range_end=dataset"
+    " sort_order=DESCEND sort_target=VALUE",
     # Bursts of small calls on many connections.
     "data" + 3 * " | etcdserverpb.KV/Range callers=4000 connections=80 node=1 burst_ms=4000",
     # Scans and batches of the native API.
