@@ -208,11 +208,17 @@ class Processes(harness.NodeTest):
     def test_an_interrupted_watch_continues_without_a_failover(self):
         self.run_program("""
             logging.basicConfig(level=logging.INFO)
-            signal.signal(signal.SIGALRM, signal.default_int_handler)
+
+            # CPython overlooks a signal that arrives just before a thread blocks, so the timer
+            # repeats until its handler has run.
+            def interrupt(*_):
+                signal.setitimer(signal.ITIMER_REAL, 0)
+                raise KeyboardInterrupt
+            signal.signal(signal.SIGALRM, interrupt)
             watch = kv.watch("interrupted", initial_state=False)
             for value in (b"1", b"2", b"3"):
                 try:
-                    signal.setitimer(signal.ITIMER_REAL, 0.1)
+                    signal.setitimer(signal.ITIMER_REAL, 0.1, 0.1)
                     next(watch)
                 except KeyboardInterrupt:
                     kv.put("interrupted", value)
